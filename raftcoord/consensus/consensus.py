@@ -17,12 +17,12 @@ from raftcoord._internal.env import Env
 from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.engine import EngineTiming, Message
 from raftcoord.consensus.entries import commands_in
-from raftcoord.consensus.group import Group, MembersDone, log_of, start_of
+from raftcoord.consensus.group import Group, MembersDone, load_initial_state, log_of
 from raftcoord.consensus.host import DiskJob, Host
-from raftcoord.consensus.identity import Identities, MemberAddresses, PlaceInFile, not_taken_over
-from raftcoord.consensus.membership import RESIGNATION, MembershipChanges, MembershipRequest
+from raftcoord.consensus.identity import ConfiguredNode, Identities, MemberAddresses, find_legacy_data_conflict
+from raftcoord.consensus.membership import LEADER_TRANSFER_VERSION, MembershipChanges, MembershipRequest
 from raftcoord.consensus.peers import Peers
-from raftcoord.consensus.proposals import AllDone, BarrierDone, Done
+from raftcoord.consensus.proposals import BarrierDone, BatchCallback, Done
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.snapshot_transfer import SnapshotInstaller, SnapshotSender
 from raftcoord.consensus.sync_thread import Runner, SyncThread
@@ -43,7 +43,7 @@ from raftcoord.errors import (
     check,
 )
 from raftcoord.limits import NodeBounds
-from raftcoord.storage.directory import has_spare_room
+from raftcoord.storage.directory import has_spare_space
 from raftcoord.storage.node_db import NodeDb, Stored, Write
 from raftcoord.telemetry.events import LeaderChanged, LedgerCopied, LinkChanged, MessageReceived, Observers, Proposed
 from raftcoord.tls.keyring import Keyring
@@ -69,7 +69,7 @@ class Position(NamedTuple):
 
 log: Final = logging.getLogger("raftcoord.consensus")
 
-_LOOK_S: Final = 0.002
+_POLL_INTERVAL_S: Final = 0.002
 
 
 class Consensus:
@@ -103,23 +103,23 @@ class Consensus:
         self.events = Observers(self._loop.time)
         """The observers of this node."""
         stored = db.load()
-        self._not_taken_over = not_taken_over(stored, name, [node.name for node in config.nodes])
+        self._legacy_data_error = find_legacy_data_conflict(stored, name, [node.name for node in config.nodes])
         timing = config.timing
         self._timing = EngineTiming(
             timing.heartbeat_ms / 1000, timing.election_ms_min / 1000, timing.election_ms_max / 1000
         )
         boot = env.rng.getrandbits(63)
-        self._group = self._group_of(stored)
+        self._group = self._create_group(stored)
         nodes = {*known, config.node(name)} if known and self._group.members is None else config.nodes
         ids = {each: number for number, each in enumerate(sorted(node.name for node in nodes), 1)}
         self._identities = Identities(
             stored.node_uuid.hex(),
             name,
-            {n.name: PlaceInFile(ids[n.name], str(n.peer), str(n.client)) for n in nodes},
+            {n.name: ConfiguredNode(ids[n.name], str(n.peer), str(n.client)) for n in nodes},
             {**stored.peers, **stored.enrolled},
             self._group.members,
             stored.joined,
-            on_change=self._identities_changed,
+            on_change=self._on_identities_changed,
             now=self._loop.time,
             may_found=not known,
         )
@@ -139,7 +139,9 @@ class Consensus:
             self.events,
         )
         self._copy_sender = SnapshotSender(db, self._directory, name, self._peers, bounds)
-        self._copy_installer = SnapshotInstaller(db, self._directory, name, lambda: self._group, self._copied)
+        self._copy_installer = SnapshotInstaller(
+            db, self._directory, name, lambda: self._group, self._on_snapshot_installed
+        )
         self._unread_bytes = 0  # size of the entries queued since the last step, while the disk was busy
         self._reported_leader: tuple[int | None, int] = (
             None,
@@ -159,17 +161,17 @@ class Consensus:
 
     # -- operations -----------------------------------------------------------------------------------------------
 
-    def _group_of(self, stored: Stored) -> Group:
+    def _create_group(self, stored: Stored) -> Group:
         now, rng = self._loop.time(), self._env.rng
         boot = rng.getrandbits(63)
         return Group(
             PatchedRaft(stored.node_uuid.hex(), log_of(stored), self._timing, rng, now, self._bounds),
-            start_of(stored),
+            load_initial_state(stored),
             boot,
             now,
             self._bounds,
             horizon_ms_max=lambda: self._env.wall_ms() + limits.HORIZON_LEAP_MS_MAX,
-            has_room=lambda: has_spare_room(self._directory),
+            has_room=lambda: has_spare_space(self._directory),
         )
 
     def check_proven(self) -> None:
@@ -181,33 +183,33 @@ class Consensus:
 
         Raises ConfigError if the port is not available, or if cluster.yaml does not name the members that are stored.
         """
-        if self._not_taken_over:
-            raise ConfigError(self._not_taken_over)
+        if self._legacy_data_error:
+            raise ConfigError(self._legacy_data_error)
         if awaited := self._identities.waiting_for:
             log.info("%s: does not take part before it has connected to each of %s", self._name, ", ".join(awaited))
         await self._peers.start()
         try:
-            await self._agree_with_file()
+            await self._check_config_matches_members()
         except BaseException:
             await self._peers.stop()
             raise
         self._host.start()
 
-    async def _agree_with_file(self) -> None:
+    async def _check_config_matches_members(self) -> None:
         """Raise ConfigError if cluster.yaml does not name the members.
 
         The members may have changed while this node was down. Then a peer reports the new ones in a moment.
         """
         end = self._loop.time() + self._bounds.ask_members_ms / 1000
-        while self._identities.contradiction and self._peers.has_others:
+        while self._identities.config_conflict and self._peers.has_others:
             self._news.clear()
             try:
                 async with asyncio.timeout_at(end):
                     await self._news.wait()
             except TimeoutError:
                 break
-        if self._identities.contradiction:
-            raise ConfigError(self._identities.contradiction)
+        if self._identities.config_conflict:
+            raise ConfigError(self._identities.config_conflict)
         if self.file_is_old:
             log.info("%s: the members have changed, so cluster.yaml only supplies addresses", self._name)
 
@@ -226,7 +228,7 @@ class Consensus:
         Returns after at most ``patience_s``, and at once if this node is not the leader and has no open
         proposals or unstored changes.
         """
-        told = self._peers.supporting(RESIGNATION)
+        told = self._peers.peers_supporting(LEADER_TRANSFER_VERSION)
         self._group.leave(told)
         end = self._loop.time() + patience_s
         while self._host.running and ((told and self._group.raft.is_leader) or self._group.proposals.open):
@@ -234,11 +236,11 @@ class Consensus:
             if not others or self._loop.time() >= end:
                 break
             self._host.wake()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         is_stored = self.store_soon()  # a backup of the stopped node has only the stored ledger
         while not is_stored() and self._loop.time() < end:
             self._host.wake()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
 
     async def stop(self) -> None:
         """Stop Raft, fail all pending proposals, and wait for any sync in progress."""
@@ -248,7 +250,7 @@ class Consensus:
         await self._peers.stop()
         await self._host.settled()
         if was_running:
-            self._answer_all(Unavailable("this node stops; ask another one"))
+            self._fail_all(Unavailable("this node stops; ask another one"))
 
     @property
     def proposals_open(self) -> int:
@@ -263,7 +265,7 @@ class Consensus:
         member could not read.
         """
         if not self._host.running:
-            self._must_run()
+            self._check_running()
         if type(command) in SINCE:
             check_version(command, self.ledger.version)
         self._group.propose(command, deadline, done)
@@ -278,8 +280,10 @@ class Consensus:
         done: Callable[[Sequence[DecideResult] | RaftcoordError], None],
     ) -> None:
         """Propose a batch of decisions. They must be validated and have no digest. See ``propose``."""
-        self._must_run()
-        self._group.proposals.propose_together(commands, encode_decisions(commands), deadline, cast("AllDone", done))
+        self._check_running()
+        self._group.proposals.propose_together(
+            commands, encode_decisions(commands), deadline, cast("BatchCallback", done)
+        )
         if self.events.decisions_wanted:
             for command in commands:
                 self.events.tell(Proposed(command))
@@ -290,7 +294,7 @@ class Consensus:
 
         Errors are reported as by ``propose``.
         """
-        self._must_run()
+        self._check_running()
         self._group.barrier(deadline, done)
         self._host.wake()
 
@@ -300,7 +304,7 @@ class Consensus:
         ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if
         nothing was attempted, or with NotKnown. ``deadline`` is loop time (s).
         """
-        self._must_run()
+        self._check_running()
         self._membership.ask(MembershipRequest(step, name, deadline, done))
         self._host.wake()
 
@@ -311,7 +315,7 @@ class Consensus:
             self._host.wake()
         return lambda: self._group.stored_index >= index or not self._host.running
 
-    def _must_run(self) -> None:
+    def _check_running(self) -> None:
         if not self._host.running:
             raise Unavailable("this node has stopped; ask another one")
 
@@ -319,14 +323,14 @@ class Consensus:
 
     def on_message(self, node: int, message: Message) -> None:
         """Queue a validated peer message for the next host iteration."""
-        if self._host.busy and not self._may_wait(message):
+        if self._host.busy and not self._may_enqueue(message):
             return
         group = self._group
         self._host.enqueue(lambda now: self._receive(group, node, message, now))
         if self.events.wanted:
             self.events.tell(MessageReceived(node, message))
 
-    def _may_wait(self, message: Message) -> bool:
+    def _may_enqueue(self, message: Message) -> bool:
         """Return whether a message may be queued while the disk is busy.
 
         A disk that hangs must not fill the memory. Raft tolerates lost messages.
@@ -373,7 +377,7 @@ class Consensus:
         if isinstance(error, Superseded) and self._host.running:
             self._host.halt(error)
 
-    def _copied(self) -> None:
+    def _on_snapshot_installed(self) -> None:
         self.after_step()
         if self.events.wanted:
             self.events.tell(LedgerCopied(self._group.applied_index))
@@ -383,18 +387,18 @@ class Consensus:
     @property
     def has_work(self) -> bool:
         """Whether a membership request, snapshot or identity update is pending."""
-        return self._membership.has_work or self._copy_installer.is_due or self._identities.has_news
+        return self._membership.has_work or self._copy_installer.is_due or self._identities.has_pending_changes
 
     def disk_job(self) -> DiskJob | None:
         """Return the next disk job, if any: store identities or members before use, or install a snapshot."""
         if identities := self._identities.unsaved:
             peers = {str(name): identity for name, identity in identities.items()}
-            return self._store(Write(peers=peers), lambda: self._identities_stored(identities))
+            return self._store(Write(peers=peers), lambda: self._on_identities_stored(identities))
         if invitation := self._identities.invitation:
-            return self._store(Write(joined=invitation), self._joined)
+            return self._store(Write(joined=invitation), self._on_joined)
         if founding := self._identities.founding:
             changes = {ClusterMembers.name: TableChange(fields={"members": founding})}
-            return self._store(Write(changes=changes), self._founded)
+            return self._store(Write(changes=changes), self._on_founded)
         return self._copy_installer.disk_job()
 
     def before_step(self, now: float) -> None:
@@ -432,17 +436,17 @@ class Consensus:
     def halted(self, error: BaseException) -> None:
         """Fail all open requests and report the error."""
         log.critical("%s: halted: %s", self._name, error, exc_info=not isinstance(error, RaftcoordError))
-        self._answer_all(Unavailable("this node has halted; ask another one"))
+        self._fail_all(Unavailable("this node has halted; ask another one"))
         self._on_halt(
             error if isinstance(error, RaftcoordError) else Halt(f"an error that raftcoord does not handle: {error!r}")
         )
 
-    def _answer_all(self, error: Unavailable) -> None:
+    def _fail_all(self, error: Unavailable) -> None:
         """Fail all pending requests: with ``error`` if never attempted, otherwise with NotKnown."""
         self._group.fail_all(error)
         self._membership.refuse_all(error)
 
-    def _identities_changed(self) -> None:
+    def _on_identities_changed(self) -> None:
         self._news.set()
         self._host.wake()
 
@@ -456,24 +460,24 @@ class Consensus:
 
         return DiskJob(lambda: self._db.write(write), done)
 
-    def _identities_stored(self, identities: dict[NodeName, str]) -> None:
-        self._identities.saved(identities)
+    def _on_identities_stored(self, identities: dict[NodeName, str]) -> None:
+        self._identities.mark_saved(identities)
         for name, identity in identities.items():
             log.info("%s: node %s is now registered as %s", self._name, name, identity[:8])
 
-    def _joined(self) -> None:
+    def _on_joined(self) -> None:
         self._restart_group()
         log.info("%s: is a member now, with the id %d, and gets the ledger", self._name, self._group.node)
 
-    def _founded(self) -> None:
+    def _on_founded(self) -> None:
         self._restart_group()
-        self._group.raft.wait_a_while()
+        self._group.raft.delay_first_election()
         log.info("%s: has connected to every other node, and takes part", self._name)
 
     def _restart_group(self) -> None:
         """Replace the placeholder group now that the membership, and therefore this node's id, is known."""
         stored = self._db.load()
-        waiting, self._group = self._group, self._group_of(stored)
+        waiting, self._group = self._group, self._create_group(stored)
         members = self._group.members
         check(members is not None, "the stored set of members is missing")
         assert members is not None

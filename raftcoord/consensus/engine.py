@@ -219,11 +219,11 @@ class Engine(Protocol):
     def follow(self, in_force: CurrentMembers) -> None:
         """Use these members from now on."""
 
-    def wait_a_while(self) -> None:
+    def delay_first_election(self) -> None:
         """Delay the first election by a random time, because all nodes of a new cluster start at the same moment."""
 
-    def resign(self, now: float, told: Collection[int]) -> bool:
-        """Transfer leadership to an up-to-date voter among ``told``. Only those peers are notified.
+    def resign(self, now: float, notified: Collection[int]) -> bool:
+        """Transfer leadership to an up-to-date voter among ``notified``. Only those peers are notified.
 
         Returns False if there is no such voter yet, or if this node is not the leader.
         """
@@ -282,7 +282,7 @@ def check_term(term: int, ours: int) -> None:
         )
 
 
-def check_copy(term: int, index: int, index_term: int, our_term: int, applied_index: int) -> None:
+def check_snapshot_position(term: int, index: int, index_term: int, our_term: int, applied_index: int) -> None:
     """Raise RemoteProtocolError if no leader in ``term`` could have a ledger up to (index, index_term)."""
     check_term(term, our_term)
     if index_term > term or index > applied_index + limits.INDEX_LEAP_MAX:

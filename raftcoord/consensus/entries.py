@@ -20,10 +20,10 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, RemoteProtocolError, check
 from raftcoord.storage.records import Entry
 
-KEPT_MAX: Final = 4_096
+DECODED_CACHE_MAX: Final = 4_096
 """Size of the decoded-entry cache. It exceeds the entries in flight; a lagging node decodes the rest again."""
 
-_COLUMNS_FROM: Final = 6
+_COLUMNAR_COMMANDS_MIN: Final = 6
 """From this number of commands on, checking them column by column is faster than one by one."""
 
 
@@ -40,7 +40,7 @@ def acceptable(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequen
 
     ``horizon_ms_max`` is the latest time to which the horizon may move.
     """
-    return _commands(_open(entry), horizon_ms_max)
+    return _validate_commands(_open(entry), horizon_ms_max)
 
 
 def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> DecodedEntry | None:
@@ -57,7 +57,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
     sealed = _open(entry)
     batch = own.batch_of(sealed)
     if batch is None:  # proposed by another node, or a duplicate of a completed local proposal
-        return DecodedEntry(data, _commands(sealed, horizon_ms_max), None)
+        return DecodedEntry(data, _validate_commands(sealed, horizon_ms_max), None)
     if batch.entry != entry:
         _refuse("a different entry with the name of one that this node proposed")
     return DecodedEntry(data, batch.commands, batch)
@@ -112,9 +112,9 @@ class DecodedEntries:
 
     def put(self, index: int, entry: DecodedEntry) -> None:
         """Cache ``entry`` for ``index``, where the log has it or will have it unless the message is rejected."""
-        if len(self._opened) >= KEPT_MAX:  # entries that were rejected or truncated are never taken
+        if len(self._opened) >= DECODED_CACHE_MAX:  # entries that were rejected or truncated are never taken
             self._opened = {at: kept for at, kept in self._opened.items() if self._is_in_log(at, kept)}
-        if len(self._opened) < KEPT_MAX:
+        if len(self._opened) < DECODED_CACHE_MAX:
             self._opened[index] = entry
 
     def _is_in_log(self, index: int, kept: DecodedEntry) -> bool:
@@ -148,8 +148,8 @@ def _next_members(data: bytes, before: Members | None) -> Members:
     return members
 
 
-def _commands(sealed: Sealed, horizon_ms_max: int) -> Sequence[Command]:
-    decides = plain_decides(sealed.rows) if len(sealed.rows) >= _COLUMNS_FROM else None
+def _validate_commands(sealed: Sealed, horizon_ms_max: int) -> Sequence[Command]:
+    decides = plain_decides(sealed.rows) if len(sealed.rows) >= _COLUMNAR_COMMANDS_MIN else None
     if decides is not None:
         return decides
     try:
@@ -168,7 +168,7 @@ def _refuse(what: str) -> NoReturn:
     ) from None
 
 
-class MembersInLog:
+class MembershipHistory:
     """The current and earlier memberships in the log.
 
     ``members`` is the membership at ``applied_index``, and ``entries`` is the log after that index. For ``from_peer``,
@@ -182,12 +182,12 @@ class MembersInLog:
         self, members: Members | None, applied_index: int, entries: Iterable[Entry], *, from_peer: bool
     ) -> None:
         self._sets: list[tuple[int, CurrentMembers]] = []  # (term, set)
-        self._oldest(CurrentMembers(members, applied_index, from_peer and members is not None))
+        self._reset_to(CurrentMembers(members, applied_index, from_peer and members is not None))
         for data, index, term in entries:
             if data[:1] == MEMBERS:
                 self.add(index, term, members_in(data))
 
-    def _oldest(self, in_force: CurrentMembers) -> None:
+    def _reset_to(self, in_force: CurrentMembers) -> None:
         self._sets = [(0, in_force)]
         self.newest = in_force
         """The membership that the engine must use."""
@@ -207,20 +207,20 @@ class MembersInLog:
         self.newest = CurrentMembers(members, index)
         self._sets.append((term, self.newest))
 
-    def truncated(self, log: Log) -> None:
+    def drop_truncated(self, log: Log) -> None:
         """Drop the memberships that were truncated from ``log``. The oldest one is applied and always stays."""
         while len(self._sets) > 1 and log.term_at(self.newest.at) != self._sets[-1][0]:
             self._sets.pop()
             self.newest = self._sets[-1][1]
 
-    def compacted(self, applied_index: int) -> None:
+    def drop_superseded(self, applied_index: int) -> None:
         """Drop the memberships that were superseded at or before ``applied_index``."""
         while len(self._sets) > 1 and self._sets[1][1].at <= applied_index:
             del self._sets[0]
 
     def reset(self, members: Members | None, index: int) -> None:
         """Restart from the membership of a snapshot installed at ``index``."""
-        self._oldest(CurrentMembers(members, index))
+        self._reset_to(CurrentMembers(members, index))
 
 
 def members_in(data: bytes) -> Members:

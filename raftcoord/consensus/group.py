@@ -39,7 +39,7 @@ from raftcoord.consensus.engine import (
 from raftcoord.consensus.entries import (
     DecodedEntries,
     DecodedEntry,
-    MembersInLog,
+    MembershipHistory,
     acceptable,
     decode_logged,
     members_in,
@@ -61,13 +61,13 @@ MembersDone = Callable[[Members | RaftcoordError], None]
 STORE_DELAY: Final = 0.5
 """How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
-STORE_SOON: Final = 0.05
+URGENT_STORE_DELAY_S: Final = 0.05
 """The shorter storage delay (s), used while a listing is waiting and for tables other than decisions.
 
 A node that restarts without a quorum applies nothing, so it has only the cluster id and members that it stored.
 """
 
-STORE_DECISIONS: Final = 512
+UNSTORED_DECISIONS_MAX: Final = 512
 """The number of applied decisions that may wait. Storing many at once writes each page of the ledger once instead of
 many times.
 """
@@ -91,7 +91,7 @@ def log_of(stored: Stored) -> StoredLog:
     return StoredLog(stored.log, stored.term, stored.vote, stored.applied_index)
 
 
-def start_of(stored: Stored) -> Start:
+def load_initial_state(stored: Stored) -> Start:
     """Return the group's initial state from ``stored``.
 
     The members that another node reported are used only if the ledger has none.
@@ -131,7 +131,7 @@ class Group:
         self.boot = boot
         self.applied_index, self.applied_term = start.applied
         after = engine.log.between(self.applied_index, engine.log.last_index)
-        self._sets = MembersInLog(start.members, self.applied_index, after, from_peer=start.from_peer)
+        self._sets = MembershipHistory(start.members, self.applied_index, after, from_peer=start.from_peer)
         for in_force in self._sets.in_order:  # if this node is not in the latest membership, an earlier one has its id
             engine.follow(in_force)
         self._leaving: Collection[int] = ()
@@ -149,7 +149,7 @@ class Group:
         self._stored_at = now
         self._stored_index = self._storing_index = self.applied_index
         self._unstored = self.ledger.changed_count  # updated when entries are applied, and not in every step
-        self._store_delay = STORE_SOON
+        self._store_delay = URGENT_STORE_DELAY_S
 
     @property
     def node(self) -> int:
@@ -178,7 +178,7 @@ class Group:
         return bool(self.proposals.gathering or self._forwarded) or self.raft.can_commit
 
     @property
-    def is_at_rest(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the group is idle: a leader is known, and no proposal, urgent write or change is pending."""
         is_urgent = self._unstored and self._store_delay < STORE_DELAY
         return not (self.proposals.open or is_urgent or self._leaving or self._changing) and (
@@ -217,12 +217,12 @@ class Group:
         self.raft.follow(self._sets.newest)
         self._changing = (index, term, deadline, done)
 
-    def leave(self, told: Collection[int], until: float = math.inf) -> None:
-        """Start transferring leadership to an up-to-date peer in ``told``, and stop appending entries.
+    def leave(self, notified: Collection[int], until: float = math.inf) -> None:
+        """Start transferring leadership to an up-to-date peer in ``notified``, and stop appending entries.
 
         If the transfer has not succeeded by the monotonic time ``until`` (s), this node continues as the leader.
         """
-        self._leaving, self._leaving_until = told, until
+        self._leaving, self._leaving_until = notified, until
 
     # -- links and messages ---------------------------------------------------------------------------------------
 
@@ -254,12 +254,12 @@ class Group:
             return
         sets = self._decoded.open(new_entries, self.proposals, self._horizon_ms_max(), self._sets.before)
         self.raft.receive(sender, message, now)
-        self._follow_log(sets)
+        self._update_members(sets)
 
-    def _follow_log(self, arrived: list[tuple[int, int, Members]]) -> None:
+    def _update_members(self, arrived: list[tuple[int, int, Members]]) -> None:
         """Update the members after the engine has truncated and appended, or rejected the message."""
         before = self._sets.newest
-        self._sets.truncated(self.log)
+        self._sets.drop_truncated(self.log)
         for index, term, members in arrived:
             if self.log.term_at(index) == term:
                 self._sets.add(index, term, members)
@@ -277,7 +277,7 @@ class Group:
             self._leaving = ()
         if self._leaving and self.raft.is_leader:
             self.raft.resign(now, self._leaving)
-        forwards = self._place()
+        forwards = self._dispatch_batches()
         self._append_forwarded()  # after this node's own proposals; see ``propose``
         ready = self.raft.step(now, congested)
         return ready._replace(at_once=forwards + ready.at_once) if forwards else ready
@@ -295,7 +295,7 @@ class Group:
     def expire(self, now: float) -> None:
         """Fail timed-out requests (H14). This is also called during a sync, because the disk may stall."""
         if self._changing is not None and self._changing[2] <= now:
-            self._changed(NotKnown())
+            self._finish_membership_change(NotKnown())
         if self.proposals.earliest <= now:
             self.proposals.expire(now)
 
@@ -309,7 +309,7 @@ class Group:
         check(not self.log.dirty, "the ledger overtook the log")
         drop_before = self.raft.compact(self.applied_index, has_room=self._has_room)
         if drop_before is not None:
-            self._sets.compacted(self.applied_index)
+            self._sets.drop_superseded(self.applied_index)
         applied = (self.applied_index, self.applied_term)
         self._unstored, self._store_delay, self._storing_index = 0, STORE_DELAY, self.applied_index
         changes = self.ledger.take_changes()
@@ -319,7 +319,7 @@ class Group:
         """Store the waiting changes early. Returns the ``stored_index`` at which the disk has all applied changes."""
         if not self._unstored:
             return self._storing_index
-        self._store_delay = STORE_SOON
+        self._store_delay = URGENT_STORE_DELAY_S
         return self.applied_index
 
     def stored(self, write: Write, now: float) -> None:
@@ -356,7 +356,7 @@ class Group:
         self.ledger = ledger
         self.applied_index, self.applied_term = index, term
         self._stored_index = index
-        self._unstored, self._store_delay = ledger.changed_count, STORE_SOON
+        self._unstored, self._store_delay = ledger.changed_count, URGENT_STORE_DELAY_S
         self.proposals.hand_over_again()
         self.raft.installed(index, term)
         self._sets.reset(ledger.members, index)
@@ -368,7 +368,7 @@ class Group:
 
     def fail_all(self, error: Unavailable) -> None:
         """Fail all pending requests: with ``error`` if they were never sent to a leader, otherwise with NotKnown."""
-        self._changed(NotKnown())
+        self._finish_membership_change(NotKnown())
         self.proposals.fail_all(error)
 
     def ledger_is_overdue(self, now: float) -> bool:
@@ -378,11 +378,11 @@ class Group:
     def _ledger_is_due(self, now: float, patience: int = 1) -> bool:
         return (
             (self._unstored > 0 and now - self._stored_at >= self._store_delay * patience)
-            or self._unstored >= STORE_DECISIONS * patience
+            or self._unstored >= UNSTORED_DECISIONS_MAX * patience
             or self.applied_index - self._stored_index >= self._slack * patience
         )
 
-    def _place(self) -> list[tuple[int, Message]]:
+    def _dispatch_batches(self) -> list[tuple[int, Message]]:
         """Send each batch to the current leader, unless it was already sent over this connection."""
         leader = self.reachable_leader
         if leader is None or (self._leaving and self.raft.is_leader):
@@ -429,18 +429,18 @@ class Group:
     def _apply_entry(self, data: bytes, term: int, index: int) -> None:
         entry = self._decoded.take(index, data) or decode_logged(data, self.proposals)
         if not self.ledger.changes_only_decisions(entry.commands):
-            self._store_delay = STORE_SOON
+            self._store_delay = URGENT_STORE_DELAY_S
         results = self.ledger.apply_all(entry.commands, term, index)
         if entry.batch is not None:
             self.proposals.applied(entry.batch, results, term, index)
 
     def _apply_members(self, members: Members, term: int, index: int) -> None:
         self.ledger.change_members(members)
-        self._store_delay = STORE_SOON
+        self._store_delay = URGENT_STORE_DELAY_S
         if self._changing is not None and self._changing[0] <= index:
-            self._changed(members if self._changing[:2] == (index, term) else NotKnown())
+            self._finish_membership_change(members if self._changing[:2] == (index, term) else NotKnown())
 
-    def _changed(self, answer: Members | RaftcoordError) -> None:
+    def _finish_membership_change(self, answer: Members | RaftcoordError) -> None:
         changing, self._changing = self._changing, None
         if changing is not None:
             changing[3](answer)

@@ -27,13 +27,13 @@ from raftcoord.telemetry.events import Applied, Applying, Observers, Sending, Sy
 
 _NEVER: Final = float("inf")
 
-_REST_BEATS: Final = 8
+_IDLE_TICKS: Final = 8
 """The number of ticks between iterations while the group is idle."""
 
-_TIMER_S: Final = 0.0005
+_TIMER_SLACK_S: Final = 0.0005
 """Slack added to timers (s), so that the event loop's millisecond rounding never fires them early."""
 
-_SMALL_BYTES: Final = 64 << 10
+_INLINE_WRITE_BYTES_MAX: Final = 64 << 10
 """Maximum size of a write that may run in the event loop: about 1,000 decisions, which sync almost as fast as one."""
 
 
@@ -145,7 +145,7 @@ class Host:
         """Schedule an iteration as soon as possible."""
         if not self._scheduled and not self.busy and self.running:
             self._scheduled = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._run_iteration)
 
     def beat(self) -> None:
         """Schedule an iteration if one is due. During a write the group cannot step, so only enforce deadlines."""
@@ -157,7 +157,7 @@ class Host:
                 self._owner.expire(now)
             except Exception as error:
                 self.halt(error)
-        elif now >= self._next_turn_at:
+        elif now >= self._next_iteration_at:
             self.wake()
         if not self._scheduled:  # otherwise the iteration sets the timer
             self._set_timer(now)
@@ -172,17 +172,17 @@ class Host:
         """Schedule ``beat`` for the next due iteration, unless an earlier timer is already set."""
         if not self.running:
             return
-        at = now + self._beat_s if self.busy else self._next_turn_at
+        at = now + self._beat_s if self.busy else self._next_iteration_at
         if self._timer is not None:
             if self._timer_at <= at:
                 return
             self._timer.cancel()
-        self._timer, self._timer_at = self._loop.call_at(at + _TIMER_S, self.beat), at
+        self._timer, self._timer_at = self._loop.call_at(at + _TIMER_SLACK_S, self.beat), at
 
     @property
-    def _next_turn_at(self) -> float:
+    def _next_iteration_at(self) -> float:
         """The time of the next iteration if no input arrives."""
-        beats = _REST_BEATS if self.group.is_at_rest else 1
+        beats = _IDLE_TICKS if self.group.is_idle else 1
         regular_at, due_at = self._stepped_at + beats * self._beat_s, self.group.raft.due_at
         return due_at if self._stepped_at < due_at < regular_at else regular_at
 
@@ -197,7 +197,7 @@ class Host:
 
     # -- step -----------------------------------------------------------------------------------------------------
 
-    def _turn(self) -> None:
+    def _run_iteration(self) -> None:
         self._scheduled = False
         if self.busy or not self.running:
             self._set_timer(self._loop.time())
@@ -264,8 +264,8 @@ class Host:
             self._events.tell(Syncing())
         store = partial(self._runner.timed, partial(self._write, write))
         flush = partial(self._flush, ready, write, is_applied)
-        if not self._runner.is_quick or sum(len(entry.data) for entry in write.append) > _SMALL_BYTES:
-            self._write_elsewhere(store, flush)
+        if not self._runner.is_quick or sum(len(entry.data) for entry in write.append) > _INLINE_WRITE_BYTES_MAX:
+            self._write_in_thread(store, flush)
         else:
             store()
             flush(self._loop.time())
@@ -281,12 +281,12 @@ class Host:
         if not is_applied:
             self._apply(now)
 
-    def _write_elsewhere(self, store: Callable[[], Any], then: Callable[[float], None]) -> None:
+    def _write_in_thread(self, store: Callable[[], Any], then: Callable[[float], None]) -> None:
         self.busy = True
-        self._runner.run(store, lambda _, error: self._written(then, error))
+        self._runner.run(store, lambda _, error: self._on_write_done(then, error))
 
-    def _written(self, then: Callable[[float], None], error: BaseException | None) -> None:
-        self._free()
+    def _on_write_done(self, then: Callable[[float], None], error: BaseException | None) -> None:
+        self._mark_idle()
         if not self.running:
             return
         try:
@@ -294,7 +294,7 @@ class Host:
                 raise error
             then(self._loop.time())
             if self._inbox or self._owner.has_work or self._has_work:
-                self._turn()
+                self._run_iteration()
             else:
                 self._store_ledger(self._loop.time())
                 self._set_timer(self._loop.time())
@@ -305,24 +305,24 @@ class Host:
         """Store the ledger changes that are due. This happens when no client and no peer waits for the disk."""
         write = self.group.ledger_write(now)
         if write is not None:
-            self._write_elsewhere(partial(self._write, write), partial(self.group.stored, write))
+            self._write_in_thread(partial(self._write, write), partial(self.group.stored, write))
 
     # -- disk jobs ------------------------------------------------------------------------------------------------
 
     def _run(self, disk_job: DiskJob) -> None:
         self.busy = True
-        self._runner.run(disk_job.work, lambda result, error: self._returned(disk_job, result, error))
+        self._runner.run(disk_job.work, lambda result, error: self._on_job_done(disk_job, result, error))
 
-    def _returned(self, disk_job: DiskJob, result: Any, error: BaseException | None) -> None:
-        self._free()
+    def _on_job_done(self, disk_job: DiskJob, result: Any, error: BaseException | None) -> None:
+        self._mark_idle()
         if not self.running:
             return
         try:
             disk_job.done(result, error)
         except Exception as caught:
             self.halt(caught)
-        self._turn()
+        self._run_iteration()
 
-    def _free(self) -> None:
+    def _mark_idle(self) -> None:
         self.busy = False
         self._idle.set()

@@ -47,14 +47,14 @@ from raftcoord.errors import ConfigError, NoMember
 from raftcoord.storage.node_db import Stored
 from raftcoord.types import NodeName, checked_name, is_identity
 
-NON_MEMBER_S: Final = 5.0
+NON_MEMBER_TTL_S: Final = 5.0
 """How long a disconnected non-member still counts as present (s). A running node redials within a second."""
 
-CONFIRMED: Final = 2
+CONFIRMED_EPOCH: Final = 2
 """The epoch at which the first leader confirms the founding members."""
 
 
-class PlaceInFile(NamedTuple):
+class ConfiguredNode(NamedTuple):
     """A node in cluster.yaml: its addresses, and the id that it gets if the cluster is founded from this file."""
 
     id: int
@@ -99,8 +99,8 @@ def parse_introduction(details: Mapping[str, Any]) -> Introduction:
     if (
         not is_identity(identity)
         or not isinstance(knows, str)
-        or not _is_texts(names, limits.MEMBERS_MAX, limits.NAME_LENGTH_MAX)
-        or not _is_texts(addresses, 2, limits.ADDRESS_LENGTH_MAX)
+        or not _is_string_list(names, limits.MEMBERS_MAX, limits.NAME_LENGTH_MAX)
+        or not _is_string_list(addresses, 2, limits.ADDRESS_LENGTH_MAX)
         or len(addresses) != 2  # type: ignore[arg-type]
         or (rows is not None and members is None)
     ):
@@ -112,7 +112,7 @@ def parse_introduction(details: Mapping[str, Any]) -> Introduction:
     return Introduction(checked, identity, knows, tuple(names), members, peer, client)  # type: ignore[arg-type]
 
 
-def _is_texts(value: object, most: int, length: int) -> bool:
+def _is_string_list(value: object, most: int, length: int) -> bool:
     return (
         isinstance(value, list | tuple)
         and len(value) <= most
@@ -120,7 +120,7 @@ def _is_texts(value: object, most: int, length: int) -> bool:
     )
 
 
-def not_taken_over(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> str:
+def find_legacy_data_conflict(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> str:
     """Return an error message if cluster.yaml conflicts with data that predates stored memberships, otherwise "".
 
     The node's votes and acknowledgements were counted against the membership of that time, which it can reconstruct
@@ -156,7 +156,7 @@ class Identities:
         self,
         own: str,
         name: NodeName,
-        file: Mapping[NodeName, PlaceInFile],
+        file: Mapping[NodeName, ConfiguredNode],
         known: Mapping[str, str],
         members: Members | None,
         joined: Members | None = None,
@@ -184,7 +184,7 @@ class Identities:
         """The latest membership that is applied here."""
         self.reported: Members | None = None
         """A membership newer than ``members``, reported by a peer or truncated from the log."""
-        self._keep_later(joined)
+        self._record_if_newer(joined)
 
     # -- taking part ----------------------------------------------------------------------------------------------
 
@@ -209,12 +209,12 @@ class Identities:
         return self.reported if self.members is None else None
 
     @property
-    def has_news(self) -> bool:
+    def has_pending_changes(self) -> bool:
         """Whether there is data to store, or this node can now found the cluster."""
         return bool(self._unsaved) or self.invitation is not None or (self.members is None and not self.waiting_for)
 
     @property
-    def contradiction(self) -> str:
+    def config_conflict(self) -> str:
         """An error message that blocks startup if cluster.yaml was edited to change the members, otherwise ""."""
         newest = self.reported or self.members
         if newest is None or set(newest.names) == set(self._file) or self.file_is_old:
@@ -242,12 +242,12 @@ class Identities:
         before, reported = self.members, self.reported
         self.members, self.reported, self.applied = members, None, applied
         for later in (before, reported):
-            self._keep_later(later)
+            self._record_if_newer(later)
         for name, (_, non_member) in tuple(self._non_members.items()):
             if members.with_identity(non_member.identity) is not None:
                 del self._non_members[name]
 
-    def _keep_later(self, members: Members | None) -> None:
+    def _record_if_newer(self, members: Members | None) -> None:
         newest = self.reported or self.members
         if members is not None and (newest is None or members.epoch > newest.epoch):
             self.reported = members
@@ -277,13 +277,13 @@ class Identities:
         }
 
     @property
-    def to_dial(self) -> dict[NodeName, str]:
+    def peer_addresses(self) -> dict[NodeName, str]:
         """The address of every other node: the one in cluster.yaml, or else the one that it has reported last."""
         if self.members is None:
             return {name: place.peer for name, place in self._file.items() if name != self.name}
         return {
             member.name: self._file[member.name].peer if member.name in self._file else self.addresses_of(member).peer
-            for member in self._all()
+            for member in self._iter_members()
             if member.name != self.name
         }
 
@@ -293,19 +293,21 @@ class Identities:
         known = MemberAddresses(place.peer, place.client, member.identity == self.own)
         return self.advertised.get(member.identity, known)
 
-    def note_addresses(self, said: Introduction) -> None:
+    def note_addresses(self, intro: Introduction) -> None:
         """Remember the addresses of a peer that has passed all checks."""
-        addresses = MemberAddresses(said.peer, said.client, True)
-        if self.advertised.get(said.identity) != addresses:
-            kept = {key: each for key, each in self.advertised.items() if self.members is None or self._member(key)}
-            self.advertised = {**kept, said.identity: addresses}
+        addresses = MemberAddresses(intro.peer, intro.client, True)
+        if self.advertised.get(intro.identity) != addresses:
+            kept = {
+                key: each for key, each in self.advertised.items() if self.members is None or self._find_member(key)
+            }
+            self.advertised = {**kept, intro.identity: addresses}
             self._on_change()
 
     def id_of(self, name: NodeName, identity: str) -> int | None:
         """Return the id of the peer with this name and identity, or None if it is not a member."""
         if self.members is None:
             return self._file[name].id if self._known_identity(name) == identity else None
-        member = self._member(identity)
+        member = self._find_member(identity)
         return None if member is None or member.name != name else member.id
 
     def known(self, name: NodeName, identity: str = "") -> str:
@@ -316,7 +318,7 @@ class Identities:
         if self.members is not None:
             if identity and self.id_of(name, identity) is not None:
                 return identity
-            named = [member for member in self._all() if member.name == name]
+            named = [member for member in self._iter_members() if member.name == name]
             return max(named).identity if named else ""
         return "" if name in self._unsaved else self._known.get(name, "")
 
@@ -326,107 +328,107 @@ class Identities:
         A node that still runs retries every second.
         """
         non_member = self.non_members().get(NodeName(name))
-        return None if non_member is None or self._member(non_member.identity) is not None else non_member
+        return None if non_member is None or self._find_member(non_member.identity) is not None else non_member
 
     def non_members(self, linked: Collection[str] = ()) -> dict[NodeName, NonMember]:
         """Return the running nodes that the local log does not list as members, keyed by name. ``linked`` holds the
         identities of the connected peers.
         """
-        since = self._now() - NON_MEMBER_S
+        since = self._now() - NON_MEMBER_TTL_S
         return {name: one for name, (at, one) in self._non_members.items() if at >= since or one.identity in linked}
 
-    def check(self, said: Introduction) -> None:
+    def check(self, intro: Introduction) -> None:
         """Check and record a peer by its hello. Raises ConfigError if it is rejected."""
-        if said.identity == self.own:
+        if intro.identity == self.own:
             raise ConfigError(
                 f"another process uses a copy of the data of node {self.name} ({self.own[:8]}); stop one of the two, "
                 "and give each node its own data directory"
             )
         if self.members is None:
-            self._check_by_file(said)
+            self._check_by_file(intro)
         else:
-            self._check_by_members(said, self.members)
+            self._check_by_members(intro, self.members)
 
-    def _check_by_file(self, said: Introduction) -> None:
-        name = said.name
-        if said.members is not None and said.members.epoch > 1:
-            own = said.members.with_identity(self.own)
+    def _check_by_file(self, intro: Introduction) -> None:
+        name = intro.name
+        if intro.members is not None and intro.members.epoch > 1:
+            own = intro.members.with_identity(self.own)
             if own is None:
-                raise self._not_in(said.members)
-            if said.members.epoch > CONFIRMED or not own.voter:
-                if self.reported is None or said.members.epoch > self.reported.epoch:
-                    self.reported = said.members
+                raise self._make_exclusion_error(intro.members)
+            if intro.members.epoch > CONFIRMED_EPOCH or not own.voter:
+                if self.reported is None or intro.members.epoch > self.reported.epoch:
+                    self.reported = intro.members
                     self._on_change()
                 return
         if not self._may_found:
             raise ConfigError(f"neither node {name} nor node {self.name} has the data of the cluster")
-        if set(said.names) != set(self._file) or name not in self._others:
+        if set(intro.names) != set(self._file) or name not in self._others:
             raise ConfigError(
-                f"node {name} was started for the nodes {', '.join(said.names)}, and node {self.name} for "
+                f"node {name} was started for the nodes {', '.join(intro.names)}, and node {self.name} for "
                 f"{', '.join(sorted(self._file))}; use the same cluster.yaml on every node"
             )
         known = self._known_identity(name)
         if not known:
-            self._unsaved[name] = said.identity
+            self._unsaved[name] = intro.identity
             self._on_change()
-        elif known != said.identity:
+        elif known != intro.identity:
             way = "restore its data directory, or create the cluster again from empty ones"
-            raise _wrong_identity(name, said.identity, known, way)
+            raise _make_identity_error(name, intro.identity, known, way)
 
-    def _check_by_members(self, said: Introduction, members: Members) -> None:
-        if members.with_identity(said.identity) is None:
-            self._remember_non_member(said)
-        if self._member(said.identity) is None and not self._accept_reported_members(said):
-            member = members.named(said.name)
+    def _check_by_members(self, intro: Introduction, members: Members) -> None:
+        if members.with_identity(intro.identity) is None:
+            self._remember_non_member(intro)
+        if self._find_member(intro.identity) is None and not self._accept_reported_members(intro):
+            member = members.named(intro.name)
             if member is not None:
-                raise _wrong_identity(said.name, said.identity, member.identity, _remedy(said.name))
-            raise _no_member(said.name, members)
-        self._accept_reported_members(said)
-        member = self._member(said.identity)
-        if member is None or member.name != said.name:
+                raise _make_identity_error(intro.name, intro.identity, member.identity, _suggest_remedy(intro.name))
+            raise _make_no_member_error(intro.name, members)
+        self._accept_reported_members(intro)
+        member = self._find_member(intro.identity)
+        if member is None or member.name != intro.name:
             raise ConfigError(
-                f"node {said.name} uses the data of another node ({said.identity[:8]}); give each node "
+                f"node {intro.name} uses the data of another node ({intro.identity[:8]}); give each node "
                 "its own directory"
             )
 
-    def _accept_reported_members(self, said: Introduction) -> bool:
+    def _accept_reported_members(self, intro: Introduction) -> bool:
         """Adopt a newer membership from a hello if the peer may report it. Returns whether it was adopted."""
         newest = self.reported or self.members
-        later = said.members is not None and newest is not None and said.members.epoch > newest.epoch
-        if not later or said.members is None or said.members.with_identity(said.identity) is None:
+        later = intro.members is not None and newest is not None and intro.members.epoch > newest.epoch
+        if not later or intro.members is None or intro.members.with_identity(intro.identity) is None:
             return False
-        if said.members.with_identity(self.own) is None and self._member(said.identity) is None:
+        if intro.members.with_identity(self.own) is None and self._find_member(intro.identity) is None:
             return False
-        self.reported = said.members
+        self.reported = intro.members
         self._on_change()
         return True
 
-    def know_each_other(self, said: Introduction, told: str) -> bool:
+    def know_each_other(self, intro: Introduction, told: str) -> bool:
         """Return whether both nodes have stored and confirmed each other's identity. ``told`` is the peer's identity as
         we reported it.
         """
-        return told == said.identity == self.known(said.name, said.identity) and said.knows == self.own
+        return told == intro.identity == self.known(intro.name, intro.identity) and intro.knows == self.own
 
-    def _not_in(self, members: Members) -> ConfigError:
+    def _make_exclusion_error(self, members: Members) -> ConfigError:
         member = members.named(self.name)
         if member is not None:
-            return _wrong_identity(self.name, self.own, member.identity, _remedy(self.name))
-        return _no_member(self.name, members)
+            return _make_identity_error(self.name, self.own, member.identity, _suggest_remedy(self.name))
+        return _make_no_member_error(self.name, members)
 
-    def _remember_non_member(self, said: Introduction) -> None:
-        if said.name not in self._non_members and len(self._non_members) >= limits.MEMBERS_MAX:
+    def _remember_non_member(self, intro: Introduction) -> None:
+        if intro.name not in self._non_members and len(self._non_members) >= limits.MEMBERS_MAX:
             del self._non_members[next(iter(self._non_members))]
-        self._non_members[said.name] = (self._now(), NonMember(said.identity, said.peer, said.client))
+        self._non_members[intro.name] = (self._now(), NonMember(intro.identity, intro.peer, intro.client))
 
     def _known_identity(self, name: NodeName) -> str:
         return self._unsaved.get(name) or self._known.get(name, "")
 
-    def _all(self) -> Iterator[Member]:
+    def _iter_members(self) -> Iterator[Member]:
         for members in (self.members, self.applied, self.reported):
             if members is not None:
                 yield from members.members
 
-    def _member(self, identity: str) -> Member | None:
+    def _find_member(self, identity: str) -> Member | None:
         """Return the member with ``identity``. Newer memberships take precedence: a local id may be uncommitted."""
         sets = (self.reported, self.members, self.applied)
         return next((member for each in sets if each is not None if (member := each.with_identity(identity))), None)
@@ -438,7 +440,7 @@ class Identities:
         """The identities that must be stored before they are used."""
         return dict(self._unsaved)
 
-    def saved(self, stored: Mapping[NodeName, str]) -> None:
+    def mark_saved(self, stored: Mapping[NodeName, str]) -> None:
         """Record that these identities have been stored."""
         for name, identity in stored.items():
             self._known[name] = identity
@@ -446,17 +448,17 @@ class Identities:
                 del self._unsaved[name]
 
 
-def _wrong_identity(name: NodeName, identity: str, known: str, way: str) -> ConfigError:
+def _make_identity_error(name: NodeName, identity: str, known: str, way: str) -> ConfigError:
     return ConfigError(
         f"node {name} was wiped or replaced: its identity is {identity[:8]}, and {known[:8]} was expected; {way}"
     )
 
 
-def _remedy(name: NodeName) -> str:
+def _suggest_remedy(name: NodeName) -> str:
     return f"if its data is lost, run `raftcoord node replace {name}`; otherwise restore its data directory"
 
 
-def _no_member(name: NodeName, members: Members) -> NoMember:
+def _make_no_member_error(name: NodeName, members: Members) -> NoMember:
     gone = "is no longer a member" if any(name in names for names in members.past) else "is no member"
     return NoMember(
         f"node {name} {gone} of this cluster, whose members are {', '.join(members.names)}; to add it, run "

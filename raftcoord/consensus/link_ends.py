@@ -35,7 +35,7 @@ class Inbound:
         """Whether an ``ALIVE`` request is open."""
         self.is_alive = False
         """Whether the peer has answered the last ``ALIVE`` request."""
-        self._heard = False
+        self._is_confirmed = False
         self._conn: Connection | None = None
 
     def on_open(self, conn: Connection) -> None:
@@ -46,10 +46,10 @@ class Inbound:
         if role != ROLE:
             raise ConfigError(f"this is the peer port, which is for nodes; a {role[:20]} uses the client port")
         if conn.is_secured:
-            _check_proven(conn, details.get("node"))
-        said, self._heard = self._peers.check_hello(self, details)
-        self.name, self.identity, self._conn = said.name, said.identity, conn
-        return self._peers.introduce(said.name, said.identity)
+            _check_certificate(conn, details.get("node"))
+        intro, self._is_confirmed = self._peers.check_hello(self, details)
+        self.name, self.identity, self._conn = intro.name, intro.identity, conn
+        return self._peers.introduce(intro.name, intro.identity)
 
     @property
     def is_open(self) -> bool:
@@ -61,7 +61,7 @@ class Inbound:
         if self._conn is not None:
             self._conn.fault(why)
 
-    async def answers(self, within_s: float) -> bool:
+    async def probe(self, within_s: float) -> bool:
         """Probe the dialing node, and return whether it responds within ``within_s``."""
         if self._conn is None:
             return False
@@ -73,20 +73,22 @@ class Inbound:
 
     def hang_up(self, why: str) -> None:
         """Close the connection, and process nothing more from it."""
-        self._heard = False
+        self._is_confirmed = False
         if self._conn is not None:
             self._conn.close(why)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         """Handle a snapshot transfer request."""
-        self._must_be_heard()
+        self._check_confirmed()
         if method not in ("copy_begin", "copy_chunk", "copy_end"):
             raise RemoteProtocolError(f"the request {method[:60]!r} on the peer port")
-        self._peers.copy_step(self, method, params, lambda ok: None if conn.closed else conn.reply(request_id, ok))
+        self._peers.forward_snapshot_request(
+            self, method, params, lambda ok: None if conn.closed else conn.reply(request_id, ok)
+        )
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
         """Handle a batch of Raft messages."""
-        self._must_be_heard()
+        self._check_confirmed()
         match method, params:
             case "raft", [list(rows), int(wall_ms)] if type(wall_ms) is int and abs(wall_ms) <= limits.TIME_MS_MAX:
                 self._peers.receive(self, rows, wall_ms)
@@ -97,12 +99,12 @@ class Inbound:
         """Implement ``Handler.on_closed``."""
         self._peers.inbound_closed(self)
 
-    def _must_be_heard(self) -> None:
-        if not self._heard:
+    def _check_confirmed(self) -> None:
+        if not self._is_confirmed:
             raise RemoteProtocolError("a message of a peer before both ends have each other's identity on disk")
 
 
-def _check_proven(conn: Connection, name: object) -> None:
+def _check_certificate(conn: Connection, name: object) -> None:
     """Raise NotTrusted unless the certificate belongs to the node ``name``."""
     principal = conn.principal
     if principal != (Role.NODE, name):

@@ -15,7 +15,7 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from raftcoord.consensus.group import Group, MembersDone
-from raftcoord.consensus.identity import CONFIRMED, Identities, NonMember
+from raftcoord.consensus.identity import CONFIRMED_EPOCH, Identities, NonMember
 from raftcoord.consensus.peers import Peers
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.errors import LocalProtocolError, NotYet, Unavailable, broken
@@ -35,7 +35,7 @@ class LeaderView(NamedTuple):
     non_members: Mapping[NodeName, NonMember]
 
 
-def planned(step: str, name: NodeName, members: Members, seen: LeaderView) -> Members:
+def plan_change(step: str, name: NodeName, members: Members, view: LeaderView) -> Members:
     """Return the members after ``step`` ("add", "remove" or "replace") of the node ``name``.
 
     Returns ``members`` itself if that is already done. Raises LocalProtocolError if the step makes no sense, and
@@ -43,26 +43,26 @@ def planned(step: str, name: NodeName, members: Members, seen: LeaderView) -> Me
     """
     match step:
         case "add":
-            return _added(name, members, seen)
+            return _plan_add(name, members, view)
         case "remove":
             if members.named(name) is None and any(name in names for names in members.past):
                 return members
-            return _with_a_majority(members.removed(name), step, name, seen)
+            return _require_majority(members.removed(name), step, name, view)
         case "replace":
-            after = _replaced(name, members, seen)
-            return after if after is members else _with_a_majority(after, step, name, seen)
+            after = _plan_replace(name, members, view)
+            return after if after is members else _require_majority(after, step, name, view)
     broken(f"the members would take the step {step!r}")
 
 
-def _added(name: NodeName, members: Members, seen: LeaderView) -> Members:
-    member, non_member = members.named(name), seen.non_members.get(name)
+def _plan_add(name: NodeName, members: Members, view: LeaderView) -> Members:
+    member, non_member = members.named(name), view.non_members.get(name)
     if member is None:
         if non_member is None:
-            raise NotYet(_not_seen(name, "add"))
+            raise NotYet(_describe_missing_node(name, "add"))
         return members.added(name, *non_member)
     if non_member is not None and non_member.identity == member.identity:
         return members
-    if non_member is not None and not member.voter and member.id not in seen.linked:
+    if non_member is not None and not member.voter and member.id not in view.linked:
         return members.replaced(
             name, *non_member
         )  # the learner was wiped again before it became a voter, so no vote depends on its data
@@ -74,24 +74,24 @@ def _added(name: NodeName, members: Members, seen: LeaderView) -> Members:
     return members
 
 
-def _replaced(name: NodeName, members: Members, seen: LeaderView) -> Members:
+def _plan_replace(name: NodeName, members: Members, view: LeaderView) -> Members:
     member = members.named(name)
     if member is None:
         return members.removed(name)  # raises the error for an unknown member
-    if member.id in seen.linked and not member.voter:
+    if member.id in view.linked and not member.voter:
         return members  # the new node, which has not caught up yet
-    if member.id == seen.own_id or member.id in seen.linked:
+    if member.id == view.own_id or member.id in view.linked:
         raise LocalProtocolError(
             f"node {name} is connected and has its data: it was replaced already, or there is nothing "
             "to replace. To give up its data, stop the node and start a new one in an empty directory"
         )
-    non_member = seen.non_members.get(name)
+    non_member = view.non_members.get(name)
     if non_member is None:
-        raise NotYet(_not_seen(name, "replace"))
+        raise NotYet(_describe_missing_node(name, "replace"))
     return members.replaced(name, *non_member)
 
 
-def _not_seen(name: NodeName, step: str) -> str:
+def _describe_missing_node(name: NodeName, step: str) -> str:
     return (
         f"the leader is not connected to a new node {name}, and nothing was changed; start it in an empty data "
         f"directory with a cluster.yaml that names the members and itself (raftcoord node start {name}), then run "
@@ -99,8 +99,8 @@ def _not_seen(name: NodeName, step: str) -> str:
     )
 
 
-def _with_a_majority(after: Members, step: str, name: NodeName, seen: LeaderView) -> Members:
-    up = after.voters & (seen.answering | {seen.own_id})
+def _require_majority(after: Members, step: str, name: NodeName, view: LeaderView) -> Members:
+    up = after.voters & (view.answering | {view.own_id})
     if len(up) * 2 <= len(after.voters):
         names = ", ".join(member.name for member in after.members if member.voter and member.id not in up)
         raise NotYet(
@@ -111,7 +111,7 @@ def _with_a_majority(after: Members, step: str, name: NodeName, seen: LeaderView
     return after
 
 
-def not_leading(name: NodeName, leader: NodeName | None) -> Unavailable:
+def not_leader_error(name: NodeName, leader: NodeName | None) -> Unavailable:
     """Return the error for a membership request sent to a node that is not the leader."""
     if leader is not None:
         return Unavailable(f"node {name} is not the leader; ask node {leader}")
@@ -146,13 +146,13 @@ class LearnerProgress:
         return now - begin <= self._patience(learner.id)
 
 
-OWN_CHANGE_S: Final = 5.0
+LEADER_CHANGE_TIMEOUT_S: Final = 5.0
 """How long a leader waits for its own change before it may propose it again (s)."""
 
-RESIGNATION: Final = 4
+LEADER_TRANSFER_VERSION: Final = 4
 """The first cluster version that supports leadership transfer."""
 
-_NO_TURN: Final = (
+_DISK_BUSY_MESSAGE: Final = (
     "this node waits for its disk, and the members were not changed; look at raftcoord status and try again"
 )
 
@@ -207,7 +207,7 @@ class MembershipChanges:
 
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed."""
-        self._refuse(now, Unavailable(_NO_TURN))
+        self._refuse(now, Unavailable(_DISK_BUSY_MESSAGE))
 
     def refuse_all(self, error: Unavailable) -> None:
         """Fail all waiting requests with ``error``."""
@@ -225,21 +225,23 @@ class MembershipChanges:
             members = group.members
             if not group.raft.is_leader or members is None:
                 leader = group.reachable_leader
-                raise not_leading(self._own, None if leader is None else self._peers.name_of(leader))
-            if members.epoch < CONFIRMED:
+                raise not_leader_error(self._own, None if leader is None else self._peers.name_of(leader))
+            if members.epoch < CONFIRMED_EPOCH:
                 raise Unavailable("the founding of this cluster is not confirmed yet; try again in a moment")
             non_members = self._identities.non_members(self._peers.linked)
             linked = frozenset(self._peers.up)  # a node that has just disconnected would still count as responsive
-            seen = LeaderView(group.node, linked, linked & group.raft.answering(now), non_members)
-            after = planned(asked.step, asked.name, members, seen)
+            view = LeaderView(group.node, linked, linked & group.raft.answering(now), non_members)
+            after = plan_change(asked.step, asked.name, members, view)
             if after is members:
                 if (
                     not group.raft.may_change_members
                 ):  # not committed yet: an operator who reads "removed" may delete the data
                     raise Unavailable("this change was proposed, and is not committed yet; try again in a moment")
                 asked.done(members)
-            elif group.node not in after.voters and (told := self._peers.supporting(RESIGNATION)):
-                group.leave(told, now + self._patience(group.node))
+            elif group.node not in after.voters and (
+                successors := self._peers.peers_supporting(LEADER_TRANSFER_VERSION)
+            ):
+                group.leave(successors, now + self._patience(group.node))
                 raise Unavailable(
                     f"node {self._own} leads, and hands leadership over before it is removed; nothing was changed yet: "
                     "try again in a moment"
@@ -253,14 +255,18 @@ class MembershipChanges:
         """On the leader, confirm the founding members or promote a learner that has caught up."""
         group = self._group()
         members, raft = group.members, group.raft
-        if members is None or (members.epoch >= CONFIRMED and members.learner is None) or not raft.may_change_members:
+        if (
+            members is None
+            or (members.epoch >= CONFIRMED_EPOCH and members.learner is None)
+            or not raft.may_change_members
+        ):
             return
         learner = members.learner
-        if members.epoch < CONFIRMED:
+        if members.epoch < CONFIRMED_EPOCH:
             step = members.confirmed()
         elif learner is not None and self._catching_up.is_done(learner, raft.match_index, group.log.last_index, now):
             step = members.promoted()
         else:
             return
         with contextlib.suppress(Unavailable):  # an operator's change is not finished yet
-            group.change_members(step, now + OWN_CHANGE_S, lambda _: None)
+            group.change_members(step, now + LEADER_CHANGE_TIMEOUT_S, lambda _: None)

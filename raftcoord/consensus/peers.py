@@ -97,7 +97,7 @@ PEER_CONNECTIONS_MAX: Final = 64
 
 log: Final = logging.getLogger("raftcoord.consensus")
 
-GROUP_BYTES = 256 << 10
+FRAME_BATCH_BYTES = 256 << 10
 """Messages to one peer share a frame up to about this many bytes of entries."""
 
 
@@ -173,7 +173,7 @@ class Peers:
         return frozenset((*self._identity.values(), *(inbound.identity for inbound in self._inbound)))
 
     async def start(self) -> None:
-        """Listen, then dial. Raises ConfigError if the port is not available."""
+        """Open the peer port, then dial the peers. Raises ConfigError if the port is not available."""
         node = self._config.node(self._name)
         here = node.listens_at(node.peer)
         self._server = await listen(
@@ -192,19 +192,19 @@ class Peers:
         """Dial the current members, and close the connections of other nodes."""
         if not self._started:
             return
-        wanted = self._identities.to_dial
+        wanted = self._identities.peer_addresses
         for name in tuple(self._dialers):
             if wanted.get(name) != self._found_at[name]:
-                self._end(name)
+                self._stop_dialer(name)
         for name, address in wanted.items():
             if name not in self._dialers:
                 self._dial(name, address)
-        self._hang_up_on_strangers()
+        self._disconnect_non_members()
         self._renumber()
 
     def _dial(self, name: NodeName, address: str) -> None:
         try:
-            dialer = self._dialer(name, address)
+            dialer = self._create_dialer(name, address)
         except ConfigError as error:  # the address came from another node, and must not halt this one
             log.error("%s: node %s cannot be dialed until cluster.yaml names it: %s", self._name, name, sanitize(error))
             return
@@ -227,13 +227,13 @@ class Peers:
             self._up[number] = name
             self._listener.on_link(number, True)
 
-    def _end(self, name: NodeName) -> None:
+    def _stop_dialer(self, name: NodeName) -> None:
         dialer = self._dialers.pop(name)
         del self._found_at[name]
-        self._down(name)
+        self._on_disconnected(name)
         task = asyncio.get_running_loop().create_task(dialer.stop("it is no longer a member"), name=f"stop {name}")
         self._working[task] = None
-        task.add_done_callback(self._worked)
+        task.add_done_callback(self._on_task_done)
 
     async def stop(self) -> None:
         """Close all connections."""
@@ -252,7 +252,7 @@ class Peers:
         for node, message in messages:
             groups.setdefault(node, []).append(wire.encode(message))
             sizes[node] = sizes.get(node, 0) + wire.size_of(message)
-            if sizes[node] > GROUP_BYTES:
+            if sizes[node] > FRAME_BATCH_BYTES:
                 self._send_group(node, groups.pop(node))
                 del sizes[node]
         for node, group in groups.items():
@@ -313,7 +313,7 @@ class Peers:
             if self._identities.id_of(inbound.name, inbound.identity) == node:
                 inbound.fault(why)
 
-    def _hang_up_on_strangers(self) -> None:
+    def _disconnect_non_members(self) -> None:
         for name, identity in tuple(self._identity.items()):
             conn = self._dialers[name].conn
             if conn is not None and self._identities.id_of(name, identity) is None:
@@ -324,17 +324,17 @@ class Peers:
 
     # -- identity -------------------------------------------------------------------------------------------------
 
-    def _dialer(self, name: NodeName, address: str) -> Dialer:
+    def _create_dialer(self, name: NodeName, address: str) -> Dialer:
         there = Address.parse(address)
         return Dialer(
             there.host,
             there.port,
             Outbound(),
             role=ROLE,
-            details=lambda: self._greeting(name),
+            details=lambda: self._build_hello(name),
             rng=self._env.rng,
-            on_up=lambda conn, hello: self._answered(name, conn, hello),
-            on_down=lambda _: self._down(name),
+            on_up=lambda conn, hello: self._on_hello_response(name, conn, hello),
+            on_down=lambda _: self._on_disconnected(name),
             on_refused=self._listener.on_refused,
             max_frame_bytes=limits.PEER_FRAME_BYTES_MAX,
             label=f"{self._name} -> {name}",
@@ -350,12 +350,12 @@ class Peers:
             "recovery": self._ledger().recovery,
             "release": list(release_of(__version__, self._ledger())),
         }
-        return self._cluster() | self._identities.introduction(to, identity) | own
+        return self._get_cluster_fields() | self._identities.introduction(to, identity) | own
 
-    def _cluster(self) -> dict[str, Any]:
+    def _get_cluster_fields(self) -> dict[str, Any]:
         return {"cluster_name": self._config.cluster, "cluster": self._ledger().cluster}
 
-    def _greeting(self, name: NodeName) -> dict[str, Any]:
+    def _build_hello(self, name: NodeName) -> dict[str, Any]:
         details = self.introduce(name)
         self._reported_identity[name] = details["knows"]
         return details
@@ -363,26 +363,26 @@ class Peers:
     def identify(self, details: dict[str, Any]) -> Introduction:
         """Return the introduction in a peer's hello. Raises ConfigError if the peer is rejected."""
         try:
-            said = parse_introduction(details)
+            intro = parse_introduction(details)
         except LocalProtocolError as error:
             raise ConfigError(f"a peer without a name: {error}; use the same cluster.yaml on every node") from None
         if details.get("boot") == self._boot:
             raise ConfigError(f"node {self._name} answers itself; check the peer addresses in cluster.yaml")
-        for key, ours in self._cluster().items():
+        for key, ours in self._get_cluster_fields().items():
             theirs = details.get(key)
             if theirs == ours or (key == "cluster" and "" in (ours, theirs)):
                 continue
             raise ConfigError(
-                f"node {said.name} belongs to another cluster ({key} {str(theirs)[:40]!r}, node {self._name} has "
+                f"node {intro.name} belongs to another cluster ({key} {str(theirs)[:40]!r}, node {self._name} has "
                 f"{ours!r}); check its cluster.yaml and its data directory"
             )
         if details.get("cluster"):
-            self._check_recovery(said.name, details)
+            self._check_recovery(intro.name, details)
         release = release_in(details.get("release"))
-        check_fits(said.name, release, release_of(__version__, self._ledger()))
-        self._identities.check(said)
-        self._releases[said.identity] = release
-        return said
+        check_fits(intro.name, release, release_of(__version__, self._ledger()))
+        self._identities.check(intro)
+        self._releases[intro.identity] = release
+        return intro
 
     def _check_recovery(self, name: NodeName, details: dict[str, Any]) -> None:
         """Raise Superseded if that node missed the latest recovery. Checked first, because only this error makes the
@@ -403,7 +403,7 @@ class Peers:
         """
         return self._releases.get(identity)
 
-    def supporting(self, version: int) -> frozenset[int]:
+    def peers_supporting(self, version: int) -> frozenset[int]:
         """Return the ids of the connected peers whose release supports the cluster ``version``."""
         releases = {number: self._releases[self._identity[name]] for number, name in self._up.items()}
         return frozenset(number for number, release in releases.items() if release.newest >= version)
@@ -413,59 +413,59 @@ class Peers:
 
         Raises ConfigError or Unavailable if the peer is rejected.
         """
-        said = self.identify(details)
+        intro = self.identify(details)
         boot = details.get("boot")
         for other in self._inbound:
-            if other.identity == said.identity and other.boot != boot:
+            if other.identity == intro.identity and other.boot != boot:
                 self._check_alive(other)
                 if other.is_alive:
                     raise ConfigError(
-                        f"two processes use the data of node {said.name} ({said.identity[:8]}), and the other one "
+                        f"two processes use the data of node {intro.name} ({intro.identity[:8]}), and the other one "
                         "responds; check which of the two is the copy (pid, machine, data_dir), stop that one, and "
                         "give it its own directory"
                     )
                 raise Unavailable(
-                    f"node {said.name} is connected already; this node checks whether that connection still responds"
+                    f"node {intro.name} is connected already; this node checks whether that connection still responds"
                 )
         self._inbound[inbound] = None
         inbound.boot = boot
-        told = self._identities.known(said.name, said.identity)  # the response will report this
-        may_send = self._identities.know_each_other(said, told)
+        told = self._identities.known(intro.name, intro.identity)  # the response will report this
+        may_send = self._identities.know_each_other(intro, told)
         if may_send:
-            self._identities.meet(said.name)
-            self._identities.note_addresses(said)
-        return said, may_send
+            self._identities.meet(intro.name)
+            self._identities.note_addresses(intro)
+        return intro, may_send
 
     def _check_alive(self, inbound: Inbound) -> None:
         """Close the connection if its peer does not respond: a machine that lost power never closes its connections."""
         if inbound.asked:
             return
         inbound.asked = True
-        task = asyncio.get_running_loop().create_task(self._ask(inbound), name=f"ask {inbound.name}")
+        task = asyncio.get_running_loop().create_task(self._probe(inbound), name=f"ask {inbound.name}")
         self._working[task] = None
-        task.add_done_callback(self._worked)
+        task.add_done_callback(self._on_task_done)
 
-    async def _ask(self, inbound: Inbound) -> None:
-        inbound.is_alive = await inbound.answers(self._silence_s + 3 * self._round_trip_s.get(inbound.name, 0.0))
+    async def _probe(self, inbound: Inbound) -> None:
+        inbound.is_alive = await inbound.probe(self._silence_s + 3 * self._round_trip_s.get(inbound.name, 0.0))
         inbound.asked = False
         if not inbound.is_alive:
             inbound.hang_up("it does not respond, and the same node has connected again")
 
-    def _worked(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._working[task]
 
     def inbound_closed(self, inbound: Inbound) -> None:
         """Stop tracking a closed inbound connection."""
         self._inbound.pop(inbound, None)
 
-    def _answered(self, name: NodeName, conn: Connection, hello: dict[str, Any]) -> None:
+    def _on_hello_response(self, name: NodeName, conn: Connection, hello: dict[str, Any]) -> None:
         if name not in self._dialers:  # its dialer was just stopped
             conn.close("it is no longer a member")
             return
         try:
-            said = self.identify(hello)
-            if said.name != name:
-                raise ConfigError(f"{said.name} answers at the address of {name}; check cluster.yaml")
+            intro = self.identify(hello)
+            if intro.name != name:
+                raise ConfigError(f"{intro.name} answers at the address of {name}; check cluster.yaml")
         except ConfigError as error:
             if self._logged_reason.get(name) != str(error):
                 self._logged_reason[name] = str(error)
@@ -473,23 +473,23 @@ class Peers:
             conn.close(str(error))
             return
         self._logged_reason.pop(name, None)
-        number = self._identities.id_of(name, said.identity)
-        if number is None or not self._identities.know_each_other(said, self._reported_identity[name]):
+        number = self._identities.id_of(name, intro.identity)
+        if number is None or not self._identities.know_each_other(intro, self._reported_identity[name]):
             conn.close(f"node {name} and this one do not have each other's identity on disk yet")
             return
         self._up[number] = name
-        self._identity[name] = said.identity
+        self._identity[name] = intro.identity
         self._identities.meet(name)
         self._listener.on_link(number, True)
-        RoundTrips(conn, partial(self._measured, name))
+        RoundTrips(conn, partial(self._on_round_trip, name))
 
-    def _measured(self, name: NodeName, round_trip_s: float) -> None:
+    def _on_round_trip(self, name: NodeName, round_trip_s: float) -> None:
         self._round_trip_s[name] = round_trip_s
         for number, up in self._up.items():
             if up == name:
                 self._listener.on_round_trip(number, round_trip_s)
 
-    def _down(self, name: NodeName) -> None:
+    def _on_disconnected(self, name: NodeName) -> None:
         self._clocks.forget(name)
         self._identity.pop(name, None)
         for number in [number for number, up in self._up.items() if up == name]:
@@ -515,7 +515,9 @@ class Peers:
         if inbound.is_open:
             self._clocks.record(inbound.name, at, wall_ms)
 
-    def copy_step(self, inbound: Inbound, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
+    def forward_snapshot_request(
+        self, inbound: Inbound, step: str, params: list[Any], reply: Callable[[Any], None]
+    ) -> None:
         """Forward a snapshot transfer request to the consensus layer."""
         node = self._identities.id_of(inbound.name, inbound.identity)
         if node is None:

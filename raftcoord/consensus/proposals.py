@@ -21,7 +21,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable, check
 
 Done = Callable[[Result | RaftcoordError], None]
-AllDone = Callable[[Sequence[Result] | RaftcoordError], None]
+BatchCallback = Callable[[Sequence[Result] | RaftcoordError], None]
 BarrierDone = Callable[[tuple[int, int] | RaftcoordError], None]
 
 NEVER: Final = float("inf")
@@ -40,7 +40,7 @@ class Proposal(NamedTuple):
     commands: Sequence[Command]
     encoded: bytes
     deadline: float
-    done: AllDone
+    done: BatchCallback
 
 
 @dataclass(slots=True)
@@ -67,7 +67,7 @@ class Batch:
             self.count + count <= limits.ENTRY_COMMANDS_MAX and self.size + size <= limits.ENTRY_BYTES_MAX
         )
 
-    def drop_late(self, now: float) -> list[Callable[[RaftcoordError], None]]:
+    def drop_expired(self, now: float) -> list[Callable[[RaftcoordError], None]]:
         """Remove timed-out proposals from an unsent batch, and return their callbacks."""
         late: list[Callable[[RaftcoordError], None]] = [each.done for each in self.proposals if each.deadline <= now]
         late += [done for at, done in self.barriers if at <= now]
@@ -75,26 +75,27 @@ class Batch:
         self.barriers = [pair for pair in self.barriers if pair[0] > now]
         self.count = sum(len(each.commands) for each in self.proposals)
         self.size = sum(len(each.encoded) for each in self.proposals)
-        self._next_deadline()
+        self._update_deadline()
         return late
 
-    def answer_late(self, now: float) -> list[Callable[[RaftcoordError], None]]:
+    def detach_expired(self, now: float) -> list[Callable[[RaftcoordError], None]]:
         """Detach and return the callbacks of timed-out proposals in a sent batch. The entry may still be applied."""
         late: list[Callable[[RaftcoordError], None]] = [each.done for each in self.proposals if each.deadline <= now]
         late += [done for at, done in self.barriers if at <= now]
         self.proposals = [
-            each._replace(deadline=NEVER, done=_answered) if each.deadline <= now else each for each in self.proposals
+            each._replace(deadline=NEVER, done=_ignore_result) if each.deadline <= now else each
+            for each in self.proposals
         ]
-        self.barriers = [(NEVER, _answered) if at <= now else (at, done) for at, done in self.barriers]
-        self._next_deadline()
+        self.barriers = [(NEVER, _ignore_result) if at <= now else (at, done) for at, done in self.barriers]
+        self._update_deadline()
         return late
 
-    def _next_deadline(self) -> None:
+    def _update_deadline(self) -> None:
         times = [each.deadline for each in self.proposals] + [at for at, _ in self.barriers]
         self.deadline = min(times, default=NEVER)
 
 
-def _answered(_: object) -> None:
+def _ignore_result(_: object) -> None:
     """Ignore the result of a proposal that has already timed out with NotKnown."""
 
 
@@ -128,32 +129,37 @@ class Proposals:
         if wrong := command.bounds_error(limits.TIME_MS_MAX):
             raise LocalProtocolError(f"{wrong} would be proposed, and no node takes that; nothing was attempted")
 
-        def alone(results: Sequence[Result] | RaftcoordError) -> None:
+        def on_results(results: Sequence[Result] | RaftcoordError) -> None:
             done(results if isinstance(results, RaftcoordError) else results[0])
 
-        self.propose_together((command,), encode_command(command), deadline, alone, only_term)
+        self.propose_together((command,), encode_command(command), deadline, on_results, only_term)
 
     def propose_together(
-        self, commands: Sequence[Command], encoded: bytes, deadline: float, done: AllDone, only_term: int | None = None
+        self,
+        commands: Sequence[Command],
+        encoded: bytes,
+        deadline: float,
+        done: BatchCallback,
+        only_term: int | None = None,
     ) -> None:
         """Like ``propose``, for validated commands that fit into one entry."""
-        batch = self._room_for(len(commands), len(encoded), only_term)
+        batch = self._reserve_batch(len(commands), len(encoded), only_term)
         batch.proposals.append(Proposal(commands, encoded, deadline, done))
         batch.count += len(commands)
         batch.size += len(encoded)
-        self._due(batch, deadline)
+        self._track_deadline(batch, deadline)
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
         """Call ``done`` when the entry of a batch was applied. Raises as ``propose``."""
-        batch = self._room_for(1, 0)
+        batch = self._reserve_batch(1, 0)
         batch.barriers.append((deadline, done))
-        self._due(batch, deadline)
+        self._track_deadline(batch, deadline)
 
-    def _due(self, batch: Batch, deadline: float) -> None:
+    def _track_deadline(self, batch: Batch, deadline: float) -> None:
         batch.deadline = min(batch.deadline, deadline)
         self.earliest = min(self.earliest, deadline)
 
-    def _room_for(self, count: int, size: int, only_term: int | None = None) -> Batch:
+    def _reserve_batch(self, count: int, size: int, only_term: int | None = None) -> Batch:
         if self.open + count > self._open_max:
             raise Overloaded(f"{self.open} proposals are open at this node; try again in a moment, or more slowly")
         self.open += count
@@ -206,7 +212,7 @@ class Proposals:
 
     def applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
         """Complete the proposals of a batch applied at (term, index), unless they are already complete."""
-        if not self._land(batch):
+        if not self._remove_in_flight(batch):
             return
         start = 0
         for proposal in batch.proposals:
@@ -216,7 +222,7 @@ class Proposals:
         for _, reached in batch.barriers:
             reached((term, index))
 
-    def _land(self, batch: Batch) -> bool:
+    def _remove_in_flight(self, batch: Batch) -> bool:
         if self.flying.pop(batch.seq, None) is None:
             return False
         self.open -= batch.count + len(batch.barriers)
@@ -227,13 +233,13 @@ class Proposals:
         late: list[tuple[Callable[[RaftcoordError], None], RaftcoordError]] = []
         for batch in self.gathering:
             before = batch.count + len(batch.barriers)
-            late += [(done, Unavailable(NEVER_HANDED_OVER)) for done in batch.drop_late(now)]
+            late += [(done, Unavailable(NEVER_HANDED_OVER)) for done in batch.drop_expired(now)]
             self.open -= before - batch.count - len(batch.barriers)
         self.gathering = [batch for batch in self.gathering if batch.proposals or batch.barriers]
         for batch in list(self.flying.values()):
-            late += [(done, NotKnown()) for done in batch.answer_late(now)]
+            late += [(done, NotKnown()) for done in batch.detach_expired(now)]
             if batch.deadline == NEVER:
-                self._land(batch)
+                self._remove_in_flight(batch)
         self.earliest = min((batch.deadline for batch in (*self.gathering, *self.flying.values())), default=NEVER)
         for done, error in late:
             done(error)

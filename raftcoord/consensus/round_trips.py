@@ -15,13 +15,13 @@ from typing import Any, Final
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import PING, Connection
 
-LAST: Final = 5
+SAMPLE_COUNT: Final = 5
 """The number of recent samples in the estimate."""
 
-_SOON_S: Final = 0.2
-_LATER_S: Final = 5.0
+_FAST_INTERVAL_S: Final = 0.2
+_SLOW_INTERVAL_S: Final = 5.0
 
-_LATE_S: Final = 0.1
+_OUTLIER_MARGIN_S: Final = 0.1
 """A sample that exceeds the minimum by this much (s) suggests that the latency has changed."""
 
 
@@ -32,20 +32,22 @@ class RoundTrips:
         self._conn = conn
         self._on_measured = on_measured
         self._loop = asyncio.get_running_loop()
-        self._last: deque[float] = deque(maxlen=LAST)
+        self._last: deque[float] = deque(maxlen=SAMPLE_COUNT)
         self._ping()
 
     def _ping(self) -> None:
         if not self._conn.closed:
-            self._conn.call(PING, (), partial(self._answered, self._loop.time()))
+            self._conn.call(PING, (), partial(self._on_response, self._loop.time()))
 
-    def _answered(self, sent_at: float, error: RpcError | None, _: Any) -> None:
+    def _on_response(self, sent_at: float, error: RpcError | None, _: Any) -> None:
         if self._conn.closed:
             return
         is_late = False
         if error is None:  # otherwise too many requests are open, and the ping was not sent
             self._last.append(self._loop.time() - sent_at)
             shortest_s = min(self._last)
-            is_late = self._last[-1] > shortest_s + _LATE_S
+            is_late = self._last[-1] > shortest_s + _OUTLIER_MARGIN_S
             self._on_measured(shortest_s)
-        self._loop.call_later(_SOON_S if is_late or len(self._last) < LAST else _LATER_S, self._ping)
+        self._loop.call_later(
+            _FAST_INTERVAL_S if is_late or len(self._last) < SAMPLE_COUNT else _SLOW_INTERVAL_S, self._ping
+        )

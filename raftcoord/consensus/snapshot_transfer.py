@@ -21,7 +21,7 @@ from typing import Any, Final
 
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
-from raftcoord.consensus.engine import NUMBER_MAX, check_copy
+from raftcoord.consensus.engine import NUMBER_MAX, check_snapshot_position
 from raftcoord.consensus.group import Group, ledger_of
 from raftcoord.consensus.host import DiskJob
 from raftcoord.consensus.peers import Peers
@@ -184,7 +184,7 @@ class SnapshotReceiver:
 
     def chunk(self, sender: int, params: list[Any]) -> None:
         """Append the next chunk."""
-        info = self._expect(sender)
+        info = self._require_transfer(sender)
         match params:
             case [int(offset), bytes(data)] if (
                 type(offset) is int and offset == self._received and offset + len(data) <= info.bytes
@@ -197,7 +197,7 @@ class SnapshotReceiver:
 
     def end(self, sender: int) -> tuple[Path, SnapshotInfo]:
         """Return the complete file, and the index, size and checksum that it must have."""
-        info = self._expect(sender)
+        info = self._require_transfer(sender)
         if self._received != info.bytes:
             self.drop()
             raise RemoteProtocolError(f"a copy of {info.bytes} bytes of which {self._received} were sent")
@@ -219,7 +219,7 @@ class SnapshotReceiver:
                 f"this node cannot write the copy: {error.strerror}; free some room on its disk"
             ) from error
 
-    def _expect(self, sender: int) -> SnapshotInfo:
+    def _require_transfer(self, sender: int) -> SnapshotInfo:
         if self._info is None:
             raise RemoteProtocolError("a step of a copy without copy_begin")
         if self._sender != sender:  # not a protocol violation: the sender may be a deposed leader
@@ -270,7 +270,7 @@ class SnapshotInstaller:
 
     def _check(self, term: int, index: int, index_term: int) -> None:
         group = self._group()
-        check_copy(term, index, index_term, group.raft.term, group.applied_index)
+        check_snapshot_position(term, index, index_term, group.raft.term, group.applied_index)
         if term < group.raft.term:  # creating a snapshot takes minutes, and the sender may have lost its leadership
             raise Unavailable("a former leader sent a copy of its ledger; this node waits for one from the new leader")
 
@@ -293,25 +293,25 @@ class SnapshotInstaller:
                     raise
                 return refusal
             finally:
-                path.unlink(missing_ok=True)  # here, because ``_installed`` is not called if the node stops
+                path.unlink(missing_ok=True)  # here, because ``_finish_install`` is not called if the node stops
             return self._db.load()
 
-        return DiskJob(work, lambda came, error: self._installed(came, error, reply))
+        return DiskJob(work, lambda result, error: self._finish_install(result, error, reply))
 
-    def _installed(
+    def _finish_install(
         self,
-        came: Stored | CorruptionError | ConfigError | None,
+        result: Stored | CorruptionError | ConfigError | None,
         error: BaseException | None,
         reply: Callable[[Any], None],
     ) -> None:
         self._end()
-        if isinstance(came, CorruptionError | ConfigError):  # H5: nothing was installed, and the old ledger stays
-            log.error("%s: rejected a copy of the ledger: %s", self._name, came)
+        if isinstance(result, CorruptionError | ConfigError):  # H5: nothing was installed, and the old ledger stays
+            log.error("%s: rejected a copy of the ledger: %s", self._name, result)
             reply(False)
             return
-        if error is not None or came is None:
+        if error is not None or result is None:
             raise error or Halt("the copy of the ledger was not loaded")
-        self._group().installed(ledger_of(came), came.applied_index, came.applied_term)
+        self._group().installed(ledger_of(result), result.applied_index, result.applied_term)
         self._on_installed()
         reply(True)
 

@@ -10,7 +10,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Any, Final
 
-QUICK_S: Final = 0.005
+FAST_SYNC_S_MAX: Final = 0.005
 """A small write runs in the event loop if the last sync was faster than this (s).
 
 Using the thread costs 0.1 to 0.2 ms of processor time, and two waits for a core on a busy machine.
@@ -54,7 +54,7 @@ class SyncThread(Runner):
     @property
     def is_quick(self) -> bool:
         """Whether the last sync was so fast that the event loop can wait for the next one."""
-        return self._last_s < QUICK_S
+        return self._last_s < FAST_SYNC_S_MAX
 
     def timed(self, sync: Callable[[], Any]) -> Any:
         """See ``Runner.timed``."""

@@ -52,7 +52,7 @@ def decode(row: Any) -> Message:
         _refuse(f"{name} with {len(row) - 1} fields instead of {len(fields)}")
     message: Message = {"type": name}
     for field, value in zip(fields, row[1:], strict=True):
-        message[field] = _checked(name, field, value)
+        message[field] = _validate_field(name, field, value)
     if name == "append_entries":
         _check_sequence(message)
     return message
@@ -73,9 +73,9 @@ def is_heartbeat(message: Message) -> bool:
     return message["type"] in ("append_entries", "next_node_idx")
 
 
-def _checked(name: str, field: str, value: Any) -> Any:
+def _validate_field(name: str, field: str, value: Any) -> Any:
     if field == "entries":
-        return _entries(name, value)
+        return _decode_entries(name, value)
     if field in _FLAGS:
         if type(value) is not bool:
             _refuse(f"{name} whose {field} is not true or false")
@@ -84,17 +84,17 @@ def _checked(name: str, field: str, value: Any) -> Any:
     return value
 
 
-def _entries(name: str, rows: Any) -> list[Any]:
+def _decode_entries(name: str, rows: Any) -> list[Any]:
     if not isinstance(rows, list):
         _refuse(f"{name} whose entries are not a list")
     if name == "append_entries":
-        return [_entry(row) for row in rows]
+        return [_decode_entry(row) for row in rows]
     if not all(type(entry) is bytes for entry in rows):
         _refuse(f"{name} with a malformed entry")
     return rows
 
 
-def _entry(row: Any) -> Entry:
+def _decode_entry(row: Any) -> Entry:
     match row:
         case [bytes(data), int(index), int(term)] if (
             type(index) is type(term) is int and 0 < index <= NUMBER_MAX and 0 <= term <= NUMBER_MAX

@@ -36,7 +36,7 @@ from raftcoord.node.timers import TimerQueue
 
 log: Final = logging.getLogger("raftcoord.node")
 
-ABSENT_SHOWN: Final = 20
+ABSENT_LISTED_MAX: Final = 20
 
 
 class Admission:
@@ -54,7 +54,7 @@ class Admission:
         self._refused: dict[str, dict[str, int]] = {}
         """When each identity was last refused (ms), oldest first, keyed by participant name."""
         self._unproven: set[str] = set()
-        replica.on_bound.append(self._rebound)
+        replica.on_bound.append(self._on_bindings_changed)
 
     def check(self, name: str, value: object) -> str:
         """Return the identity in ``value`` if the participant ``name`` may connect with it.
@@ -63,7 +63,7 @@ class Admission:
         reconnects.
         """
         if value is None or value == "":
-            self._check_unproven(name)
+            self._check_without_identity(name)
             return ""
         identity = checked_identity(value)
         binding = self._replica.ledger.participants.get(name)
@@ -73,19 +73,20 @@ class Admission:
         if binding.identity != identity:
             self._note_refused(name, identity)
             raise LocalProtocolError(
-                f"participant {name!r} is {_shown(binding)}, but this instance has another state, {identity[:8]}. "
-                "Two states under one name would split its branches between them. Start the participant on its "
-                f"own state (file, directory). If that is lost for good, run `raftcoord participant replace {name} "
-                "--as YOU`"
+                f"participant {name!r} is {_describe_binding(binding)}, but this instance has another state, "
+                f"{identity[:8]}. Two states under one name would split its branches between them. Start the "
+                "participant on its own state (file, directory). If that is lost for good, run `raftcoord participant "
+                f"replace {name} --as YOU`"
             )
         return identity
 
-    def _check_unproven(self, name: str) -> None:
+    def _check_without_identity(self, name: str) -> None:
         binding = self._replica.ledger.participants.get(name)
         if binding is not None:
             raise LocalProtocolError(
-                f"participant {name!r} is {_shown(binding)}, but this instance has no identity, so it may have a "
-                "different state. Use this release of raftcoord, and add the method identity() to the Participant"
+                f"participant {name!r} is {_describe_binding(binding)}, but this instance has no identity, so it may "
+                "have a different state. Use this release of raftcoord, and add the method identity() to the "
+                "Participant"
             )
         if name not in self._unproven and len(self._unproven) < limits.PARTICIPANTS_MAX:
             self._unproven.add(name)
@@ -122,7 +123,7 @@ class Admission:
         if len(refused) > self._bounds.participants_refused_max:
             del refused[next(iter(refused))]
 
-    def _rebound(self) -> None:
+    def _on_bindings_changed(self) -> None:
         """Close the sessions whose identity no longer matches their name's binding."""
         bindings = self._replica.ledger.participants
         for name in self._sessions.names():
@@ -131,21 +132,21 @@ class Admission:
                 continue
             for session in self._sessions.of(name):
                 if session.identity != binding.identity:
-                    session.endpoint.close(f"participant {name!r} is now {_shown(binding)}")
+                    session.endpoint.close(f"participant {name!r} is now {_describe_binding(binding)}")
         self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
 
     def absent(self) -> list[str]:
-        """Return up to ABSENT_SHOWN registered participants that are not connected to this node."""
+        """Return up to ABSENT_LISTED_MAX registered participants that are not connected to this node."""
         bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
-        return list(islice((name for name in bindings if not connected(name)), ABSENT_SHOWN))
+        return list(islice((name for name in bindings if not connected(name)), ABSENT_LISTED_MAX))
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
     def listed(self) -> list[ParticipantRow]:
-        """Return every participant that is bound to a state or connected here."""
-        return [self._row(name) for name in sorted({*self._replica.ledger.participants, *self._sessions.names()})]
+        """Return every participant that is registered in the ledger or connected to this node."""
+        return [self._build_row(name) for name in sorted({*self._replica.ledger.participants, *self._sessions.names()})]
 
-    def _row(self, name: str) -> ParticipantRow:
+    def _build_row(self, name: str) -> ParticipantRow:
         binding = self._replica.ledger.participants.get(name) or Binding(name, "", "", 0, "")
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         return ParticipantRow(*binding, len(self._sessions.of(name)), refused)
@@ -155,11 +156,11 @@ class Admission:
 
         Raises LocalProtocolError if the binding cannot be replaced, and Unavailable if no identity was refused here.
         """
-        binding = self._must_be_known(name)
-        identity = self._one_refused(name, binding) if new_identity is None else new_identity
+        binding = self._require_binding(name)
+        identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity
         if identity == binding.identity:
             return binding._asdict()
-        self._must_be_away(binding)
+        self._check_disconnected(binding)
         return (yield from self._rebind(Bind(name, identity, binding.identity, who, self._env.wall_ms())))
 
     def forget(self, name: str, who: str) -> Query[dict[str, Any]]:
@@ -167,11 +168,11 @@ class Admission:
 
         The next state that connects gets the name. Raises the same errors as ``replace``.
         """
-        binding = self._must_be_known(name)
-        self._must_be_away(binding)
+        binding = self._require_binding(name)
+        self._check_disconnected(binding)
         return (yield from self._rebind(Bind(name, "", binding.identity, who, self._env.wall_ms())))
 
-    def _must_be_known(self, name: str) -> Binding:
+    def _require_binding(self, name: str) -> Binding:
         binding = self._replica.ledger.participants.get(name)
         if binding is None:
             raise LocalProtocolError(
@@ -180,14 +181,14 @@ class Admission:
             )
         return binding
 
-    def _must_be_away(self, binding: Binding) -> None:
+    def _check_disconnected(self, binding: Binding) -> None:
         if any(session.identity == binding.identity for session in self._sessions.of(binding.name)):
             raise LocalProtocolError(
                 f"participant {binding.name!r} is connected with its known state ({binding.identity[:8]}), so that "
                 "state is not lost; to replace the participant, stop it first"
             )
 
-    def _one_refused(self, name: str, binding: Binding) -> str:
+    def _get_sole_refused_identity(self, name: str, binding: Binding) -> str:
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         if not refused:
             raise Unavailable(
@@ -212,12 +213,12 @@ class Admission:
         current = self._replica.ledger.participants.get(name)
         now = current or Binding(name, "", command.who, command.at_ms, command.before)
         if now.identity != command.identity:
-            raise LocalProtocolError(f"nothing was changed: participant {name!r} is already {_shown(now)}")
+            raise LocalProtocolError(f"nothing was changed: participant {name!r} is already {_describe_binding(now)}")
         log.warning("participant %s: %s replaced the state %s", name, command.who, command.before[:8])
         return now._asdict()
 
 
-def _shown(binding: Binding) -> str:
+def _describe_binding(binding: Binding) -> str:
     if not binding.identity:
         return "not known"
     at = datetime.fromtimestamp(binding.at_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")

@@ -16,7 +16,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.rpc.codes import unknown_method
 from raftcoord.tls.principals import Principal, Role
 
-_NAMES_AN_OPERATOR: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
+_OPERATOR_REASON_PATTERN: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
 """Prefixes of the reasons that nodes record for an operator's action (core/tables/lost_range.py, locks.py)."""
 
 
@@ -48,7 +48,9 @@ OnAnswer = Callable[[Any], None]
 """Called once, with the response or with the exception to report."""
 
 
-def refusal(operations: Iterable[Operation[Any, Any]], method: str, principal: Principal) -> LocalProtocolError:
+def permission_error(
+    operations: Iterable[Operation[Any, Any]], method: str, principal: Principal
+) -> LocalProtocolError:
     """Return the error for a ``principal`` that may not use ``method``."""
     wanted = {role for each in operations for role, name in each.methods.items() if name == method}
     if not wanted:
@@ -61,13 +63,13 @@ def refusal(operations: Iterable[Operation[Any, Any]], method: str, principal: P
     )
 
 
-def own_branch(principal: Principal | None) -> str:
+def get_allowed_branch(principal: Principal | None) -> str:
     """Return the only branch that ``principal`` may access, or "" if it is unrestricted."""
     is_bound = principal is not None and principal.role in (Role.PARTICIPANT, Role.RESOLVER)
     return principal.name if principal is not None and is_bound else ""
 
 
-def check_own(caller: Caller, branch: str) -> None:
+def check_branch_access(caller: Caller, branch: str) -> None:
     """Raise LocalProtocolError if ``caller`` may not access ``branch``; "" stands for all branches."""
     if caller.name and branch != caller.name:
         who = f"participant {caller.name!r}" if caller.principal is None else str(caller.principal)
@@ -75,25 +77,25 @@ def check_own(caller: Caller, branch: str) -> None:
         raise LocalProtocolError(f"{who} asked for {asked}; it may ask for its own only")
 
 
-def operator(caller: Caller) -> str:
+def get_operator_name(caller: Caller) -> str:
     """Return the caller's name if it is an authenticated operator, otherwise ""."""
     principal = caller.principal
     return principal.name if principal is not None and principal.role is Role.OPERATOR else ""
 
 
-def signed(caller: Caller, claimed: str) -> str:
+def format_actor(caller: Caller, claimed: str) -> str:
     """Return the name for the audit log: the authenticated name, plus the claimed one in parentheses if it differs."""
-    proven = operator(caller)
+    proven = get_operator_name(caller)
     return f"{proven} ({claimed})"[: limits.WHO_LENGTH_MAX] if proven and proven != claimed else claimed
 
 
-def reason_given(caller: Caller, text: str) -> str:
+def format_abort_reason(caller: Caller, text: str) -> str:
     """Return the reason to record for an abort that ``caller`` requested."""
-    return text if caller.principal is None else own_words(caller.principal, text)
+    return text if caller.principal is None else attribute_reason(caller.principal, text)
 
 
-def own_words(who: object, text: str) -> str:
+def attribute_reason(who: object, text: str) -> str:
     """Return the reason ``text``, attributed to ``who`` if it could be mistaken for a node's own reason."""
-    if is_presumed(text) or _NAMES_AN_OPERATOR.match(text):
+    if is_presumed(text) or _OPERATOR_REASON_PATTERN.match(text):
         return f"{who} says: {text}"[: limits.REASON_LENGTH_MAX]
     return text

@@ -22,7 +22,7 @@ from raftcoord.types import TxId
 
 _DEADLINE_MS: Final = 5_000
 _RETRY_MS: Final = 500
-_URGENT_MS: Final = 50
+_URGENT_DELAY_MS: Final = 50
 """How long an acknowledgement is held if tasks may be waiting for it (ms)."""
 
 Acks = dict[TxId, set[str]]
@@ -64,13 +64,13 @@ class Completion:
         if len(self._gathered) >= self._bounds.acks_gathered_max:
             self._propose()
         elif self._is_awaited:
-            self._wait(0)
+            self._schedule(0)
         elif self._timer is None or becomes_urgent:
-            self._wait(self._gather_ms)
+            self._schedule(self._batch_delay_ms)
 
     @property
-    def _gather_ms(self) -> int:
-        return min(_URGENT_MS, self._bounds.acks_gather_ms) if self._is_urgent else self._bounds.acks_gather_ms
+    def _batch_delay_ms(self) -> int:
+        return min(_URGENT_DELAY_MS, self._bounds.acks_gather_ms) if self._is_urgent else self._bounds.acks_gather_ms
 
     def _propose(self) -> None:
         self._timers.cancel(self._timer)
@@ -88,26 +88,26 @@ class Completion:
         def done(result: Result | RaftcoordError) -> None:
             self._proposing = False
             if isinstance(result, RaftcoordError):
-                self._take_back(batch)
+                self._requeue(batch)
             elif self._gathered:
                 is_due = self._is_awaited or len(self._gathered) >= self._bounds.acks_gathered_max
-                self._wait(0 if is_due else self._gather_ms)
+                self._schedule(0 if is_due else self._batch_delay_ms)
 
         command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
         self._proposing = True
         if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, done):
             self._proposing = False
-            self._take_back(batch)
+            self._requeue(batch)
 
-    def _take_back(self, batch: Acks) -> None:
+    def _requeue(self, batch: Acks) -> None:
         for txid, branches in self._gathered.items():
             if txid in batch:
                 batch[txid] |= branches
             elif len(batch) < self._bounds.acks_held_max:
                 batch[txid] = branches
         self._gathered = batch
-        self._wait(_RETRY_MS)
+        self._schedule(_RETRY_MS)
 
-    def _wait(self, delay_ms: int) -> None:
+    def _schedule(self, delay_ms: int) -> None:
         self._timers.cancel(self._timer)
         self._timer = self._timers.after(delay_ms, self._propose)

@@ -1,6 +1,6 @@
 """The handler of ``decide``: a program proposes an outcome, and receives the one that the ledger recorded.
 
-Nearly all requests concern a new transaction, and many arrive together. ``decide_together``
+Nearly all requests concern a new transaction, and many arrive together. ``decide_batch``
 checks them a column at a time, proposes them with one call, and answers them with one write. ``decide`` takes one
 request at a time. It serves all the others: a request that arrives alone, a repeated or an old txid, a reason, a
 malformed request, or a time in which commits are paused. ``Client`` gives every ABORT a reason, so its ABORTs, and the
@@ -46,7 +46,7 @@ from raftcoord.rpc import frames
 from raftcoord.telemetry.events import BlockDecided, Decided
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
 
-_TIMEOUTS_DIFFER_MAX: Final = 0.05
+_TIMEOUT_SPREAD_MAX: Final = 0.05
 """Requests are batched only if their timeouts differ by at most this fraction. The batch uses the shortest."""
 
 _params: Final = itemgetter(3)
@@ -77,7 +77,7 @@ class DecideHandler:
 
     # -- many requests --------------------------------------------------------------------------------------------
 
-    def decide_together(
+    def decide_batch(
         self,
         requests: Sequence[frames.Message],
         reply: Callable[[Sequence[int], Any], None],
@@ -88,26 +88,26 @@ class DecideHandler:
         ``reply(ids, result)`` sends the same result to several requests, and ``answer(id, result)`` responds to one.
         """
         now_ms = self._env.wall_ms()
-        asked = None if self._pauses.is_paused else _new_decisions(requests, now_ms)
-        if asked is None:
+        parsed = None if self._pauses.is_paused else _parse_batch(requests, now_ms)
+        if parsed is None:
             return False
-        commands, timeout_ms = asked
+        commands, timeout_ms = parsed
         if not self._replica.ledger[Decisions].are_new([command.txid for command in commands]):
             return False
 
         def done(results: Sequence[DecideResult] | RaftcoordError) -> None:
             if isinstance(results, RaftcoordError):
                 for request, command in zip(requests, commands, strict=True):
-                    answer(request[1], _not_decided(command.txid, results))
+                    answer(request[1], _make_proposal_error(command.txid, results))
                 return
-            alike: dict[State, list[int]] = {State.ABORTED: [], State.COMMITTED: []}
+            ids_by_state: dict[State, list[int]] = {State.ABORTED: [], State.COMMITTED: []}
             for request, command, result in zip(requests, commands, results, strict=True):
                 if result.first:
-                    alike[result.state].append(request[1])
-                    self._recorded(result.decision)
+                    ids_by_state[result.state].append(request[1])
+                    self._on_recorded(result.decision)
                 else:
-                    answer(request[1], self._answer_to(command.txid, command.verdict, command.branches, result))
-            for state, ids in alike.items():
+                    answer(request[1], self._build_response(command.txid, command.verdict, command.branches, result))
+            for state, ids in ids_by_state.items():
                 if ids:
                     reply(
                         ids,
@@ -142,7 +142,7 @@ class DecideHandler:
         if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
-            request = request._replace(reason=callers.reason_given(caller, request.reason))
+            request = request._replace(reason=callers.format_abort_reason(caller, request.reason))
         txid, replica = request.txid, self._replica
         ledger = replica.ledger
         if not ledger.is_old(txid) or ledger.decision(txid) is not None:
@@ -161,10 +161,10 @@ class DecideHandler:
         txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
 
         def done(result: Result | RaftcoordError) -> None:
-            answer(self._answer_to(txid, verdict, branches, result))
+            answer(self._build_response(txid, verdict, branches, result))
             if type(result) is DecideResult:
                 if result.first:
-                    self._recorded(result.decision)
+                    self._on_recorded(result.decision)
                 if self._events.decisions_wanted:
                     self._events.tell(Decided(txid, result.state, result.first))
                 if self._events.transactions_wanted and (abort := abort_event(result)):
@@ -183,12 +183,12 @@ class DecideHandler:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
         self._pauses.propose(command, deadline, done)
 
-    def _answer_to(
+    def _build_response(
         self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], result: Result | RaftcoordError
     ) -> TxnStatus | RaftcoordError:
         """Return the response for a program that proposed ``verdict`` and got ``result`` from the ledger."""
         if not isinstance(result, DecideResult):
-            return _not_decided(txid, result)
+            return _make_proposal_error(txid, result)
         decision = result.decision
         if decision is None:
             in_gap = self._replica.ledger.in_gap(txid)
@@ -197,7 +197,7 @@ class DecideHandler:
             return outcome_queries.txid_used_error(txid, decision)
         return outcome_queries.status_of_decision(decision)
 
-    def _recorded(self, decision: Decision | None) -> None:
+    def _on_recorded(self, decision: Decision | None) -> None:
         """Record the block's duration and notify locally connected participants. The leader notifies the rest."""
         if decision is None or not (decision.branches or decision.cause):
             return
@@ -211,12 +211,12 @@ class DecideHandler:
                 self._delivery.deliver(decision.txid, decision.verdict, branch)
 
 
-def _not_decided(txid: TxId, result: object) -> RaftcoordError:
+def _make_proposal_error(txid: TxId, result: object) -> RaftcoordError:
     """Return the error for a proposal without a result from the ledger."""
     return result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.FATE_UNKNOWN)
 
 
-def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
+def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
     """Return the commands for ``requests``, and their timeout (ms).
 
     None unless all are valid (api/fields.py) and have no reason.
@@ -234,7 +234,7 @@ def _new_decisions(requests: Sequence[frames.Message], now_ms: int) -> tuple[lis
     except (TypeError, ValueError, LocalProtocolError):
         return None
     txids = txids_of(raw)
-    if txids is None or longest - shortest > longest * _TIMEOUTS_DIFFER_MAX:
+    if txids is None or longest - shortest > longest * _TIMEOUT_SPREAD_MAX:
         return None
     if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):
         return None

@@ -30,7 +30,7 @@ from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.completion import Completion
 from raftcoord.node.replication import ReplicatedLedger
-from raftcoord.node.sessions import NotDone, ParticipantSession, Sessions
+from raftcoord.node.sessions import DeliveryFailure, ParticipantSession, Sessions
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry.events import Acknowledged, Damaged, Delivering, Postponed
 from raftcoord.types import State, TxId, Verdict
@@ -40,8 +40,8 @@ log: Final = logging.getLogger("raftcoord.node")
 OnAcknowledged = Callable[[], None]
 
 _VERB: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
-_UNDONE: Final = (Verdict.ABORT, "already_committed")
-_DAMAGE: Final = {(Verdict.COMMIT, "not_prepared"), _UNDONE}
+_ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
+_DAMAGE: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
 
 
@@ -93,7 +93,7 @@ class Delivery:
         self.bounds: Final = bounds
         self.log = RateLimitedLogger(log, timers.time)
         self._routes: dict[str, _Route] = {}
-        sessions.on_connected.append(self._connected)
+        sessions.on_connected.append(self._on_connected)
 
     def deliver(self, txid: TxId, verdict: Verdict, branch: str, on_acknowledged: OnAcknowledged | None = None) -> None:
         """Deliver ``verdict`` to ``branch`` until it acknowledges. Has no effect if this is already in progress."""
@@ -108,7 +108,7 @@ class Delivery:
         return 0 if route is None else len(route.pending)
 
     @property
-    def pending_most(self) -> int:
+    def largest_backlog(self) -> int:
         """The highest number of unacknowledged outcomes of any branch."""
         return max((len(route.pending) for route in self._routes.values()), default=0)
 
@@ -131,7 +131,7 @@ class Delivery:
         taken = 0 if route is None else len(route.pending) - (0 if damaged else route.damaged)
         return taken < self.bounds.deliveries_pending_max // 2
 
-    def _connected(self, name: str) -> None:
+    def _on_connected(self, name: str) -> None:
         route = self._routes.get(name)
         if route is not None:
             route.connected()
@@ -191,7 +191,7 @@ class _Route:
         events = self._delivery.events
         if events.transactions_wanted:
             events.tell(Delivering(outcome.txid, self._name, outcome.verdict))
-        session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._answered, outcome, outcome.attempt))
+        session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._on_response, outcome, outcome.attempt))
 
     def _overdue(self, outcome: _Outcome) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one."""
@@ -213,7 +213,7 @@ class _Route:
 
     # -- answers --------------------------------------------------------------------------------------------------
 
-    def _answered(self, outcome: _Outcome, attempt: int, failure: NotDone | None) -> None:
+    def _on_response(self, outcome: _Outcome, attempt: int, failure: DeliveryFailure | None) -> None:
         if self.pending.get(outcome.txid) is not outcome:
             return
         if failure is None:
@@ -223,24 +223,24 @@ class _Route:
             self._delivery.completion.add(outcome.txid, self._name)
             self._forget(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
-            if (outcome.verdict, failure.code) == _UNDONE and self._is_forgotten(outcome.txid):
+            if (outcome.verdict, failure.code) == _ABORT_AFTER_COMMIT and self._is_forgotten(outcome.txid):
                 self._forget(outcome)
             else:
                 self._end_attempt(outcome)
-                self._failed(outcome, failure)
+                self._on_failure(outcome, failure)
         self._send_ready()
 
-    def _failed(self, outcome: _Outcome, error: NotDone) -> None:
+    def _on_failure(self, outcome: _Outcome, error: DeliveryFailure) -> None:
         outcome.failures += 1
         if (outcome.verdict, error.code) in _DAMAGE:
-            self._damaged(outcome, error)
-            pause_ms: float = self._bounds.damage_retry_ms
+            self._record_damage(outcome, error)
+            backoff_ms: float = self._bounds.damage_retry_ms
         else:
             events = self._delivery.events
             if events.transactions_wanted:
                 events.tell(Postponed(outcome.txid, self._name, sanitize(error.message)))
             bounds = self._bounds
-            pause_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
+            backoff_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
             if error.code == "internal" and outcome.failures == 1:
                 self._delivery.log.warning(
                     "participant %s failed to %s %s: %s; the node tries again",
@@ -249,10 +249,10 @@ class _Route:
                     outcome.txid,
                     error.message,
                 )
-        jittered = pause_ms * (0.5 + self._delivery.env.rng.random() / 2)
+        jittered = backoff_ms * (0.5 + self._delivery.env.rng.random() / 2)
         outcome.timer = self._timers.after(jittered, partial(self._retry, outcome))
 
-    def _damaged(self, outcome: _Outcome, error: NotDone) -> None:
+    def _record_damage(self, outcome: _Outcome, error: DeliveryFailure) -> None:
         what = f"told to {_VERB[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
         if not outcome.is_damaged:
             outcome.is_damaged = True

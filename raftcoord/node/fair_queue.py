@@ -12,9 +12,9 @@ A tenant is an authenticated identity with all its connections. Without TLS, eac
 
 A request that is refused here gets Overloaded, and nothing was done for it.
 
-Decisions of a tenant within its share must cost nothing extra. ``_look`` runs every 50 ms while there is new work,
-counts what each tenant has open, and routes its next request through ``_ask``. There, decisions of a tenant within its
-share are switched back to the plain handlers until the next rebalance. Only the decisions of a greedy tenant are
+Decisions of a tenant within its share must cost nothing extra. ``_rebalance`` runs every 50 ms while there is new work,
+counts each tenant's open requests, and routes its next request through ``_admit``. There, decisions of a tenant within
+its share are switched back to the plain handlers until the next rebalance. Only the decisions of a greedy tenant are
 counted one by one.
 """
 
@@ -41,14 +41,14 @@ if TYPE_CHECKING:
 log: Final = logging.getLogger("raftcoord.node")
 
 _NEW_WORK: Final = (DECIDE, SUBMIT, SAGA, CALL)
-_LOOK_MS: Final = 50
-_DEMAND_KEPT: Final = 0.9
+_REBALANCE_INTERVAL_MS: Final = 50
+_DEMAND_DECAY: Final = 0.9
 """Decay factor for a tenant's demand at each rebalance. It smooths the variation between batches."""
-_LOG_S: Final = 60.0
+_LOG_INTERVAL_S: Final = 60.0
 """The shortest time between two log lines about the same tenant (s)."""
 
 
-class NewWork(NamedTuple):
+class QueuedRequest(NamedTuple):
     """A queued request. ``since`` and ``until`` are loop times, and ``kib`` is the request size."""
 
     handler: OperationHandler
@@ -63,7 +63,7 @@ class NewWork(NamedTuple):
 class Tenant:
     """The scheduling state of one tenant.
 
-    ``methods`` has the plain request handlers, and ``counted`` the variants that route new work through ``_ask``.
+    ``methods`` has the plain request handlers, and ``counted`` the variants that route new work through ``_admit``.
     """
 
     __slots__ = (
@@ -89,7 +89,7 @@ class Tenant:
         self.methods = dict(methods)
         self.counted = dict(methods)
         self.callers: dict[Connection, RpcCaller] = {}
-        self.waiting: deque[NewWork] = deque()
+        self.waiting: deque[QueuedRequest] = deque()
         self.last_request_at = float("-inf")
         self.in_progress = 0
         """Counted requests that are not answered yet."""
@@ -115,7 +115,7 @@ class FairQueue:
         self._bounds: Final = bounds
         self._resting = resting
         self._tenants: dict[object, Tenant] = {}
-        self._next_look: Timer | None = None
+        self._rebalance_timer: Timer | None = None
         self._is_start_due = False
         self._is_full = False
 
@@ -129,7 +129,7 @@ class FairQueue:
             )
             for method, handler in caller.methods.items():
                 if handler.operation in _NEW_WORK:
-                    tenant.counted[method] = OperationHandler(handler.operation, partial(self._ask, tenant, handler))
+                    tenant.counted[method] = OperationHandler(handler.operation, partial(self._admit, tenant, handler))
         tenant.callers[conn] = caller
         caller.methods = tenant.counted
 
@@ -153,28 +153,28 @@ class FairQueue:
 
     # -- new work -------------------------------------------------------------------------------------------------
 
-    def _ask(
+    def _admit(
         self, tenant: Tenant, handler: OperationHandler, request: Any, caller: RpcCaller, answer: OnAnswer
     ) -> None:
         """Start or queue a request. Unless the tenant is greedy, only one decision per rebalance takes this path."""
         now = tenant.last_request_at = self._loop.time()
-        if self._next_look is None:
-            self._next_look = self._timers.after(_LOOK_MS, self._look)
+        if self._rebalance_timer is None:
+            self._rebalance_timer = self._timers.after(_REBALANCE_INTERVAL_MS, self._rebalance)
         if handler.operation is DECIDE and not tenant.is_greedy:
             caller.methods = tenant.methods
             handler.handle(request, caller, answer)
             return
         kib = caller.request_kib
-        self._check_room(tenant, kib)
+        self._check_capacity(tenant, kib)
         tenant.kib += kib
         until = now + request.timeout_ms / 2000
-        work = NewWork(handler, request, caller, answer, kib, now, until)
+        work = QueuedRequest(handler, request, caller, answer, kib, now, until)
         if tenant.waiting or tenant.in_progress >= tenant.share:
             tenant.waiting.append(work)
         else:
             self._start(tenant, work)
 
-    def _check_room(self, tenant: Tenant, kib: int) -> None:
+    def _check_capacity(self, tenant: Tenant, kib: int) -> None:
         if self._is_full:
             raise Overloaded("this node has too many open requests to start anything new; try again in a moment")
         count = tenant.in_progress + len(tenant.waiting)
@@ -189,21 +189,21 @@ class FairQueue:
                 f"the limit for one client is {self._bounds.tenant_kib_max >> 10} MiB; wait for some of them"
             )
 
-    def _start(self, tenant: Tenant, work: NewWork) -> None:
+    def _start(self, tenant: Tenant, work: QueuedRequest) -> None:
         """Start ``work``. Raises what its handler raises."""
         tenant.in_progress += 1
         tenant.started += 1
         try:
-            work.handler.handle(work.request, work.caller, partial(self._answered, tenant, work))
+            work.handler.handle(work.request, work.caller, partial(self._on_response, tenant, work))
         except Exception:
-            self._ended(tenant, work)
+            self._release(tenant, work)
             raise
 
-    def _answered(self, tenant: Tenant, work: NewWork, result: Any) -> None:
-        self._ended(tenant, work)
+    def _on_response(self, tenant: Tenant, work: QueuedRequest, result: Any) -> None:
+        self._release(tenant, work)
         work.answer(result)
 
-    def _ended(self, tenant: Tenant, work: NewWork) -> None:
+    def _release(self, tenant: Tenant, work: QueuedRequest) -> None:
         tenant.in_progress -= 1
         tenant.kib -= work.kib
         self._forget_idle(tenant)
@@ -234,19 +234,19 @@ class FairQueue:
             except Exception as error:
                 work.answer(error)
 
-    def _refuse(self, tenant: Tenant, work: NewWork, error: Exception) -> None:
+    def _refuse(self, tenant: Tenant, work: QueuedRequest, error: Exception) -> None:
         tenant.kib -= work.kib
         work.answer(error)
 
-    def _look(self) -> None:
+    def _rebalance(self) -> None:
         """Compute the shares. Repeats while any tenant has new work."""
         now, bounds = self._loop.time(), self._bounds
         since = now - bounds.tenant_active_ms / 1000
         active = {tenant for tenant in self._tenants.values() if tenant.waiting or tenant.last_request_at > since}
-        pace = bounds.tenant_pace * _LOOK_MS // 1000
+        pace = bounds.tenant_pace * _REBALANCE_INTERVAL_MS // 1000
         opened_by = {tenant: sum(conn.open_requests for conn in tenant.callers) for tenant in self._tenants.values()}
         for tenant, opened in opened_by.items():
-            tenant.demand = max(opened, tenant.demand * _DEMAND_KEPT)
+            tenant.demand = max(opened, tenant.demand * _DEMAND_DECAY)
         demand = sum(tenant.demand for tenant in active)
         for tenant, opened in opened_by.items():
             others = len(active - {tenant})
@@ -260,20 +260,20 @@ class FairQueue:
                 # Read fewer requests per loop iteration from a greedy tenant, so that other tenants are served sooner.
                 conn.pass_cost_max = bounds.tenant_pass_cost if is_slowed else conn.bounds.pass_cost_max
             if tenant.waiting:
-                if now - tenant.logged_at > _LOG_S:
+                if now - tenant.logged_at > _LOG_INTERVAL_S:
                     tenant.logged_at = now
                     log.info(
                         "%s has more than its share open: %d of its transactions wait", tenant.name, len(tenant.waiting)
                     )
-                self._refuse_late(tenant, now)
+                self._refuse_expired(tenant, now)
                 self._start_next(tenant, max(tenant.share - tenant.in_progress, pace - tenant.started))
             tenant.started = 0
         self._is_full = sum(opened_by.values()) - self._resting() > bounds.proposals_max // 2
-        self._next_look = None
+        self._rebalance_timer = None
         if active:
-            self._next_look = self._timers.after(_LOOK_MS, self._look)
+            self._rebalance_timer = self._timers.after(_REBALANCE_INTERVAL_MS, self._rebalance)
 
-    def _refuse_late(self, tenant: Tenant, now: float) -> None:
+    def _refuse_expired(self, tenant: Tenant, now: float) -> None:
         waiting, tenant.waiting = tenant.waiting, deque()
         for work in waiting:
             if work.until > now:

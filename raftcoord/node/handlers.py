@@ -35,14 +35,14 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordErr
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
-from raftcoord.node.audit_log import audit_text_of, invitation_text
+from raftcoord.node.audit_log import get_audit_formatter, invitation_text
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.replication import ReplicatedLedger, run_query
-from raftcoord.node.reports import PARTICIPANTS_SHOWN, Reports
+from raftcoord.node.reports import PARTICIPANT_REPORTS_MAX, Reports
 from raftcoord.node.sessions import Sessions
-from raftcoord.node.traces import RememberedTrace, Traces
+from raftcoord.node.traces import RecordedTrace, Traces
 from raftcoord.node.transactions import RequestedLocks, Submission, Transactions
 from raftcoord.telemetry.events import Postponed, Received, Refused
 from raftcoord.tls.principals import Principal, Role
@@ -109,18 +109,18 @@ class RequestHandlers:
 
         If the operation belongs in the audit log, it is recorded before the response is sent.
         """
-        text = audit_text_of(operation)
+        text = get_audit_formatter(operation)
         is_signed = "who" in operation.names
         if text is None and not is_signed:
             self._all.append(OperationHandler(operation, function))
             return
 
-        def signed(request: Any, caller: Caller, answer: OnAnswer) -> None:
+        def audited_handler(request: Any, caller: Caller, answer: OnAnswer) -> None:
             if is_signed:
-                request = request._replace(who=callers.signed(caller, request.who))
-            function(request, caller, answer if text is None else self._recording(text, request, caller, answer))
+                request = request._replace(who=callers.format_actor(caller, request.who))
+            function(request, caller, answer if text is None else self._wrap_with_audit(text, request, caller, answer))
 
-        self._all.append(OperationHandler(operation, signed))
+        self._all.append(OperationHandler(operation, audited_handler))
 
     def add_local_read(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
         """Like ``add``, for an operation that reads the ledger without a read barrier.
@@ -130,15 +130,15 @@ class RequestHandlers:
 
         def read(request: R, caller: Caller, answer: OnAnswer) -> None:
             if self._replica.position().role == "removed":
-                raise self._not_a_member()
+                raise self._make_removed_error()
             function(request, caller, answer)
 
         self.add(operation, read)
 
-    def _not_a_member(self) -> Unavailable:
+    def _make_removed_error(self) -> Unavailable:
         return Unavailable(f"node {self._node} is no longer a member; ask another one")
 
-    def _recording(
+    def _wrap_with_audit(
         self, text: Callable[[Any, Any, Ledger], str], request: Any, caller: Caller, answer: OnAnswer
     ) -> OnAnswer:
         """Wrap ``answer`` so that the action is written to the audit log before the response is sent."""
@@ -148,12 +148,12 @@ class RequestHandlers:
             if not what:
                 answer(result)
                 return
-            who = getattr(request, "who", callers.operator(caller))
+            who = getattr(request, "who", callers.get_operator_name(caller))
             log.warning("%s, by %s", what, who or "a caller without a proven name")
             query = repairs.record_act(
                 what, who, self._env.wall_ms(), self._env.rng.randbytes(10), getattr(request, "why", "")
             )
-            self._ask(query, lambda _: answer(result))
+            self._run_query(query, lambda _: answer(result))
 
         return done
 
@@ -167,9 +167,9 @@ class RequestHandlers:
         found = ((each.operation.method_for(role), each) for each in self._all)
         return {method: each for method, each in found if method is not None}
 
-    def refusal(self, method: str, principal: Principal) -> LocalProtocolError:
+    def permission_error(self, method: str, principal: Principal) -> LocalProtocolError:
         """Return the error for a ``principal`` that may not use ``method``."""
-        return callers.refusal((each.operation for each in self._all), method, principal)
+        return callers.permission_error((each.operation for each in self._all), method, principal)
 
     # -- deciding -------------------------------------------------------------------------------------------------
 
@@ -189,7 +189,7 @@ class RequestHandlers:
     def _begin(self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool) -> None:
         txid, replica = request.txid, self._replica
 
-        def used(result: DecideResult) -> None:
+        def on_txid_used(result: DecideResult) -> None:
             assert result.decision is not None  # a forgotten txid is not reported as used
             is_same = outcome_queries.is_same_transaction(result.decision, request.digest, replica)
             other = outcome_queries.txid_used_error(txid, result.decision, request.digest)
@@ -217,7 +217,7 @@ class RequestHandlers:
                 request.wait == fields.COMPLETED,
                 request.digest if request.digest and replica.ledger.version >= DIGESTS else None,
                 lambda result: answer(outcome_queries.status_of_result(txid, result, replica)),
-                used,
+                on_txid_used,
                 lambda: answer(InDoubt(txid, outcome_queries.FATE_UNKNOWN)),
                 answer,
                 RequestedLocks(request.locks, request.program, request.flow) if request.locks else None,
@@ -226,7 +226,7 @@ class RequestHandlers:
 
     # -- outcomes -------------------------------------------------------------------------------------------------
 
-    def _ask(self, query: Query[Any], answer: OnAnswer, timeout_ms: int | None = None) -> None:
+    def _run_query(self, query: Query[Any], answer: OnAnswer, timeout_ms: int | None = None) -> None:
         patience_s = (self._bounds.question_ms if timeout_ms is None else timeout_ms) / 1000
         run_query(query, self._replica, self._loop.time() + patience_s, answer)
 
@@ -235,7 +235,7 @@ class RequestHandlers:
     ) -> None:
         """Call ``act`` once a majority has confirmed that this node is up to date. Errors are passed to ``answer``."""
 
-        def confirmed(result: tuple[int, int] | RaftcoordError) -> None:
+        def on_confirmed(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
                 answer(result)
                 return
@@ -244,27 +244,27 @@ class RequestHandlers:
             except RaftcoordError as error:
                 answer(error)
 
-        self._ask(outcome_queries.read_barrier(otherwise), confirmed, timeout_ms)
+        self._run_query(outcome_queries.read_barrier(otherwise), on_confirmed, timeout_ms)
 
     def status(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(
+        self._run_query(
             outcome_queries.status(self._replica, request.txid),
-            _mapped(partial(self._with_alive, request.txid), answer),
+            _map_result(partial(self._annotate_liveness, request.txid), answer),
         )
 
     def status_of_branch(self, request: operations.BranchRequest, caller: Caller, answer: OnAnswer) -> None:
-        callers.check_own(caller, request.branch)
-        answer = _mapped(self._with_running(request.txid), answer)
-        self._ask(outcome_queries.status(self._replica, request.txid, request.branch), answer)
+        callers.check_branch_access(caller, request.branch)
+        answer = _map_result(self._make_running_annotator(request.txid), answer)
+        self._run_query(outcome_queries.status(self._replica, request.txid, request.branch), answer)
 
-    def _with_running(self, txid: TxId) -> Callable[[TxnStatus], TxnStatus]:
+    def _make_running_annotator(self, txid: TxId) -> Callable[[TxnStatus], TxnStatus]:
         return lambda status: (
             outcome_queries.with_running_reason(status)
             if self._transactions.may_be_decided(txid)
-            else self._with_alive(txid, status)
+            else self._annotate_liveness(txid, status)
         )
 
-    def _with_alive(self, txid: TxId, status: TxnStatus) -> TxnStatus:
+    def _annotate_liveness(self, txid: TxId, status: TxnStatus) -> TxnStatus:
         return (
             outcome_queries.with_running_reason(status, outcome_queries.PROGRAM_ALIVE)
             if self.heartbeats.may_be_alive(txid)
@@ -272,34 +272,34 @@ class RequestHandlers:
         )
 
     def resolve(self, request: operations.ResolveRequest, caller: Caller, answer: OnAnswer) -> None:
-        who, now_ms = callers.operator(caller), self._env.wall_ms()
+        who, now_ms = callers.get_operator_name(caller), self._env.wall_ms()
         query = outcome_queries.resolve(self._replica, request.txid, now_ms, who=who, digest=request.digest)
-        self._ask(query, answer, request.timeout_ms)
+        self._run_query(query, answer, request.timeout_ms)
 
     def resolve_branch(self, request: operations.ResolveBranchRequest, caller: Caller, answer: OnAnswer) -> None:
-        callers.check_own(caller, request.branch)
+        callers.check_branch_access(caller, request.branch)
         query = outcome_queries.resolve(self._replica, request.txid, self._env.wall_ms(), request.branch)
-        self._ask(query, answer, request.timeout_ms)
+        self._run_query(query, answer, request.timeout_ms)
 
     def complete(self, request: operations.CompleteRequest, caller: Caller, answer: OnAnswer) -> None:
         _check_may_complete(caller, request.branches)
-        self._ask(outcome_queries.complete(self._replica, request.txid, request.branches), answer)
+        self._run_query(outcome_queries.complete(self._replica, request.txid, request.branches), answer)
 
     def complete_many(self, request: operations.CompleteManyRequest, caller: Caller, answer: OnAnswer) -> None:
         for _, branches in request.branches:
             _check_may_complete(caller, branches)
-        self._ask(outcome_queries.complete_many(self._replica, request.branches), answer)
+        self._run_query(outcome_queries.complete_many(self._replica, request.branches), answer)
 
     # -- damage ---------------------------------------------------------------------------------------------------
 
     def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
-        callers.check_own(caller, request.branch)
+        callers.check_branch_access(caller, request.branch)
         now_ms, unseen_max = self._env.wall_ms(), self._bounds.damages_unseen_max
-        self._ask(repairs.report(self._replica, *request, now_ms, unseen_max), answer)
+        self._run_query(repairs.report(self._replica, *request, now_ms, unseen_max), answer)
 
     def report_postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
         txid, branch, what = request
-        callers.check_own(caller, branch)
+        callers.check_branch_access(caller, branch)
         if self._replica.ledger.decision(txid) is not None:
             self._limited_log.warning(
                 "participant %s cannot carry out the outcome of %s yet: %s", branch, str(txid), what
@@ -309,19 +309,19 @@ class RequestHandlers:
         answer(None)
 
     def report_undone(self, request: operations.UndoneBranch, caller: Caller, answer: OnAnswer) -> None:
-        callers.check_own(caller, request.branch)
+        callers.check_branch_access(caller, request.branch)
         self._traces.note_undone(*request)
         answer(None)
 
     def acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(repairs.acknowledge(self._replica, *request, self._env.wall_ms()), answer)
+        self._run_query(repairs.acknowledge(self._replica, *request, self._env.wall_ms()), answer)
 
     def acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
         query = repairs.acknowledge_all(self._replica, *request, self._env.wall_ms())
-        self._ask(query, _mapped(lambda done: ManyAcknowledged(*done), answer))
+        self._run_query(query, _map_result(lambda done: ManyAcknowledged(*done), answer))
 
     def close_branch(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(
+        self._run_query(
             repairs.close(self._replica, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
             answer,
         )
@@ -332,34 +332,37 @@ class RequestHandlers:
             pending = sum(not each.acknowledged_by for each in found)
             return DamagePage([DamageRow(*each[:5]) for each in found[: request.limit]], pending, len(found))
 
-        self.listings.ask(caller, listings.at_once(read), answer)
+        self.listings.ask(caller, listings.single_page(read), answer)
 
     def list_audit_log(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
-            portion, before = listings.Portion[ActRow](ActRow._asdict, self._bounds.listing_bytes_max), request.before
+            portion, before = (
+                listings.PageBuilder[ActRow](ActRow._asdict, self._bounds.listing_bytes_max),
+                request.before,
+            )
             found = (act for act in self._replica.ledger[AuditLog].newest() if before is None or act.key < before)
             for key, who, what, why in islice(found, request.limit):
                 if not portion.add(ActRow(key, key.ms, who, what, why)):
                     break
             return portion.page
 
-        self.listings.ask(caller, listings.at_once(read), answer)
+        self.listings.ask(caller, listings.single_page(read), answer)
 
     def record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._ask(outcome_queries.record(self._replica, *request, self._env.wall_ms()), answer)
+        self._run_query(outcome_queries.record(self._replica, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
     def change_members(self, request: operations.ChangeMembersRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._loop.time() + self._bounds.ask_ms / 1000
 
-        def changed(result: dict[str, Any] | RaftcoordError) -> None:
+        def on_changed(result: dict[str, Any] | RaftcoordError) -> None:
             if isinstance(result, dict) and self._node not in [member["name"] for member in result["members"]]:
                 # The next leader gives the same response and records the action. This node can no longer propose.
-                result = self._not_a_member()
+                result = self._make_removed_error()
             answer(result)
 
-        change_members(self._replica, self._node, request.step, request.node, deadline, changed)
+        change_members(self._replica, self._node, request.step, request.node, deadline, on_changed)
 
     def record_invitation(self, request: operations.RecordInvitationRequest, caller: Caller, answer: OnAnswer) -> None:
         """Write an invitation to the audit log. Unlike other audited actions, this fails unless the entry commits."""
@@ -367,13 +370,13 @@ class RequestHandlers:
         if not what:
             answer(None)
             return
-        who, env = callers.operator(caller), self._env
-        self._ask(repairs.require_act(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer)
+        who, env = callers.get_operator_name(caller), self._env
+        self._run_query(repairs.require_act(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer)
 
     def raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._replica.is_leader:
             raise Unavailable("this node does not lead; ask the leader (raftcoord status)")
-        self._ask(raise_version(self._replica, self._replica.releases()), answer)
+        self._run_query(raise_version(self._replica, self._replica.releases()), answer)
 
     def lower_horizon(self, request: operations.LowerHorizonRequest, caller: Caller, answer: OnAnswer) -> None:
         replica, (who, after_ms, _) = self._replica, request
@@ -383,10 +386,10 @@ class RequestHandlers:
         query = repairs.lower_horizon(
             replica, replica.clock_offsets(), who, after_ms, self._env.wall_ms(), self._clocks
         )
-        self._ask(query, _mapped(lambda command: dict(command._asdict()), answer))
+        self._run_query(query, _map_result(lambda command: dict(command._asdict()), answer))
 
     def list_participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
-        portion = listings.Portion[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
+        portion = listings.PageBuilder[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
         for row in self._admission.listed():
             if row.name > request.after and not portion.add(row):
                 break
@@ -395,12 +398,12 @@ class RequestHandlers:
     def replace_participant(
         self, request: operations.ReplaceParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
-        self._ask(self._admission.replace(request.name, request.identity, request.who), answer)
+        self._run_query(self._admission.replace(request.name, request.identity, request.who), answer)
 
     def forget_participant(
         self, request: operations.ForgetParticipantRequest, caller: Caller, answer: OnAnswer
     ) -> None:
-        self._ask(self._admission.forget(request.name, request.who), answer)
+        self._run_query(self._admission.forget(request.name, request.who), answer)
 
     # -- status and listings --------------------------------------------------------------------------------------
 
@@ -426,7 +429,10 @@ class RequestHandlers:
             "participants": self._sessions.names(),
             "absent": absent,
             "resources": sorted(self._sessions.resources),
-            "reports": [*self.reports.shown(), *islice(self.reports.of_silent(absent, ledger), PARTICIPANTS_SHOWN)],
+            "reports": [
+                *self.reports.list_for_status(),
+                *islice(self.reports.infer_missing_reports(absent, ledger), PARTICIPANT_REPORTS_MAX),
+            ],
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),
@@ -438,7 +444,7 @@ class RequestHandlers:
 
     def list_transactions(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
         pages = listings.decisions(self._stored, request, self._bounds)
-        self.listings.ask(caller, listings.when_stored(self._replica.store_soon(), pages), answer)
+        self.listings.ask(caller, listings.run_when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Reply with the time span of finished transactions.
@@ -447,24 +453,24 @@ class RequestHandlers:
         """
 
         def send_list() -> None:
-            self.listings.ask(caller, listings.finished(self._replica.ledger), answer)
+            self.listings.ask(caller, listings.list_finished_span(self._replica.ledger), answer)
 
         self.after_read_barrier(outcome_queries.NOT_THE_LATEST, send_list, answer)
 
     def show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
-        answer(self._row(request.txid))
+        answer(self._build_row(request.txid))
 
-    def _row(self, txid: TxId) -> Row | None:
+    def _build_row(self, txid: TxId) -> Row | None:
         decision = self._replica.ledger.decision(txid)
         running = self._transactions.running.get(txid)
         row = None if decision is None else listings.row(decision)
         return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
 
     def trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._traces.recall(request.txid, lambda found: answer(self._traced(request.txid, found)))
+        self._traces.recall(request.txid, lambda found: answer(self._build_trace(request.txid, found)))
 
-    def _traced(self, txid: TxId, found: RememberedTrace) -> Trace:
-        row, replica, sessions = self._row(txid), self._replica, self._sessions
+    def _build_trace(self, txid: TxId, found: RecordedTrace) -> Trace:
+        row, replica, sessions = self._build_row(txid), self._replica, self._sessions
         branches = {step.branch for step in found.steps if step.branch}.union(row["branches"] if row else ())
         return Trace(
             node=self._node,
@@ -481,7 +487,7 @@ class RequestHandlers:
         )
 
 
-def _mapped(make: Callable[[Any], Any], answer: OnAnswer) -> OnAnswer:
+def _map_result(make: Callable[[Any], Any], answer: OnAnswer) -> OnAnswer:
     """Wrap ``answer`` to transform results with ``make``. Errors pass through unchanged."""
     return lambda result: answer(result if isinstance(result, Exception) else make(result))
 
@@ -499,7 +505,7 @@ def change_members(
     ``done`` gets the new members once the change is committed, or an error.
     """
 
-    def changed(result: Members | RaftcoordError) -> None:
+    def on_changed(result: Members | RaftcoordError) -> None:
         if isinstance(result, NotKnown):
             done(
                 Unavailable(
@@ -512,7 +518,7 @@ def change_members(
         else:
             done({"node": name, "step": step, "by": here, **_members_status(replica, result)})
 
-    replica.change_members(step, NodeName(name), deadline, changed)
+    replica.change_members(step, NodeName(name), deadline, on_changed)
 
 
 def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[str, Any]:
@@ -528,4 +534,4 @@ def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[
 def _check_may_complete(caller: Caller, branches: tuple[str, ...] | None) -> None:
     if caller.name:  # a client may complete every branch
         for branch in branches or ("",):
-            callers.check_own(caller, branch)
+            callers.check_branch_access(caller, branch)

@@ -31,13 +31,13 @@ def check_node(arguments: Sequence[str]) -> None:
     config = Config.load(given.config)
     node = config.node(given.name) if given.name else local_nodes(config)[0]
     if node.http is None:
-        address = _local(node, node.client)
+        address = _get_local_address(node, node.client)
         socket.create_connection((address.host, address.port), _TIMEOUT_S).close()
     else:
-        _get(f"{'https' if config.tls else 'http'}://{_local(node, node.http)}/livez")
+        _get(f"{'https' if config.tls else 'http'}://{_get_local_address(node, node.http)}/livez")
 
 
-def _local(node: NodeConfig, address: Address) -> Address:
+def _get_local_address(node: NodeConfig, address: Address) -> Address:
     bound = node.listens_at(address)
     return Address("::1" if ":" in bound.host else "127.0.0.1", bound.port) if bound.everywhere else bound
 

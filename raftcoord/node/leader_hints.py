@@ -18,7 +18,7 @@ from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import TimerQueue
 from raftcoord.rpc.connection import Connection
 
-LEADER_FULL: Final = 0.8
+OVERLOAD_THRESHOLD: Final = 0.8
 """The event loop utilization at which a leader counts as overloaded.
 
 Followers with their own cores then coordinate transactions for it. If all nodes share a few cores, no leader reaches
@@ -33,8 +33,8 @@ class OverloadDetector:
     """Detects overload from the load in successive intervals, without flapping.
 
     A leader of ``nodes`` that reports overload still gets at least one in ``nodes`` requests. So its load stays above
-    LEADER_FULL / nodes as long as the demand does not change. The overload ends when the load was below half of that
-    for ``quiet`` intervals in a row. By then the demand has halved, and the leader can handle all of it.
+    OVERLOAD_THRESHOLD / nodes as long as the demand does not change. The overload ends when the load was below half of
+    that for ``quiet`` intervals in a row. By then the demand has halved, and the leader can handle all of it.
     """
 
     def __init__(self, quiet: int) -> None:
@@ -45,10 +45,10 @@ class OverloadDetector:
     def add(self, load: float, nodes: int) -> None:
         """Add the load of one interval: the share of the time that was spent computing."""
         if not self.is_overloaded:
-            self.is_overloaded = load >= LEADER_FULL
+            self.is_overloaded = load >= OVERLOAD_THRESHOLD
             self._quiet_so_far = 0
             return
-        self._quiet_so_far = self._quiet_so_far + 1 if load < LEADER_FULL / nodes / 2 else 0
+        self._quiet_so_far = self._quiet_so_far + 1 if load < OVERLOAD_THRESHOLD / nodes / 2 else 0
         self.is_overloaded = self._quiet_so_far < self._quiet
 
 
@@ -62,32 +62,32 @@ class LeaderHints:
         self._every_ms = bounds.load_ms
         self._load = OverloadDetector(bounds.load_quiet)
         self._subscribers: dict[Connection, None] = {}  # a set that keeps its order
-        self._shown = Hint(None)
+        self._last_hint = Hint(None)
         self._began = timers.time(), self._busy_s()
-        replica.on_leader_change.append(self._show)
+        replica.on_leader_change.append(self._broadcast)
         timers.after(self._every_ms, self._measure)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
         """Register a client after its hello, and return the LEADING value for the reply."""
         if details.get(FOLLOWS) is True:
             self._subscribers[conn] = None
-        return self._hint().write()
+        return self._build_hint().write()
 
     def disconnected(self, conn: Connection) -> None:
         """Remove a closed connection."""
         self._subscribers.pop(conn, None)
 
-    def _hint(self) -> Hint:
+    def _build_hint(self) -> Hint:
         replica = self._replica
         name = replica.leader
         leader = None if name is None else Leader(name, replica.term)
         return Hint(leader, replica.is_leader and self._load.is_overloaded)
 
-    def _show(self) -> None:
-        hint = self._hint()
-        if hint.leader is None or hint == self._shown:
+    def _broadcast(self) -> None:
+        hint = self._build_hint()
+        if hint.leader is None or hint == self._last_hint:
             return
-        self._shown = hint
+        self._last_hint = hint
         written = hint.write()
         for conn in self._subscribers:
             conn.notify(LEADING, written)
@@ -107,5 +107,5 @@ class LeaderHints:
                 else "overloaded: clients now spread their requests over all nodes"
             )
             log.info("%s (it was busy for %d %% of the time)", what, 100 * load)
-        self._show()
+        self._broadcast()
         self._timers.after(self._every_ms, self._measure)

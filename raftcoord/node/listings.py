@@ -35,8 +35,8 @@ Pages = Generator[None, None, Any]
 """A listing in progress. It yields after each page, and returns the response."""
 
 _UNREAD_PAUSE_MS: Final = 50
-_STORE_TURNS_MAX: Final = 200
-_SEARCHED_PER_TURN: Final = 5_000
+_STORE_POLLS_MAX: Final = 200
+_SCAN_BATCH_SIZE: Final = 5_000
 """Open decisions scanned per step when searching for the oldest. One step takes half a millisecond."""
 
 
@@ -50,7 +50,7 @@ class StoredDecisions(Protocol):
         """Return the txid that follows the first ``count`` decisions from ``above`` on, or None."""
 
 
-class Portion(Generic[T]):
+class PageBuilder(Generic[T]):
     """Collects rows until a response reaches ``bytes_max``. ``write`` converts a row to its wire form."""
 
     def __init__(self, write: Callable[[T], Any], bytes_max: int) -> None:
@@ -99,7 +99,7 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
 
     A decision that changes during the listing may appear in its old or its new form.
     """
-    portion: Portion[Row] = Portion(lambda row: row, bounds.listing_bytes_max)
+    portion: PageBuilder[Row] = PageBuilder(lambda row: row, bounds.listing_bytes_max)
     before: bytes | None = wanted.before
     while True:
         room = min(bounds.listing_page_rows, wanted.limit - len(portion.page.rows))
@@ -111,29 +111,29 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
         yield
 
 
-def when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
+def run_when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
     """Run ``pages`` once the latest changes are stored. If the disk stalls, run it without those changes."""
-    for _ in range(_STORE_TURNS_MAX):
+    for _ in range(_STORE_POLLS_MAX):
         if is_stored():
             break
         yield
     return (yield from pages)
 
 
-def finished(ledger: Ledger) -> Pages:
+def list_finished_span(ledger: Ledger) -> Pages:
     """Return the FinishedSpan at the start of the listing.
 
     Later decisions are never older than the horizon at that time.
     """
     damaged = [damage.txid.ms for damage in ledger.damages() if not damage.acknowledged_by]
     since_ms, before_ms, still_open = ledger.lost_until_ms, min([ledger.horizon_ms, *damaged]), ledger.open_decisions()
-    while portion := [decision.txid for decision in islice(still_open, _SEARCHED_PER_TURN)]:
+    while portion := [decision.txid for decision in islice(still_open, _SCAN_BATCH_SIZE)]:
         before_ms = min(before_ms, min(portion).ms)
         yield
     return FinishedSpan(since_ms, before_ms)
 
 
-def at_once(read: Callable[[], Any]) -> Pages:
+def single_page(read: Callable[[], Any]) -> Pages:
     """Return a listing with a single page."""
     yield from ()
     return read()
@@ -162,7 +162,7 @@ class Listings:
     def _read_next(self) -> None:
         """Read one page of the listing that has waited longest."""
         self._timer = None
-        caller = self._next()
+        caller = self._pick_next_caller()
         if caller is not None:
             self._read_page(caller, self._waiting.pop(caller))
             self._schedule(LISTING_PAUSE_MS)
@@ -172,7 +172,7 @@ class Listings:
     def _schedule(self, pause_ms: int) -> None:
         self._timer = self._loop.call_later(pause_ms / 1000, self._read_next)
 
-    def _next(self) -> Caller | None:
+    def _pick_next_caller(self) -> Caller | None:
         for caller in [caller for caller in self._waiting if caller.gone]:
             del self._waiting[caller]
         return next((caller for caller in self._waiting if not caller.unread), None)

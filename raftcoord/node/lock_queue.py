@@ -76,13 +76,13 @@ class LockQueue:
             if isinstance(result, RaftcoordError):
                 answer(result)
             elif result == (False,):
-                answer(self._refusal(command))
+                answer(self._explain_refusal(command))
             else:
                 self._wait(key, until, answer, is_gone)
 
         self._replica.propose(command, self._timers.time() + timeout_ms / 1000, done)
 
-    def _refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
+    def _explain_refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
         """Return why the ledger refused the ticket."""
         if command.branches is not None:
             txid = TxId.parse(command.lease)
@@ -102,10 +102,10 @@ class LockQueue:
         ticket = self._table.ticket(*key)
         if ticket is None:
             return LockAnswer(key[1], TicketState.GONE, 0, "its lease was not renewed in time")
-        why = self._blocked_by(ticket) if ticket.state == TicketState.WAITING else ticket.why
+        why = self._describe_blockers(ticket) if ticket.state == TicketState.WAITING else ticket.why
         return LockAnswer(ticket.number, TicketState(ticket.state), ticket.token, why)
 
-    def _blocked_by(self, ticket: Ticket) -> str:
+    def _describe_blockers(self, ticket: Ticket) -> str:
         holders = {
             str(self._table.leases[each.lease]): name for name in ticket.names for each in self._table.holders(name)
         }
@@ -121,14 +121,14 @@ class LockQueue:
             self._table.settled = []
             self._replica.events.attach(self._observe, holds=True, decisions=False)
         before = self._waiting.get(key)
-        late = self._timers.at(until, lambda: self._end(key))
+        late = self._timers.at(until, lambda: self._finish_wait(key))
         self._waiting[key] = _LockWaiter(is_gone, answer, late)
         if before is not None:  # the same program has connected again
             self._timers.cancel(before.late)
             if not before.is_gone():
                 before.answer(state)
 
-    def _end(self, key: Key) -> None:
+    def _finish_wait(self, key: Key) -> None:
         """Reply to the caller that waits for this ticket."""
         waiter = self._waiting.pop(key, None)
         if waiter is None:
@@ -143,9 +143,9 @@ class LockQueue:
     def _observe(self, event: Any) -> None:
         """Schedule a check of the waiting tickets. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied) and self._table.settled != []:
-            self._due = self._timers.at(self._timers.time(), self._look)
+            self._due = self._timers.at(self._timers.time(), self._check_waiters)
 
-    def _look(self) -> None:
+    def _check_waiters(self) -> None:
         """Reply to the callers whose tickets have stopped waiting.
 
         ``settled`` is None if a snapshot has replaced the table. Then every ticket is checked.
@@ -155,4 +155,4 @@ class LockQueue:
             self._table.settled = []
         for key in tuple(self._waiting) if settled is None else settled:
             if key in self._waiting and self.state_of(key).state != TicketState.WAITING:
-                self._end(key)
+                self._finish_wait(key)

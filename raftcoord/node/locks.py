@@ -28,7 +28,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import Caller, OnAnswer
-from raftcoord.node.listings import Portion
+from raftcoord.node.listings import PageBuilder
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.replication import ReplicatedLedger, run_query, try_propose
 from raftcoord.node.timers import TimerQueue
@@ -61,7 +61,7 @@ class LockHandlers:
     def _propose(self, command: Command, answer: OnAnswer, then: Callable[[Any], None]) -> None:
         def done(result: Result | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
-                answer(_definite(result))
+                answer(_make_retryable(result))
             else:
                 then(result)
 
@@ -81,15 +81,15 @@ class LockHandlers:
             command,
             timeout_ms + limits.CLIENT_PATIENCE_MS // 2,  # even a non-blocking request needs time to commit
             min(timeout_ms, self._bounds.watch_ms_max),
-            lambda result: answer(_definite(result)),
+            lambda result: answer(_make_retryable(result)),
             lambda: caller.gone,
         )
 
     def unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
-        def released(result: Released) -> None:
+        def on_released(result: Released) -> None:
             answer([LockAnswer(each.number, TicketState(each.state), 0, each.why) for each in result.lost])
 
-        self._propose(Release(*request), answer, released)
+        self._propose(Release(*request), answer, on_released)
 
     def renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
         def renewed(_: Result) -> None:
@@ -101,12 +101,12 @@ class LockHandlers:
     # -- listing and breaking -------------------------------------------------------------------------------------
 
     def list_locks(self, request: LockListing, caller: Caller, answer: OnAnswer) -> None:
-        table, portion = self._table, Portion[LockRow](lambda row: row, self._bounds.listing_bytes_max)
+        table, portion = self._table, PageBuilder[LockRow](lambda row: row, self._bounds.listing_bytes_max)
         for ticket in table if request.name is None else table.queue(request.name):
             if len(portion.page.rows) == request.limit:
                 portion.page = Page(portion.page.rows, True)
                 break
-            if not portion.add(_row(ticket, table)):
+            if not portion.add(_build_row(ticket, table)):
                 break
         answer(portion.page)
 
@@ -135,7 +135,7 @@ class LockHandlers:
             yield Propose(Break(name, message, newest))
 
 
-def _row(ticket: Ticket, table: LockTable) -> LockRow:
+def _build_row(ticket: Ticket, table: LockTable) -> LockRow:
     lease = table.leases[ticket.lease]
     txid = "" if lease.branches is None else lease.id
     return LockRow(
@@ -143,14 +143,16 @@ def _row(ticket: Ticket, table: LockTable) -> LockRow:
     )
 
 
-def _definite(result: Any) -> Any:
+def _make_retryable(result: Any) -> Any:
     """Convert NotKnown to Unavailable, because lock requests are safe to retry. Other results pass through."""
     if isinstance(result, NotKnown):
         return Unavailable("no majority has confirmed it in time; repeat the request, that is safe")
     return result
 
 
-OUT_OF_TIME: Final = "its time was up while it held locks or waited for them: who ran it is gone, or stood still"
+LEASE_EXPIRED_REASON: Final = (
+    "its time was up while it held locks or waited for them: who ran it is gone, or stood still"
+)
 
 
 class LeaseExpiry:
@@ -207,18 +209,20 @@ class LeaseExpiry:
             self._propose(Expire(tuple(ended[: limits.LEASES_EXPIRED_MAX])))
         undecided = [
             txid
-            for txid in map(_txid_of, over)
+            for txid in map(_get_owner_txid, over)
             if txid is not None and ledger.open_decision(txid) is None and not table.may_be_lost(txid)
         ]
         for txid in undecided[: limits.LEASES_EXPIRED_MAX]:
             log.info("transaction %s held locks and was not decided in time, so it is aborted", txid)
-            self._propose(abort_command(self._replica, txid, OUT_OF_TIME, AbortCause.TIMEOUT, self._env.wall_ms()))
+            self._propose(
+                abort_command(self._replica, txid, LEASE_EXPIRED_REASON, AbortCause.TIMEOUT, self._env.wall_ms())
+            )
 
     def _propose(self, command: Command) -> None:
         # A failed proposal is retried by the next periodic check.
         try_propose(self._replica, command, self._timers.time() + self._every_ms / 1000, lambda _: None)
 
 
-def _txid_of(lease: Lease) -> TxId | None:
+def _get_owner_txid(lease: Lease) -> TxId | None:
     """Return the transaction that owns the lease, or None."""
     return None if lease.branches is None else TxId.parse(lease.id)

@@ -18,7 +18,7 @@ from raftcoord.api.lookups import (
     PollRequest,
 )
 from raftcoord.errors import Overloaded
-from raftcoord.node.callers import Caller, OnAnswer, check_own
+from raftcoord.node.callers import Caller, OnAnswer, check_branch_access
 from raftcoord.node.timers import TimerQueue
 
 
@@ -51,14 +51,14 @@ class LookUps:
             self._end_poll(poll)
 
     def poll(self, request: PollRequest, caller: Caller, answer: OnAnswer) -> None:
-        check_own(caller, request.branch)
+        check_branch_access(caller, request.branch)
         if request.branch in self._resources:
             self._polled_at[request.branch] = self._timers.time()
         self._polls[answer] = request.branch
-        self._timers.after(0 if self._texts(request.branch) else POLL_MS, partial(self._end_poll, answer))
+        self._timers.after(0 if self._get_pending_queries(request.branch) else POLL_MS, partial(self._end_poll, answer))
 
     def take_result(self, request: LookUpResult, caller: Caller, answer: OnAnswer) -> None:
-        check_own(caller, request.branch)
+        check_branch_access(caller, request.branch)
         for each in tuple(self._open):
             if each.text == request.text and request.branch in each.awaited:
                 each.awaited.remove(request.branch)
@@ -67,12 +67,12 @@ class LookUps:
                     self._end(each)
         answer(None)
 
-    def _texts(self, branch: str) -> list[str]:
+    def _get_pending_queries(self, branch: str) -> list[str]:
         return [each.text for each in self._open if branch in each.awaited]
 
     def _end_poll(self, answer: OnAnswer) -> None:
         if (branch := self._polls.pop(answer, None)) is not None:
-            answer(self._texts(branch))
+            answer(self._get_pending_queries(branch))
 
     def _end(self, ended: _LookUp) -> None:
         if ended in self._open:

@@ -52,13 +52,13 @@ OPEN_TO_ALL: Final = (
     "without TLS every program that can connect is trusted: protect the port with a firewall or a private network"
 )
 
-_SWITCH_S: Final = 0.0005
+_SWITCH_INTERVAL_S: Final = 0.0005
 """The interpreter's thread switch interval (s).
 
 With Python's default of 5 ms, the thread that writes node.db would wait for the GIL ten times as long as a sync takes.
 """
 
-_CHECK_S: Final = 1.0
+_CREDENTIALS_CHECK_S: Final = 1.0
 """How often to look for new certificates, and for open connections whose credentials have expired (s)."""
 
 _GC_THRESHOLD: Final = 50_000
@@ -74,7 +74,7 @@ _MMAP_THRESHOLD: Final = (-3, 128 << 10)
 """glibc's parameter M_MMAP_THRESHOLD with its initial value (mallopt(3)). Larger blocks are returned when freed."""
 
 
-_START_US: Final = 60_000_000
+_START_TIMEOUT_US: Final = 60_000_000
 """The maximum time between progress reports during startup (µs).
 
 The service manager's own timeout applies until the first report.
@@ -105,25 +105,25 @@ class Supervisor:
 
     def starting(self, line: str) -> None:
         """Report progress, which extends the time limit of the start. Can be called from any thread."""
-        self._tell(f"STATUS={line}\nEXTEND_TIMEOUT_USEC={_START_US}")
+        self._notify(f"STATUS={line}\nEXTEND_TIMEOUT_USEC={_START_TIMEOUT_US}")
 
     def ready(self, line: str) -> None:
         """Signal readiness and start the watchdog heartbeat."""
-        self._tell(f"READY=1\nSTATUS={line}")
+        self._notify(f"READY=1\nSTATUS={line}")
         if self._address and self._pause_s:
-            self._is_alive()
+            self._ping_watchdog()
 
-    def _is_alive(self) -> None:
-        self._tell("WATCHDOG=1")
-        self._next = asyncio.get_running_loop().call_later(self._pause_s, self._is_alive)
+    def _ping_watchdog(self) -> None:
+        self._notify("WATCHDOG=1")
+        self._next = asyncio.get_running_loop().call_later(self._pause_s, self._ping_watchdog)
 
     def stopping(self) -> None:
         """Report that the node is stopping."""
-        self._tell("STOPPING=1")
+        self._notify("STOPPING=1")
         if self._next is not None:
             self._next.cancel()
 
-    def _tell(self, what: str) -> None:
+    def _notify(self, what: str) -> None:
         if not self._address:
             return
         try:
@@ -185,11 +185,11 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     if os.getpid() == 1:  # in a container, the kernel ignores signals without a handler
         signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
     raise_open_files()
-    give_memory_back()
+    pin_mmap_threshold()
     if config.tls is None:
         warn_of_open_ports(node)
     if known_members.is_grown(config) and stored_members([node.data_dir]) is None:
-        _ask_for_members(config, name)
+        _refresh_members(config, name)
     manager = Supervisor.of(os.environ, os.getpid())
     with ProgressReporter(manager.starting) as progress:
         db = NodeDb.open(
@@ -210,7 +210,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
         loops.run(_serve(config, node.name, db, ready, overrides, manager))
 
 
-def _ask_for_members(config: Config, name: str) -> None:
+def _refresh_members(config: Config, name: str) -> None:
     """Refresh the cached membership, which may be stale. An empty node must dial the current leader to be added."""
     from raftcoord.client.members import refresh
 
@@ -230,7 +230,7 @@ def _check_ledger(config: Config, name: str, consensus: Consensus) -> None:
         raise started.missing_data(config)
 
 
-def _remember_members(config: Config, consensus: Consensus) -> None:
+def _save_members(config: Config, consensus: Consensus) -> None:
     ledger = consensus.ledger
     if ledger.members is not None and ledger.cluster and known_members.is_grown(config):
         rows = [(str(each.name), *consensus.addresses_of(each)[:2]) for each in ledger.members.members]
@@ -262,7 +262,7 @@ def raise_open_files() -> None:
     log.info("at most %d files can be open at a time: raise it with `ulimit -n`", soft)
 
 
-def give_memory_back() -> None:
+def pin_mmap_threshold() -> None:
     """Return large blocks of memory to the system as soon as they are freed.
 
     Otherwise glibc raises its threshold to the largest block that was ever freed. After one large message, the process
@@ -296,7 +296,7 @@ async def _serve(
     )
     if known:
         _check_ledger(config, name, consensus)
-    consensus.on_members_change.append(lambda: _remember_members(config, consensus))
+    consensus.on_members_change.append(lambda: _save_members(config, consensus))
     past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
     node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
 
@@ -304,13 +304,13 @@ async def _serve(
         node.check_proven()
         consensus.check_proven()
 
-    def check_now_and_then() -> None:
+    def check_periodically() -> None:
         assert trust is not None
         if trust.has_new_files():
             reload()
         trust.keyring.warn_daily()
         check_proven()
-        loop.call_later(_CHECK_S, check_now_and_then)
+        loop.call_later(_CREDENTIALS_CHECK_S, check_periodically)
 
     if overrides.observer is not None:
         every = overrides.observes_all
@@ -318,13 +318,13 @@ async def _serve(
     http = http_port(node, config, trust)
     await node.start()
     if trust is not None:
-        check_now_and_then()
+        check_periodically()
     if http is not None:
         http.start()
     gc.collect()
     gc.freeze()  # the decisions from node.db stay, so collections can skip them
     gc.set_threshold(_GC_THRESHOLD, 20, 50)
-    sys.setswitchinterval(_SWITCH_S)
+    sys.setswitchinterval(_SWITCH_INTERVAL_S)
     line = f"raftcoord node {name} ready: peers {node.config.peer}, clients {node.config.client}"
     on_ready(line)
     manager.ready(line)

@@ -47,10 +47,10 @@ from raftcoord.rpc.server import Server, listen
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.telemetry import tracing
 
-LEAVE_S: Final = 1.0
+DRAIN_TIMEOUT_S: Final = 1.0
 """How long a stopping node waits for its running transactions and for the next leader (s)."""
 
-_LOOK_S: Final = 0.005
+_POLL_INTERVAL_S: Final = 0.005
 
 
 class Node:
@@ -78,7 +78,7 @@ class Node:
         self.config = config.node(name)
         self._trust = trust
         self._loop = asyncio.get_running_loop()
-        self._born = self._loop.time()
+        self._started_at = self._loop.time()
         self._retention_ms = config.retention_ms
         self._bounds = bounds
         self._server: Server | None = None
@@ -109,7 +109,7 @@ class Node:
             traces,
             env,
             bounds,
-            about=self._about,
+            about=self._get_process_status,
             **names,
         )
         tracing.observe(self.events, self.config.name)
@@ -163,10 +163,10 @@ class Node:
         return {
             "transactions": (len(self.transactions.running), bounds.transactions_running_max),
             "proposals": (self.consensus.proposals_open, bounds.proposals_max),
-            "deliveries": (self.delivery.pending_most, bounds.deliveries_pending_max),
+            "deliveries": (self.delivery.largest_backlog, bounds.deliveries_pending_max),
             "acknowledgements": (self.completion.waiting, bounds.acks_held_max),
             "watchers": (len(self._watchers), bounds.watchers_max),
-            "handoffs": (self._handoff.waiting_most, WAITING_MAX),
+            "handoffs": (self._handoff.longest_queue, WAITING_MAX),
         }
 
     async def start(self) -> None:
@@ -194,7 +194,7 @@ class Node:
 
     async def stop(self) -> None:
         """Refuse new work, finish undecided transactions, hand over leadership and leave the cluster."""
-        await self._leave()
+        await self._drain()
         self._calls.is_stopping = True
         if self._server is not None:
             self._server.close()
@@ -204,18 +204,18 @@ class Node:
         if self._past is not None:
             self._past.close()
 
-    async def _leave(self) -> None:
+    async def _drain(self) -> None:
         """Prepare to stop, so that no client has to wait for an election or has its transaction aborted."""
         self._port.leave()
         self._pauses.end()
-        end = self._loop.time() + LEAVE_S
+        end = self._loop.time() + DRAIN_TIMEOUT_S
         while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - no single event
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_INTERVAL_S)
         await self.consensus.leave(max(0.0, end - self._loop.time()))
 
-    def _about(self) -> NodeStatus:
+    def _get_process_status(self) -> NodeStatus:
         about: NodeStatus = {
-            "uptime_s": round(self._loop.time() - self._born, 1),
+            "uptime_s": round(self._loop.time() - self._started_at, 1),
             "version": __version__,
             "pid": os.getpid(),
             "retention_ms": self._retention_ms,

@@ -31,14 +31,14 @@ from raftcoord.errors import (
 )
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
-from raftcoord.node.callers import own_branch
+from raftcoord.node.callers import get_allowed_branch
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
 from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.rosters import Rosters
-from raftcoord.node.sessions import NotDone, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
+from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.trust import Trust
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError, unknown_method
@@ -55,7 +55,7 @@ _CLAIMED_NAME_LENGTH_MAX: Final = 64
 
 _METHOD: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
 _VOTES: Final = {int(kind): kind for kind in VoteKind}
-_NOT_SENT: Final = frozenset({codes.UNAVAILABLE, codes.OVERLOADED})
+_NOT_SENT_CODES: Final = frozenset({codes.UNAVAILABLE, codes.OVERLOADED})
 """Errors after which the participant is not prepared: the request was not sent, or was refused first."""
 
 
@@ -91,16 +91,16 @@ class RpcEndpoint:
         params = [txid, payload, timeout_ms]
         if is_call and self._version >= CAUSES:
             params.append(True)
-        self._conn.call("prepare", params, partial(_voted, voted))
+        self._conn.call("prepare", params, partial(_on_prepare_response, voted))
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
-        self._conn.call(_METHOD[verdict], [txid], partial(_finished, finished))
+        self._conn.call(_METHOD[verdict], [txid], partial(_on_finish_response, finished))
 
     def close(self, reason: str) -> None:
         self._conn.close(reason)
 
 
-def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
+def _on_prepare_response(voted: OnVote, error: RpcError | None, result: Any) -> None:
     if error is None:
         vote = _read_vote(result)
         voted(
@@ -108,7 +108,7 @@ def _voted(voted: OnVote, error: RpcError | None, result: Any) -> None:
             if vote is None
             else vote
         )
-    elif error.code in _NOT_SENT:
+    elif error.code in _NOT_SENT_CODES:
         voted(Vote.no(not_now(error.message), cause=AbortCause.UNAVAILABLE))
     else:
         is_lost = error.code == codes.CONNECTION_LOST
@@ -125,13 +125,13 @@ def _read_vote(result: Any) -> Vote | None:
     kind, reason, *more = result
     vote_kind = _VOTES.get(kind) if type(kind) is int and type(reason) is str else None  # excludes True, which equals 1
     if vote_kind is VoteKind.NO:
-        return _read_no(reason[: limits.REASON_LENGTH_MAX], more)
+        return _read_no_vote(reason[: limits.REASON_LENGTH_MAX], more)
     if vote_kind is VoteKind.YES and len(more) == 1:
         return Vote.yes(more[0])
     return None if vote_kind is None or more else Vote(vote_kind, reason[: limits.REASON_LENGTH_MAX])
 
 
-def _read_no(reason: str, more: list[Any]) -> Vote | None:
+def _read_no_vote(reason: str, more: list[Any]) -> Vote | None:
     match more:
         case []:  # from an earlier release
             return Vote(VoteKind.NO, reason, None, cause_of(reason, "participant"), code_of(reason))
@@ -140,16 +140,16 @@ def _read_no(reason: str, more: list[Any]) -> Vote | None:
     return None
 
 
-def _finished(finished: OnFinished, error: RpcError | None, result: Any) -> None:
+def _on_finish_response(finished: OnFinished, error: RpcError | None, result: Any) -> None:
     if error is not None:
-        finished(NotDone(error.code, error.message))
+        finished(DeliveryFailure(error.code, error.message))
     elif result is not True:
-        finished(NotDone(codes.INTERNAL, f"it answered {str(result)[:60]!r} instead of true"))
+        finished(DeliveryFailure(codes.INTERNAL, f"it answered {str(result)[:60]!r} instead of true"))
     else:
         finished(None)
 
 
-def _version_of(hello: dict[str, Any]) -> int:
+def _parse_version(hello: dict[str, Any]) -> int:
     version = hello.get("newest_version")
     return version if type(version) is int else OLDEST
 
@@ -177,7 +177,7 @@ class RpcCaller:
         self.session = session
         self.version = OLDEST
         """The newest cluster version that the caller supports."""
-        self.name = own_branch(principal) if session is None else session.name
+        self.name = get_allowed_branch(principal) if session is None else session.name
 
     @property
     def who(self) -> str:
@@ -238,9 +238,9 @@ class ClientPort:
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Accept a client at any time, but a participant only once the cluster has its id, which participants store."""
         principal = None if self._trust is None else self._trust.prove(conn.principal, details.get("token"))
-        other = _of_another_cluster(details, self._replica.ledger.cluster, self._cluster_name)
+        other = _find_cluster_mismatch(details, self._replica.ledger.cluster, self._cluster_name)
         if role == "participant":
-            self._participant(conn, details, other, principal)
+            self._admit_participant(conn, details, other, principal)
         elif role == "client":
             if other:
                 raise ConfigError(other)
@@ -249,7 +249,7 @@ class ClientPort:
                     f"{principal} is a participant, not a client; issue another certificate: raftcoord certs issue"
                 )
             conn.expendable = True
-            conn.take_together(DECIDE.method, self._on_decisions)
+            conn.set_batch_handler(DECIDE.method, self._on_decisions)
             may = Role.OPERATOR if principal is None else principal.role
             if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVES), list):
                 checked = [checked_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
@@ -260,7 +260,7 @@ class ClientPort:
             raise LocalProtocolError(
                 f"role {role[:60]!r} is not served on this port; it serves 'client' and 'participant'"
             )
-        conn.context.version = _version_of(details)
+        conn.context.version = _parse_version(details)
         if principal is not None and conn.principal is None:
             conn.context.token = token_id(details["token"])
         ledger = self._replica.ledger
@@ -289,7 +289,9 @@ class ClientPort:
             except NotTrusted as error:
                 conn.close(str(error))
 
-    def _participant(self, conn: Connection, details: dict[str, Any], other: str, principal: Principal | None) -> None:
+    def _admit_participant(
+        self, conn: Connection, details: dict[str, Any], other: str, principal: Principal | None
+    ) -> None:
         name = checked_name(details.get("name"), "participant")
         if principal is not None and principal != Principal(Role.PARTICIPANT, name):
             raise NotTrusted(
@@ -311,10 +313,10 @@ class ClientPort:
             log.warning("participant %s is not admitted: %s", name, other)
             conn.context = RpcCaller(conn, {}, principal)
             return
-        self._sessions.check_free(name)
+        self._sessions.check_not_resource(name)
         identity = self._admission.check(name, details.get("identity"))
         session = self._sessions.add(
-            name, instance, RpcEndpoint(conn, self._prepares_max, _version_of(details)), identity
+            name, instance, RpcEndpoint(conn, self._prepares_max, _parse_version(details)), identity
         )
         conn.context = RpcCaller(conn, self._handlers.methods(Role.PARTICIPANT), principal, session)
 
@@ -325,7 +327,7 @@ class ClientPort:
         if served is None:
             if caller.principal is None:
                 raise LocalProtocolError(str(unknown_method(method)))
-            raise self._handlers.refusal(method, caller.principal)
+            raise self._handlers.permission_error(method, caller.principal)
         operation, handle = served
         if self._leaving and not operation.reads and operation is not ALIVE:
             raise Unavailable("this node is stopping; ask another one")
@@ -350,7 +352,7 @@ class ClientPort:
         def answer(request_id: int, result: Any) -> None:
             self._answer(conn, request_id, DECIDE, result)
 
-        if not (requests and is_plain and self._decisions.decide_together(requests, conn.reply_alike, answer)):
+        if not (requests and is_plain and self._decisions.decide_batch(requests, conn.reply_many, answer)):
             for _, request_id, method, params in requests:
                 conn.handle(request_id, method, params)
 
@@ -373,14 +375,14 @@ class ClientPort:
     def _answer(self, conn: Connection, request_id: int, operation: Operation[Any, Any], result: Any) -> None:
         if isinstance(result, Exception):
             self._handlers.refused(operation, result)
-            conn.failed(request_id, operation.name, result)
+            conn.reply_exception(request_id, operation.name, result)
             return
         if type(result) is TxnStatus and conn.context.version < CAUSES:
             result = result._replace(cause=None, code=None)  # an earlier release refuses the longer response
         conn.reply(request_id, operation.write(result))
 
 
-def _of_another_cluster(details: dict[str, Any], ours: str, name: str) -> str:
+def _find_cluster_mismatch(details: dict[str, Any], ours: str, name: str) -> str:
     """Return an error message if the hello does not match the cluster id ``ours`` and its ``name``, otherwise "".
 
     Two clusters can have the same name, such as ``demo`` in two directories, but not the same id. A caller that does

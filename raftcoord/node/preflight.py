@@ -22,7 +22,7 @@ def check_machine(config: Config, node: NodeConfig) -> None:
             "and destroy the data, so the node was not started. Move data_dir to a local disk. If no other machine can "
             "run this node, accept it with 'allow_network_disk: true' at the top level of cluster.yaml"
         )
-    if (what := why_local_only(node)) and any(_is_elsewhere(other.peer) for other in config.nodes if other is not node):
+    if (what := why_local_only(node)) and any(_is_remote(other.peer) for other in config.nodes if other is not node):
         raise ConfigError(f"{what}. The node was not started. Add {LISTEN} to node {node.name} in cluster.yaml")
 
 
@@ -33,7 +33,7 @@ def why_local_only(node: NodeConfig) -> str:
     """
     for address in (node.peer, node.client):
         here = node.listens_at(address)
-        if not here.loopback and (found := _loopback(here.host)):
+        if not here.loopback and (found := _resolve_loopback(here.host)):
             return (
                 f"the name {here.host} leads to {found} on this machine (see /etc/hosts). Node {node.name} would "
                 "listen there, and no other machine could connect to it"
@@ -41,11 +41,11 @@ def why_local_only(node: NodeConfig) -> str:
     return ""
 
 
-def _is_elsewhere(address: Address) -> bool:
-    return not address.loopback and not _loopback(address.host)
+def _is_remote(address: Address) -> bool:
+    return not address.loopback and not _resolve_loopback(address.host)
 
 
-def _loopback(host: str) -> str:
+def _resolve_loopback(host: str) -> str:
     """Return the loopback address of ``host``, if it has no other addresses; otherwise ""."""
     try:
         found = {str(each[4][0]) for each in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)}

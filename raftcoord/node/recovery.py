@@ -38,7 +38,7 @@ log: Final = logging.getLogger("raftcoord.node")
 _PURGE_SLACK: Final = 1_024
 """Completed txids are purged once a branch has parked this many plus twice the number left by the last purge."""
 
-_BRANCHES_A_PIECE: Final = 16
+_BRANCHES_PER_STEP: Final = 16
 """How many outstanding branches count as one step. A decision can have up to limits.BRANCHES_MAX."""
 
 
@@ -70,8 +70,8 @@ class Recovery:
         self._next_at = 0.0
         self._applied_then = 0
         self._connected: list[str] = []
-        replica.on_leader_change.append(self._leader_changed)
-        sessions.on_connected.append(self._participant_connected)
+        replica.on_leader_change.append(self._on_leader_change)
+        sessions.on_connected.append(self._on_participant_connected)
 
     @property
     def leads(self) -> bool:
@@ -80,14 +80,14 @@ class Recovery:
 
     # -- scheduling -----------------------------------------------------------------------------------------------
 
-    def _leader_changed(self) -> None:
+    def _on_leader_change(self) -> None:
         if not self._replica.is_leader or self._led_term == self._replica.term:
             return
         term = self._replica.term
 
-        def reached(result: tuple[int, int] | RaftcoordError) -> None:
+        def on_barrier(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
-                self._timers.after(self._bounds.redrive_every_ms, self._leader_changed)
+                self._timers.after(self._bounds.redrive_every_ms, self._on_leader_change)
             elif self._replica.is_leader and self._replica.term == term:
                 self._led_term = term
                 log.info("leading in term %d with %d open decisions", term, self._replica.ledger.open_count)
@@ -95,16 +95,16 @@ class Recovery:
                 self._sweep_all(self._replica.applied_index)
 
         try:
-            self._replica.barrier(self._timers.time() + self._bounds.ask_ms / 1000, reached)
+            self._replica.barrier(self._timers.time() + self._bounds.ask_ms / 1000, on_barrier)
         except (Overloaded, Unavailable):
-            self._timers.after(self._bounds.redrive_every_ms, self._leader_changed)
+            self._timers.after(self._bounds.redrive_every_ms, self._on_leader_change)
 
-    def _participant_connected(self, name: str) -> None:
+    def _on_participant_connected(self, name: str) -> None:
         self._connected.append(name)
         if self.leads and self._sweep is None:
             self._begin(self._catch_up())
 
-    def _periodic(self) -> None:
+    def _run_periodic_sweep(self) -> None:
         self._sweep_all(self._applied_then)
 
     # -- sweeps ---------------------------------------------------------------------------------------------------
@@ -119,7 +119,7 @@ class Recovery:
         """Collect the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
         self._next_at = self._timers.time() + self._bounds.redrive_every_ms / 1000
         self._applied_then = self._replica.applied_index
-        self._begin(self._take_up(mark))
+        self._begin(self._sweep_new_decisions(mark))
 
     def _begin(self, sweep: Iterator[None]) -> None:
         self._timers.cancel(self._timer)
@@ -143,10 +143,10 @@ class Recovery:
         if self._connected:
             self._timer = self._timers.after(0, lambda: self._begin(self._catch_up()))
         else:
-            self._timer = self._timers.at(self._next_at, self._periodic)
+            self._timer = self._timers.at(self._next_at, self._run_periodic_sweep)
 
-    def _take_up(self, mark: int) -> Iterator[None]:
-        """Park new open decisions, then deliver what is possible.
+    def _sweep_new_decisions(self, mark: int) -> Iterator[None]:
+        """Index new open decisions by branch, then deliver them to connected participants.
 
         Yields after each step, like the other parts of a sweep.
         """
@@ -155,13 +155,13 @@ class Recovery:
             if decision.index <= mark:
                 grown.update(dict.fromkeys(decision.outstanding))
                 self._park(decision)
-            for _ in range(0, len(decision.outstanding), _BRANCHES_A_PIECE):
+            for _ in range(0, len(decision.outstanding), _BRANCHES_PER_STEP):
                 yield
         self._seen = max(self._seen, mark)
         for name in self._sessions.names():
-            self._look_again(name)
+            self._recheck_queued(name)
             yield
-            yield from self._hand_over(name)
+            yield from self._deliver_parked(name)
         for name in grown:
             if name in self._parked:
                 yield from self._purge(name)
@@ -172,7 +172,7 @@ class Recovery:
         """
         connected, self._connected = set(self._connected), []
         for name in sorted(connected):
-            yield from self._hand_over(name)
+            yield from self._deliver_parked(name)
         for decision in self._replica.ledger.open_since(self._seen):
             for name in decision.outstanding:
                 if name in connected:
@@ -199,7 +199,7 @@ class Recovery:
         self._purge_at[name] = 2 * len(left) + _PURGE_SLACK
         self._parked[name] = left
 
-    def _hand_over(self, name: str) -> Iterator[None]:
+    def _deliver_parked(self, name: str) -> Iterator[None]:
         """Deliver the outcomes parked for ``name``, oldest first, while there is room.
 
         Damaged ones do not block the others.
@@ -223,7 +223,7 @@ class Recovery:
         else:
             self._purge_at.pop(name, None)
 
-    def _look_again(self, name: str) -> None:
+    def _recheck_queued(self, name: str) -> None:
         """Recheck a batch of queued outcomes: discard completed ones, and park those that delivery has dropped."""
         handed = self._handed.get(name)
         if handed is None:

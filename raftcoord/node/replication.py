@@ -178,21 +178,21 @@ class _RunningQuery:
         try:
             step = self._question.send(result) if failed is None else self._question.throw(failed)
             if isinstance(step, ReadBarrier):
-                self._replica.barrier(self._deadline, self._confirmed)
+                self._replica.barrier(self._deadline, self._on_barrier)
             else:
-                self._replica.propose(step.command, self._deadline, self._proposed)
+                self._replica.propose(step.command, self._deadline, self._on_proposal_result)
         except StopIteration as end:
             self._answer(end.value)
         except Exception as error:  # raised by the query, or by a proposal that was not attempted
             self._answer(error)
 
-    def _confirmed(self, result: tuple[int, int] | RaftcoordError) -> None:
+    def _on_barrier(self, result: tuple[int, int] | RaftcoordError) -> None:
         if isinstance(result, RaftcoordError):
             self.resume(None, Unavailable(str(result)))
         else:
             self.resume(result)
 
-    def _proposed(self, result: Result | RaftcoordError) -> None:
+    def _on_proposal_result(self, result: Result | RaftcoordError) -> None:
         if not isinstance(result, RaftcoordError):
             self.resume(result)
         elif isinstance(result, (Unavailable, Overloaded)):

@@ -11,16 +11,16 @@ from raftcoord import limits
 from raftcoord.api.overdue import COUNT_MAX, OverdueWork, WorkKind
 from raftcoord.api.problems import ReceivedReport, ReportRequest
 from raftcoord.core.ledger import Ledger
-from raftcoord.node.callers import Caller, OnAnswer, check_own
+from raftcoord.node.callers import Caller, OnAnswer, check_branch_access
 from raftcoord.node.sessions import Sessions
 from raftcoord.types import State, TxId
 
 REPORTERS_MAX: Final = 4
 """How many resolvers of a database, or instances of a participant, can have a report here."""
 
-PARTICIPANTS_SHOWN: Final = 20
+PARTICIPANT_REPORTS_MAX: Final = 20
 
-_NODE: Final = "0" * 32
+_NODE_REPORTER_ID: Final = "0" * 32
 """The reporter id for reports that the node generates itself."""
 
 
@@ -51,12 +51,12 @@ class Reports:
     def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:
         self._sessions = sessions
         self._time = time
-        self._of: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
+        self._by_branch: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
         self._last_overdue: dict[str, tuple[float, OverdueWork]] = {}
         self._calls: dict[str, deque[_Call]] = defaultdict(lambda: deque(maxlen=COUNT_MAX))
-        sessions.on_connected.append(self._connected)
+        sessions.on_connected.append(self._on_connected)
 
-    def _connected(self, name: str) -> None:
+    def _on_connected(self, name: str) -> None:
         self._last_overdue.pop(name, None)
         self._calls.pop(name, None)
 
@@ -65,14 +65,14 @@ class Reports:
         now = self._time()
         self._calls[name].append(_Call(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
 
-    def of_silent(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
+    def infer_missing_reports(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
         """Generate reports for participants that are down or frozen, from their last report or their calls.
 
         A participant reports regularly while it has prepared branches.
         """
         now = self._time()
         for name in (*absent, *self._sessions.names()):
-            reported_at = max((at for at, _ in self._of.get(name, {}).values()), default=-math.inf)
+            reported_at = max((at for at, _ in self._by_branch.get(name, {}).values()), default=-math.inf)
             if name not in absent and now - reported_at < limits.REPORT_SILENT_MS / 1000:
                 continue
             late = (call for call in self._calls.get(name, ()) if call.overdue_at <= now)
@@ -83,18 +83,18 @@ class Reports:
             else:
                 continue
             work = work._replace(age_ms=work.age_ms + int((now - at) * 1000), is_served=False)
-            yield ReceivedReport(ReportRequest(name, _NODE, overdue=(work,)), 0).write()
+            yield ReceivedReport(ReportRequest(name, _NODE_REPORTER_ID, overdue=(work,)), 0).write()
 
     def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
         """Store a report, which replaces the last one of its reporter. Reports of silent reporters are dropped."""
-        check_own(caller, request.branch)
+        check_branch_access(caller, request.branch)
         now = self._time()
-        self._of = {name: its for name, its in self._of.items() if self._is_here(name)}
-        if self._is_here(request.branch):
+        self._by_branch = {name: its for name, its in self._by_branch.items() if self._is_tracked(name)}
+        if self._is_tracked(request.branch):
             silent_at = now - limits.REPORT_SILENT_MS / 1000
-            reports = self._of.get(request.branch, {})
+            reports = self._by_branch.get(request.branch, {})
             kept = [(key, each) for key, each in reports.items() if key != request.reporter and each[0] > silent_at]
-            self._of[request.branch] = {**dict(kept[1 - REPORTERS_MAX :]), request.reporter: (now, request)}
+            self._by_branch[request.branch] = {**dict(kept[1 - REPORTERS_MAX :]), request.reporter: (now, request)}
             self._last_overdue.pop(request.branch, None)
             calls = self._calls.get(request.branch)
             while calls and (not request.prepared or calls[0].overdue_at <= now):  # the report covers these
@@ -103,18 +103,20 @@ class Reports:
                 self._last_overdue[request.branch] = (now, request.overdue[0])
         answer(None)
 
-    def shown(self) -> list[dict[str, Any]]:
+    def list_for_status(self) -> list[dict[str, Any]]:
         """Return the reports on databases, and those of connected participants that report a problem."""
         now = self._time()
         databases: list[dict[str, Any]] = []
         participants: list[dict[str, Any]] = []
-        for name in filter(self._is_here, self._of):
-            rows = [ReceivedReport(report, int((now - at) * 1000)).write() for at, report in self._of[name].values()]
+        for name in filter(self._is_tracked, self._by_branch):
+            rows = [
+                ReceivedReport(report, int((now - at) * 1000)).write() for at, report in self._by_branch[name].values()
+            ]
             if self._sessions.is_resource(name):
                 databases += rows
             else:
                 participants += [row for row in rows if row["trouble"] or row["overdue"]]
-        return [*databases, *participants[:PARTICIPANTS_SHOWN]]
+        return [*databases, *participants[:PARTICIPANT_REPORTS_MAX]]
 
-    def _is_here(self, name: str) -> bool:
+    def _is_tracked(self, name: str) -> bool:
         return self._sessions.is_resource(name) or self._sessions.is_connected(name)

@@ -36,7 +36,7 @@ from raftcoord.types import first_txid_of
 
 log: Final = logging.getLogger("raftcoord.node")
 
-_FOUND_RETRY_MS: Final = 500
+_CLUSTER_ID_RETRY_MS: Final = 500
 _DEADLINE_MS: Final = 5_000
 
 
@@ -74,16 +74,16 @@ class ClusterIdProposer:
         if newest > self._replica.ledger.version:
             # This is in the same log entry as the id, so a cluster that has an id also has its version.
             _propose(self._replica, self._timers, RaiseVersion(newest), lambda ok: None)
-        self._proposing = _propose(self._replica, self._timers, SetClusterId(cluster), self._done)
+        self._proposing = _propose(self._replica, self._timers, SetClusterId(cluster), self._on_result)
         if not self._proposing:
-            self._timers.after(_FOUND_RETRY_MS, self._propose)
+            self._timers.after(_CLUSTER_ID_RETRY_MS, self._propose)
 
-    def _done(self, ok: bool) -> None:
+    def _on_result(self, ok: bool) -> None:
         self._proposing = False
         if ok:
             log.info("this is cluster %s", self._replica.ledger.cluster)
         else:
-            self._timers.after(_FOUND_RETRY_MS, self._propose)
+            self._timers.after(_CLUSTER_ID_RETRY_MS, self._propose)
 
 
 class HorizonAdvancer:
@@ -107,10 +107,10 @@ class HorizonAdvancer:
         """The horizon target for the current period (ms)."""
         self._next_move: Timer | None = None
         self._bounds: Final = bounds
-        timers.after(bounds.retire_every_ms, self._periodic)
+        timers.after(bounds.retire_every_ms, self._update_target)
 
-    def _periodic(self) -> None:
-        self._timers.after(self._bounds.retire_every_ms, self._periodic)
+    def _update_target(self) -> None:
+        self._timers.after(self._bounds.retire_every_ms, self._update_target)
         if not self._replica.is_leader:
             return
         if not self.clock_agrees():

@@ -28,7 +28,7 @@ class VoteUnknown(NamedTuple):
     cause: AbortCause = AbortCause.CONNECTION_LOST
 
 
-class NotDone(NamedTuple):
+class DeliveryFailure(NamedTuple):
     """The branch has not acknowledged the outcome. ``code`` is from rpc/codes.py or participant-defined."""
 
     code: str
@@ -38,7 +38,7 @@ class NotDone(NamedTuple):
 OnVote = Callable[[Vote | VoteUnknown], None]
 """Called once. If the branch was never asked, the vote is a no."""
 
-OnFinished = Callable[[NotDone | None], None]
+OnFinished = Callable[[DeliveryFailure | None], None]
 """Called once. None means that the branch has applied the outcome."""
 
 
@@ -161,7 +161,7 @@ class Sessions:
         if waits.pop(deadline, None) is not None and not waits:
             del self._waits[name]
 
-    def check_free(self, name: str) -> None:
+    def check_not_resource(self, name: str) -> None:
         """Raise LocalProtocolError if ``name`` is a resource, because the resolver would finish its branches too."""
         if name in self._configured:
             raise LocalProtocolError(

@@ -78,9 +78,9 @@ class TimerQueue:
         if self._handle is not None:
             self._handle.cancel()
         self._armed_for = when
-        self._handle = self._loop.call_at(when, self._due)
+        self._handle = self._loop.call_at(when, self._fire_due_timers)
 
-    def _due(self) -> None:
+    def _fire_due_timers(self) -> None:
         self._handle = None
         now = self._loop.time()
         while self._heap and (self._heap[0][2].callback is None or self._heap[0][0] <= now):

@@ -24,35 +24,35 @@ from raftcoord.api.tracing import BY, NO_VOTE, Leadership, StepKind, TraceStep
 from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import TimerQueue
-from raftcoord.storage.trace_store import KEY_BYTES, SeenSteps, TraceStore, UnseenSpan
+from raftcoord.storage.trace_store import KEY_BYTES, HistoryGap, StoredSteps, TraceStore
 from raftcoord.telemetry import events
 from raftcoord.types import TxId, Vote, VoteKind
 
 LEADERS_REMEMBERED_MAX: Final = 64
 """Leader changes that a node keeps for `txn why`. An unstable cluster has one a second."""
-PAST_GATHER_MS: Final = 100
+FLUSH_INTERVAL_MS: Final = 100
 """How often a node writes the steps that it recorded to past.db (ms). A kill -9 loses at most this much."""
-PAST_IDLE_MS: Final = 10_000
+IDLE_FLUSH_INTERVAL_MS: Final = 10_000
 """How often an idle node writes to past.db (ms).
 
 Otherwise, after a kill, the time since its last step would be unknown.
 """
-PAST_GATHERED_BYTES_MAX: Final = 4 << 20
+BUFFER_BYTES_MAX: Final = 4 << 20
 """Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too
 slow, and they are dropped.
 """
-PAST_FOUND_MS: Final = 5_000
-PAST_FOUND_MAX: Final = 64
+CACHE_TTL_MS: Final = 5_000
+CACHE_ENTRIES_MAX: Final = 64
 """How long results from past.db are cached (ms), and for how many transactions. Dashboards ask every few seconds."""
 
 
-_SPARED_MAX: Final = 4
+_EVICTION_SKIPS_MAX: Final = 4
 """How many open transactions are spared before the oldest one is dropped anyway."""
 
 _VOTES: Final = {VoteKind.YES: "yes", VoteKind.NO: "no", VoteKind.READ_ONLY: "read-only"}
 
 
-def _vote(event: events.Voted) -> str:
+def _format_vote(event: events.Voted) -> str:
     if not isinstance(event.vote, Vote):
         return f"{NO_VOTE}{event.vote}"
     word = _VOTES[event.vote.kind]
@@ -67,10 +67,10 @@ class _Submitted(NamedTuple):
     by: str
 
 
-_SHOWN: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
+_STEP_FORMATS: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
     _Submitted: (StepKind.SUBMITTED, lambda event: f"{', '.join(event.branches)}{BY if event.by else ''}{event.by}"),
     events.Asking: (StepKind.ASKED, lambda event: ""),
-    events.Voted: (StepKind.VOTED, _vote),
+    events.Voted: (StepKind.VOTED, _format_vote),
     events.Decided: (StepKind.DECIDED, lambda event: event.state.name),
     events.Delivering: (StepKind.SENT, lambda event: event.verdict.name),
     events.Postponed: (StepKind.POSTPONED, lambda event: event.why),
@@ -79,26 +79,26 @@ _SHOWN: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
 }
 """The events that are kept, and the text for each."""
 
-_FIRST: Final = (_Submitted, events.Asking, events.Delivering, events.Postponed)
+_START_EVENTS: Final = (_Submitted, events.Asking, events.Delivering, events.Postponed)
 """The events that can begin a history: a submit, a call, a delivery by the leader, or a postponed outcome."""
 
 
-_Seen = tuple[Any, int, int, int]
+_EventRecord = tuple[Any, int, int, int]
 """An event, when it first and last happened (ms), and how often."""
 
-_MERGE_FROM: Final = 64
+_MERGE_THRESHOLD: Final = 64
 """From this many events per transaction, duplicates are merged on insertion instead of on reading."""
 
 
-def _branch_of(event: Any) -> str:
+def _get_branch(event: Any) -> str:
     return getattr(event, "branch", "")
 
 
-def _merged_events(seen: Iterable[_Seen]) -> list[_Seen]:
+def _merge_events(seen: Iterable[_EventRecord]) -> list[_EventRecord]:
     """Keep the last event of each kind and branch, in the order in which they first happened."""
-    merged: dict[tuple[type, str], _Seen] = {}
+    merged: dict[tuple[type, str], _EventRecord] = {}
     for event, first_ms, last_ms, count in seen:
-        key = type(event), _branch_of(event)
+        key = type(event), _get_branch(event)
         _, since_ms, _, before = merged.get(key, (event, first_ms, last_ms, 0))
         merged[key] = event, since_ms, last_ms, before + count
     return list(merged.values())
@@ -119,30 +119,30 @@ class Traces:
         self._replica = replica
         self._wall_ms = wall_ms
         self._max: Final = traces_max
-        self._by_txid: dict[TxId, list[_Seen]] = {}
+        self._by_txid: dict[TxId, list[_EventRecord]] = {}
         self._received: events.Received | None = None
-        replica.on_leader_change.append(self._leader_changed)
+        replica.on_leader_change.append(self._on_leader_change)
         if traces_max:
             # Exempt from the slow-observer check: observing takes a microsecond, and timing it would take as long.
             replica.events.attach(self._observe, holds=True, decisions=False, consensus=False)
 
-    def recall(self, txid: TxId, then: Callable[[RememberedTrace], None]) -> None:
+    def recall(self, txid: TxId, then: Callable[[RecordedTrace], None]) -> None:
         """Call ``then`` with the history of ``txid``. Its steps are in the order in which they first happened."""
-        here = RememberedTrace(self._steps(txid), list(self._leaders), self._since_ms, [])
+        here = RecordedTrace(self._list_steps(txid), list(self._leaders), self._since_ms, [])
         if self._past is None or any(step.kind is StepKind.SUBMITTED for step in here.steps):
             then(here)
         else:
-            self._past.find(txid, lambda found: then(found.and_then(here) if found else here))
+            self._past.find(txid, lambda found: then(found.merge_with(here) if found else here))
 
     def note_undone(self, txid: TxId, branch: str) -> None:
         """Record that ``branch`` applied an ABORT that no node delivered."""
         self._observe(events.Acknowledged(txid, branch))
 
-    def _steps(self, txid: TxId) -> list[TraceStep]:
+    def _list_steps(self, txid: TxId) -> list[TraceStep]:
         steps = []
-        for event, first_ms, last_ms, count in _merged_events(self._by_txid.get(txid, ())):
-            kind, text = _SHOWN[type(event)]
-            steps.append(TraceStep(kind, _branch_of(event), first_ms, last_ms, count, text(event)))
+        for event, first_ms, last_ms, count in _merge_events(self._by_txid.get(txid, ())):
+            kind, text = _STEP_FORMATS[type(event)]
+            steps.append(TraceStep(kind, _get_branch(event), first_ms, last_ms, count, text(event)))
         return steps
 
     def _observe(self, event: Any) -> None:
@@ -153,26 +153,26 @@ class Traces:
         if kind is events.Submitting:  # a refused submit has no such event, and leaves no trace
             by = self._received.by if self._received and self._received.txid == event.txid else ""
             event, kind = _Submitted(event.txid, event.branches, by), _Submitted
-        elif kind not in _SHOWN:
+        elif kind not in _STEP_FORMATS:
             return
         seen = self._by_txid.get(event.txid)
         if seen is None:
-            if kind not in _FIRST:
+            if kind not in _START_EVENTS:
                 return
             if len(self._by_txid) >= self._max:
-                self._drop_one()
+                self._evict_oldest()
             seen = self._by_txid[event.txid] = []
         now_ms = self._wall_ms()
         seen.append((event, now_ms, now_ms, 1))
-        if len(seen) >= _MERGE_FROM and not len(seen) & (len(seen) - 1):  # at each power of two
-            seen[:] = _merged_events(seen)
+        if len(seen) >= _MERGE_THRESHOLD and not len(seen) & (len(seen) - 1):  # at each power of two
+            seen[:] = _merge_events(seen)
         if self._past is not None:
-            branch, (step, text) = _branch_of(event), _SHOWN[kind]
-            times = sum(count for each, _, _, count in seen if type(each) is kind and _branch_of(each) == branch)
-            self._past.saw(event.txid, step, branch, now_ms, times, text(event))
+            branch, (step, text) = _get_branch(event), _STEP_FORMATS[kind]
+            times = sum(count for each, _, _, count in seen if type(each) is kind and _get_branch(each) == branch)
+            self._past.record_step(event.txid, step, branch, now_ms, times, text(event))
 
-    def _drop_one(self) -> None:
-        for _ in range(_SPARED_MAX):
+    def _evict_oldest(self) -> None:
+        for _ in range(_EVICTION_SKIPS_MAX):
             oldest = next(iter(self._by_txid))
             seen = self._by_txid.pop(oldest)
             if not self._is_open(oldest, seen):
@@ -186,19 +186,19 @@ class Traces:
         txid_ms = min(oldest.ms, began_ms + limits.ClockBounds().future_ms_max)
         self._since_ms = max(self._since_ms, began_ms + 1, txid_ms + 1)
 
-    def _is_open(self, txid: TxId, seen: list[_Seen]) -> bool:
+    def _is_open(self, txid: TxId, seen: list[_EventRecord]) -> bool:
         kinds = {type(event) for event, *_ in seen}
         is_running = _Submitted in kinds and events.Decided not in kinds
         return is_running or self._replica.ledger.open_decision(txid) is not None
 
-    def _leader_changed(self) -> None:
+    def _on_leader_change(self) -> None:
         seen = Leadership(self._wall_ms(), self._replica.leader or "", self._replica.term)
         self._leaders.append(seen)
         if self._past is not None:
-            self._past.saw_leader(seen)
+            self._past.record_leader(seen)
 
 
-_LEADERS: Final = bytes(KEY_BYTES)
+_LEADERS_KEY: Final = bytes(KEY_BYTES)
 """The key for events that belong to no transaction."""
 
 _STEP_BYTES: Final = 64
@@ -207,18 +207,18 @@ _STEP_BYTES: Final = 64
 _KINDS: Final = {kind.value: kind for kind in StepKind}
 
 
-class RememberedTrace(NamedTuple):
+class RecordedTrace(NamedTuple):
     """The history of one transaction. For ``leaders``, ``since_ms`` and ``unseen`` see Trace."""
 
     steps: list[TraceStep]
     leaders: list[Leadership]
     since_ms: int
-    unseen: list[UnseenSpan]
+    unseen: list[HistoryGap]
 
-    def and_then(self, later: RememberedTrace) -> RememberedTrace:
+    def merge_with(self, later: RecordedTrace) -> RecordedTrace:
         """Add the history in memory, which began later and has the latest occurrence of each step."""
         leaders = sorted({*self.leaders, *later.leaders})[-LEADERS_REMEMBERED_MAX:]
-        return self._replace(steps=_merged([*self.steps, *later.steps]), leaders=leaders)
+        return self._replace(steps=_merge_steps([*self.steps, *later.steps]), leaders=leaders)
 
 
 class TraceHistory:
@@ -235,23 +235,23 @@ class TraceHistory:
         self._gathered: dict[bytes, list[tuple[Any, ...]]] = {}
         self._bytes = 0
         self._is_writing = False
-        self._found: dict[TxId, tuple[float, RememberedTrace]] = {}
+        self._found: dict[TxId, tuple[float, RecordedTrace]] = {}
         """Cached search results with their expiry (loop time), keyed by txid."""
-        self._next = timers.after(PAST_IDLE_MS, self._write_in_time)
+        self._next = timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
-    def saw(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
+    def record_step(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
         """Record occurrence number ``times`` of a step. It is written only if that number is a power of two."""
         if not times & (times - 1):
-            self._gather(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
+            self._buffer(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
 
-    def saw_leader(self, seen: Leadership) -> None:
+    def record_leader(self, seen: Leadership) -> None:
         """Add a leader that this node has seen."""
-        self._gather(_LEADERS, tuple(seen), _STEP_BYTES)
+        self._buffer(_LEADERS_KEY, tuple(seen), _STEP_BYTES)
 
-    def find(self, txid: TxId, then: Callable[[RememberedTrace | None], None]) -> None:
+    def find(self, txid: TxId, then: Callable[[RecordedTrace | None], None]) -> None:
         """Call ``then`` with the history of ``txid``, or None if it cannot be read now.
 
-        It may be up to PAST_FOUND_MS old.
+        It may be up to CACHE_TTL_MS old.
         """
         until, trace = self._found.get(txid, (0.0, None))
         if until > self._timers.time():
@@ -259,66 +259,66 @@ class TraceHistory:
             return
         self._write()
 
-        def look() -> RememberedTrace | None:
-            seen, leaders = self._db.find(txid), self._db.find(_LEADERS)
-            return None if seen is None or leaders is None else _remembered(seen, leaders)
+        def search() -> RecordedTrace | None:
+            seen, leaders = self._db.find(txid), self._db.find(_LEADERS_KEY)
+            return None if seen is None or leaders is None else _build_trace(seen, leaders)
 
-        def done(found: RememberedTrace | None, error: BaseException | None) -> None:
+        def done(found: RecordedTrace | None, error: BaseException | None) -> None:
             if found is not None:
-                if len(self._found) >= PAST_FOUND_MAX:
+                if len(self._found) >= CACHE_ENTRIES_MAX:
                     self._found.clear()
-                self._found[txid] = (self._timers.time() + PAST_FOUND_MS / 1000, found)
+                self._found[txid] = (self._timers.time() + CACHE_TTL_MS / 1000, found)
             then(found)
 
-        self._thread.run(look, done)
+        self._thread.run(search, done)
 
     def close(self) -> None:
         """Write the remaining steps and close the database. Waits for the disk."""
         self._write()
-        self._thread.run(self._db.close, _done)
+        self._thread.run(self._db.close, _ignore_result)
         self._thread.close()
 
-    def _gather(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
-        if self._bytes > PAST_GATHERED_BYTES_MAX:  # the disk cannot keep up
+    def _buffer(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
+        if self._bytes > BUFFER_BYTES_MAX:  # the disk cannot keep up
             self._gathered, self._bytes = {}, 0
-            self._thread.run(partial(self._db.lose, self._wall_ms()), _done)
+            self._thread.run(partial(self._db.skip_until, self._wall_ms()), _ignore_result)
         if not self._gathered:
             self._timers.cancel(self._next)
-            self._next = self._timers.after(PAST_GATHER_MS, self._write_in_time)
+            self._next = self._timers.after(FLUSH_INTERVAL_MS, self._flush_periodically)
         self._gathered.setdefault(key, []).append(step)
         self._bytes += size
 
-    def _write_in_time(self) -> None:
+    def _flush_periodically(self) -> None:
         if self._is_writing:
-            self._next = self._timers.after(PAST_GATHER_MS, self._write_in_time)
+            self._next = self._timers.after(FLUSH_INTERVAL_MS, self._flush_periodically)
             return
         self._write()
-        self._next = self._timers.after(PAST_IDLE_MS, self._write_in_time)
+        self._next = self._timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
     def _write(self) -> None:
         gathered, until_ms = self._gathered, self._wall_ms()
         self._gathered, self._bytes = {}, 0
         self._is_writing = True
-        self._thread.run(lambda: self._db.write(gathered, until_ms), self._written)
+        self._thread.run(lambda: self._db.write(gathered, until_ms), self._on_written)
 
-    def _written(self, _: Any, error: BaseException | None) -> None:
+    def _on_written(self, _: Any, error: BaseException | None) -> None:
         self._is_writing = False
 
 
-def _done(_: Any, error: BaseException | None) -> None:
+def _ignore_result(_: Any, error: BaseException | None) -> None:
     """Ignore the result."""
 
 
-def _remembered(seen: SeenSteps, leaders: SeenSteps) -> RememberedTrace:
-    steps = _merged(
+def _build_trace(seen: StoredSteps, leaders: StoredSteps) -> RecordedTrace:
+    steps = _merge_steps(
         TraceStep(_KINDS[kind], branch, at_ms, at_ms, times, detail)
         for kind, branch, at_ms, times, detail in seen.steps
         if kind in _KINDS  # a newer release may have written other kinds
     )
-    return RememberedTrace(steps, [Leadership(*each) for each in leaders.steps], seen.since_ms, seen.unseen)
+    return RecordedTrace(steps, [Leadership(*each) for each in leaders.steps], seen.since_ms, seen.unseen)
 
 
-def _merged(steps: Iterable[TraceStep]) -> list[TraceStep]:
+def _merge_steps(steps: Iterable[TraceStep]) -> list[TraceStep]:
     """Keep one step for each kind and branch: the latest, with the time of the first."""
     merged: dict[tuple[StepKind, str], TraceStep] = {}
     for step in steps:

@@ -55,7 +55,7 @@ from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.locks import Acquire
 from raftcoord.errors import AbortCause, Halt, LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.callers import own_words
+from raftcoord.node.callers import attribute_reason
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.replication import ReplicatedLedger
@@ -114,7 +114,7 @@ def connect_wait_s(timeout_ms: int) -> float:
     return min(limits.CONNECT_WAIT_MS, timeout_ms // 2) / 1000
 
 
-def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
+def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
     """Return the vote of ``branch``, sanitized for use and forwarding.
 
     A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be
@@ -123,7 +123,7 @@ def checked_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -
     if isinstance(vote, VoteUnknown):
         return vote
     if vote.reason:
-        vote = vote._replace(reason=own_words(f"participant {branch}", vote.reason))
+        vote = vote._replace(reason=attribute_reason(f"participant {branch}", vote.reason))
     if not needs_result or vote.result is None:
         return vote
     try:
@@ -284,11 +284,11 @@ class RunningTransaction:
         self._waits_for = lambda: owner.queue.state_of((lease, number)).why
         left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
-            owner.queue.take(command, left_ms, left_ms, partial(self._locked, locks.names))
+            owner.queue.take(command, left_ms, left_ms, partial(self._on_lock_result, locks.names))
         except RaftcoordError as error:
             self._refuse(error)
 
-    def _locked(self, names: tuple[str, ...], answer: LockAnswer | RaftcoordError) -> None:
+    def _on_lock_result(self, names: tuple[str, ...], answer: LockAnswer | RaftcoordError) -> None:
         """Ask for votes if the locks are held, otherwise abort. If this node fails before that, the leader aborts."""
         owner, called = self._owner, ", ".join(names)
         if owner.running.get(self._request.txid) is not self:
@@ -336,7 +336,7 @@ class RunningTransaction:
         """Pass an event to the protocol. Never raises, because consensus and connections call it."""
         try:
             for effect in self.coordinator.handle(event):
-                self._carry_out(effect)
+                self._execute_effect(effect)
         except Halt as error:
             self._owner.on_halt(error)
         except Exception:
@@ -351,7 +351,7 @@ class RunningTransaction:
         if self.coordinator.done:
             self._forget()
 
-    def _carry_out(self, effect: Effect) -> None:
+    def _execute_effect(self, effect: Effect) -> None:
         match effect:
             case SendPrepare(branch):
                 self._prepare(branch)
@@ -402,7 +402,7 @@ class RunningTransaction:
             payload = self._payload_of_step(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
                 owner.events.tell(events.Asking(request.txid, branch))
-            session.endpoint.prepare(request.txid, payload, left_ms, partial(self._voted, branch))
+            session.endpoint.prepare(request.txid, payload, left_ms, partial(self._on_vote, branch))
         except (LocalProtocolError, NoSuchResult) as error:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
 
@@ -415,8 +415,8 @@ class RunningTransaction:
             raise NoSuchResult("the saga was decided before this step")
         return payload_of_step(step, self._request.payloads[step], self._results)
 
-    def _voted(self, branch: str, vote: Vote | VoteUnknown) -> None:
-        vote = checked_vote(branch, vote, needs_result=self._request.in_order)
+    def _on_vote(self, branch: str, vote: Vote | VoteUnknown) -> None:
+        vote = sanitize_vote(branch, vote, needs_result=self._request.in_order)
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
             self._results[branch] = vote.result
         observers = self._owner.events

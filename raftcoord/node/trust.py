@@ -32,15 +32,15 @@ class Trust:
             raise ConfigError(f"{self.keyring.path} is for cluster {held.cluster!r}, but this is {config.cluster!r}")
         self._cluster = config.cluster
         self._directory: Final = directory
-        self._loaded = self._polled = self._stamps()
+        self._loaded = self._polled = self._stat_files()
         self._tokens = self._read()
 
     def has_new_files(self) -> bool:
         """Return whether the files have changed and were stable since the last call (a copy takes time)."""
-        before, self._polled = self._polled, self._stamps()
+        before, self._polled = self._polled, self._stat_files()
         return before == self._polled != self._loaded
 
-    def _stamps(self) -> list[object]:
+    def _stat_files(self) -> list[object]:
         found: list[object] = []
         for path in (self.keyring.path, self._directory / issued.REVOKED, self._directory / issued.TOKENS):
             with suppress(ConfigError):
@@ -57,7 +57,7 @@ class Trust:
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
-        self._loaded = self._stamps()
+        self._loaded = self._stat_files()
         tokens = self._read()
         self.keyring.reload()
         self._tokens = tokens

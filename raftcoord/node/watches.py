@@ -35,7 +35,7 @@ _ROWS_MAX: Final = 1_000
 """Maximum outcomes per response, unless a single entry has more."""
 
 
-_EMPTY_UPTO: Final = 1
+_ANCHOR_INDEX: Final = 1
 """The first entry of a new log is empty, so a watcher that begins before it misses nothing."""
 
 
@@ -61,7 +61,7 @@ class OutcomeWatchers:
         self._waiting: dict[int, _Waiter] = {}
         self._count = 0  # total waiters so far, used to generate their keys
         self._due: Timer | None = None
-        self._rests_until = 0.0
+        self._cooldown_until = 0.0
 
     def __len__(self) -> int:
         return len(self._waiting)
@@ -75,7 +75,7 @@ class OutcomeWatchers:
             undecided = outcome_queries.undecided_status(replica.applied_term, replica.applied_index)
             answer(outcome_queries.final_status(txid, replica) or undecided)
 
-        def asked(result: Any) -> None:
+        def on_status(result: Any) -> None:
             if isinstance(result, TxnStatus) and result.state is State.UNDECIDED:
                 self._wait(
                     caller, deadline, lambda: outcome_queries.recorded_status(txid, replica) is not None, found, answer
@@ -83,7 +83,7 @@ class OutcomeWatchers:
             else:
                 answer(result)
 
-        self._ask(outcome_queries.status(replica, txid), asked)
+        self._run_query(outcome_queries.status(replica, txid), on_status)
 
     # -- all transactions -----------------------------------------------------------------------------------------
 
@@ -98,7 +98,7 @@ class OutcomeWatchers:
             follow()
             return
 
-        def confirmed(result: Any) -> None:
+        def on_confirmed(result: Any) -> None:
             if isinstance(result, Exception):
                 answer(result)
             elif after > replica.applied_index:
@@ -111,7 +111,7 @@ class OutcomeWatchers:
             else:
                 follow()
 
-        self._ask(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), confirmed)
+        self._run_query(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), on_confirmed)
 
     def _follow(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
@@ -131,11 +131,11 @@ class OutcomeWatchers:
                 self._wait(caller, deadline, lambda: self._replica.applied_index > page.upto, again, answer)
 
         try:
-            self._listings.ask(caller, self._pages(after, prefix), read)
+            self._listings.ask(caller, self._list_outcomes(after, prefix), read)
         except Overloaded as error:
             answer(error)
 
-    def _pages(self, after: int, prefix: str) -> Pages:
+    def _list_outcomes(self, after: int, prefix: str) -> Pages:
         """Return the outcomes after index ``after``, as many as fit into one response."""
         replica, bounds = self._replica, self._bounds
         begin = upto = max(after, replica.position().log_first)
@@ -155,7 +155,7 @@ class OutcomeWatchers:
             if looked_at >= bounds.listing_page_rows:
                 looked_at = 0
                 yield
-        return WatchPage(after if begin <= _EMPTY_UPTO else begin, upto, found)
+        return WatchPage(after if begin <= _ANCHOR_INDEX else begin, upto, found)
 
     def _outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
         """Return the outcomes recorded by the log entry at ``index``."""
@@ -173,7 +173,7 @@ class OutcomeWatchers:
                     txid, State.FORGOTTEN, (), outcome_queries.FORGOTTEN_REASON, "", command.at_ms, term, index
                 )
             elif decision.index == index:
-                found[txid] = _outcome_of(decision)
+                found[txid] = _to_outcome(decision)
         return list(found.values())
 
     # -- transactions in flight -----------------------------------------------------------------------------------
@@ -184,13 +184,13 @@ class OutcomeWatchers:
             self._read(caller, self._open_among(names), answer)
             return
 
-        def confirmed(result: Any) -> None:
+        def on_confirmed(result: Any) -> None:
             if isinstance(result, Exception):
                 answer(result)
             else:
                 self._read(caller, self._made_since(after, names), answer)
 
-        self._ask(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), confirmed)
+        self._run_query(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), on_confirmed)
 
     def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
         """Read the first page immediately, and queue the listing in the rare case that it has more."""
@@ -211,7 +211,7 @@ class OutcomeWatchers:
         upto, found = self._replica.applied_index, list[WatchedOutcome]()
         for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
             if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
-                found.append(_outcome_of(decision))
+                found.append(_to_outcome(decision))
             if len(found) > _ROWS_MAX:
                 raise Overloaded(
                     f"more than {_ROWS_MAX} transactions over {', '.join(sorted(names))} are committed but not "
@@ -243,7 +243,7 @@ class OutcomeWatchers:
     def _deadline(self, timeout_ms: int) -> float:
         return self._timers.time() + min(timeout_ms, self._bounds.watch_ms_max) / 1000
 
-    def _ask(self, query: outcome_queries.Query[Any], answer: OnAnswer) -> None:
+    def _run_query(self, query: outcome_queries.Query[Any], answer: OnAnswer) -> None:
         deadline = self._timers.time() + self._bounds.question_ms / 1000
         run_query(query, self._replica, deadline, answer)
 
@@ -282,19 +282,19 @@ class OutcomeWatchers:
     def _observe(self, event: Any) -> None:
         """Schedule a check of the waiting requests. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied):
-            self._due = self._timers.at(max(self._timers.time(), self._rests_until), self._look)
+            self._due = self._timers.at(max(self._timers.time(), self._cooldown_until), self._check_waiters)
 
-    def _look(self) -> None:
+    def _check_waiters(self) -> None:
         self._due = None
         began = self._timers.time()
         for number, waiter in tuple(self._waiting.items()):
             if waiter.caller.gone or waiter.is_ready():
                 self._stop_waiting(number)
         now = self._timers.time()
-        self._rests_until = now + max((now - began) * self._bounds.watch_rest, self._bounds.watch_pause_ms / 1000)
+        self._cooldown_until = now + max((now - began) * self._bounds.watch_rest, self._bounds.watch_pause_ms / 1000)
 
 
-def _outcome_of(decision: Decision) -> WatchedOutcome:
+def _to_outcome(decision: Decision) -> WatchedOutcome:
     return WatchedOutcome(
         decision.txid,
         decision.state,

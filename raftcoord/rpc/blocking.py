@@ -2,7 +2,7 @@
 
 ``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet.
 One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread,
-which continues to read. While no thread waits, nothing is read: ``notice`` reads what has arrived since, before the
+which takes over. While no thread waits, nothing is read: ``notice`` processes pending input before the
 next request.
 
 Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
@@ -10,7 +10,7 @@ Ctrl-C can interrupt a thread between any two bytecode instructions. The other t
     the reader       is a PendingCall, marked as over when its thread leaves, for whatever reason
     send and recv    run in one C call with ``list.extend``, so that no bytes are transferred without being recorded
     received bytes   are kept until all their messages are delivered; the next reader may deliver some of them again
-    waiting threads  check every _LOOK_S whether they should read, in case they were not woken
+    waiting threads  check every _POLL_INTERVAL_S whether they should read, in case they were not woken
     locks            are taken with ``holding``, which always releases them
     loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another
                      loop turns back
@@ -40,18 +40,18 @@ from raftcoord.rpc import codes, frames, hello
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.connection import PING, log
 from raftcoord.rpc.destination import destination, open_socket
-from raftcoord.rpc.dial import not_trusted, refusal
+from raftcoord.rpc.dial import make_dial_error, make_trust_error
 from raftcoord.rpc.keepalive import QUIET_S, Keepalive
-from raftcoord.rpc.sockets import is_ready, keep_alive, written
-from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, fault_of, secured
+from raftcoord.rpc.sockets import format_address, is_ready, keep_alive
+from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, get_tls_error, secured
 from raftcoord.tls.session import MakeSession
 
 _READ_BYTES: Final = 64 << 10
-_REST_BYTES: Final = 1 << 20
+_LONG_READ_BYTES: Final = 1 << 20
 """Bytes per read. Reads that continue a long frame are larger, because each one parses the frame from its start."""
 
-_LOOK_S: Final = 0.2
-_NOTHING: Final = object()
+_POLL_INTERVAL_S: Final = 0.2
+_NO_REPLY: Final = object()
 
 OnNotify: TypeAlias = "Callable[[SharedConnection, str, list[Any]], None]"
 
@@ -63,7 +63,7 @@ class PendingCall:
 
     def __init__(self, frame: bytes = b"") -> None:
         self.frame = frame
-        self.reply: Any = _NOTHING
+        self.reply: Any = _NO_REPLY
         self.is_over = False
         self.woken: threading.Lock | None = None
         """The lock on which the calling thread sleeps; releasing it wakes the thread.
@@ -73,11 +73,11 @@ class PendingCall:
 
     @property
     def is_answered(self) -> bool:
-        return self.reply is not _NOTHING
+        return self.reply is not _NO_REPLY
 
     def answer(self, reply: Any) -> None:
         """Set the reply if it is not set yet, and wake the waiting thread."""
-        if self.reply is _NOTHING:
+        if self.reply is _NO_REPLY:
             self.reply = reply
         self.wake()
 
@@ -115,25 +115,25 @@ class SharedConnection:
         self._sock = sock
         self.closed = False
         self.why = ""
-        self.peername = written(sock.getpeername())
+        self.peername = format_address(sock.getpeername())
         self.on_end: Callable[[SharedConnection, str], None] | None = None
         self._on_notify = on_notify
         self._bounds = bounds
         self._label = label
         self._max_frame_bytes = max_frame_bytes
-        self._heard_bytes_max = min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX)
+        self._incoming_bytes_max = min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX)
         self._log = RateLimitedLogger(log, monotonic)
         self._ids = itertools.count()
         self._open: dict[int, PendingCall] = {}
         self._out: list[bytes] = []
-        self._heard = [b""]  # an incomplete frame, and the bytes read after it that are not delivered yet
+        self._received = [b""]  # an incomplete frame, and the bytes read after it that are not delivered yet
         self._sending = threading.Lock()
         self._roles = threading.Lock()
         self._reader = PendingCall()
         self._reader.is_over = True
         self._followers: dict[PendingCall, None] = {}
         self._ping_at = 0.0
-        self._pulse = Keepalive()
+        self._keepalive = Keepalive()
         self._heard_at = monotonic()
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -143,9 +143,9 @@ class SharedConnection:
         """Close the socket. Doing so in ``close`` could free a file descriptor that another thread is still using."""
         self._sock.close()
 
-    def introduced(self) -> None:
+    def complete_hello(self) -> None:
         """Allow full-length frames once the hello handshake is complete."""
-        self._heard_bytes_max = self._max_frame_bytes
+        self._incoming_bytes_max = self._max_frame_bytes
 
     def put(self, method: str, params: Any) -> PendingCall:
         """Queue a request, to be sent by the next ``wait`` in any thread.
@@ -153,20 +153,20 @@ class SharedConnection:
         Raises LocalProtocolError if the request cannot be encoded or is too long.
         """
         request_id = next(self._ids) % frames.ID_MAX + 1
-        made = PendingCall(
+        call = PendingCall(
             frames.encode((frames.REQUEST, request_id, method, params), frames.packer(), self._max_frame_bytes)
         )
         if self.closed:
-            made.reply = self._not_sent()
+            call.reply = self._make_unsent_error()
         elif len(self._open) >= self._bounds.requests_max:
             busy = f"{len(self._open)} requests wait for {self.peername}; try later"
-            made.reply = RpcError(codes.OVERLOADED, busy)
+            call.reply = RpcError(codes.OVERLOADED, busy)
         else:
-            self._open[request_id] = made
-            self._out.append(made.frame)
-        return made
+            self._open[request_id] = call
+            self._out.append(call.frame)
+        return call
 
-    def wait(self, mine: PendingCall, until: float, mute_s: float = math.inf) -> Any:
+    def wait(self, own_call: PendingCall, until: float, mute_s: float = math.inf) -> Any:
         """Return the result of the request, or an RpcError. Call it once for each request.
 
         Returns SILENT at ``until`` (time.monotonic()), or earlier if the peer answers no ping for ``mute_s``
@@ -176,21 +176,21 @@ class SharedConnection:
         self._ping_at = now + self._bounds.ping_ms / 1000
         try:
             while True:
-                if mine.reply is not _NOTHING:
+                if own_call.reply is not _NO_REPLY:
                     break
                 if self._out:
                     self._flush()
                 if now >= until or (now - began >= QUIET_S and self._is_unresponsive(began, mute_s)):
-                    mine.frame = b""  # the request stays open, and its late reply is dropped
+                    own_call.frame = b""  # the request stays open, and its late reply is dropped
                     return SILENT
-                self._wait_once(mine, min(until - now, _LOOK_S))
+                self._wait_once(own_call, min(until - now, _POLL_INTERVAL_S))
                 now = monotonic()
         finally:
-            mine.is_over = True  # first, because Ctrl-C may prevent the next line
-            self._leave(mine)
-        reply = mine.reply
+            own_call.is_over = True  # first, because Ctrl-C may prevent the next line
+            self._leave(own_call)
+        reply = own_call.reply
         is_lost = type(reply) is RpcError and reply.code == codes.CONNECTION_LOST
-        return self._not_sent() if is_lost and self._is_unsent(mine) else reply
+        return self._make_unsent_error() if is_lost and self._is_unsent(own_call) else reply
 
     def notice(self) -> None:
         """Process input that arrived while no thread was waiting: late replies, notifications or EOF."""
@@ -199,12 +199,12 @@ class SharedConnection:
 
     def _read_once(self) -> None:
         """Deliver the frames that have arrived, unless another thread reads."""
-        mine = PendingCall()
+        own_call = PendingCall()
         try:
-            self._wait_once(mine, 0)
+            self._wait_once(own_call, 0)
         finally:
-            mine.is_over = True
-            self._leave(mine)
+            own_call.is_over = True
+            self._leave(own_call)
 
     def close(self, reason: str) -> None:
         """Close the connection. This is idempotent and takes no lock, so a signal handler may call it."""
@@ -227,47 +227,47 @@ class SharedConnection:
         if mute_s == math.inf:  # during the hello
             return False
         now, heard_at = monotonic(), self._heard_at
-        if self._pulse.is_quiet(now, began, heard_at) and not self.put(PING, ()).is_answered:
-            self._pulse.asked_at = now
-        return self._pulse.is_mute(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
+        if self._keepalive.is_quiet(now, began, heard_at) and not self.put(PING, ()).is_answered:
+            self._keepalive.asked_at = now
+        return self._keepalive.is_mute(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
 
     # -- choosing the reader --------------------------------------------------------------------------------------
 
-    def _wait_once(self, mine: PendingCall, seconds: float) -> None:
+    def _wait_once(self, own_call: PendingCall, seconds: float) -> None:
         """Read for all threads, or wait while another thread reads."""
         if self.closed:  # perhaps before this request was added
             self.close(self.why)
-        elif self._reads(mine):
-            if len(self._heard) > 1 or is_ready(self._sock, seconds, to_write=bool(self._out)):
+        elif self._try_become_reader(own_call):
+            if len(self._received) > 1 or is_ready(self._sock, seconds, to_write=bool(self._out)):
                 self._receive()
             elif monotonic() >= self._ping_at:
                 self._ping()
         elif self._out:
             is_ready(self._sock, seconds, to_read=False, to_write=True)
-        elif mine.reply is _NOTHING and mine.woken is not None:
-            mine.woken.acquire(timeout=seconds)
+        elif own_call.reply is _NO_REPLY and own_call.woken is not None:
+            own_call.woken.acquire(timeout=seconds)
 
-    def _reads(self, mine: PendingCall) -> bool:
-        """Make ``mine`` the reader if there is none, and return whether it is the reader."""
-        return holding(self._roles, partial(self._choose_reader, mine))
+    def _try_become_reader(self, own_call: PendingCall) -> bool:
+        """Make ``own_call`` the reader if there is none, and return whether it is the reader."""
+        return holding(self._roles, partial(self._choose_reader, own_call))
 
-    def _choose_reader(self, mine: PendingCall) -> bool:
+    def _choose_reader(self, own_call: PendingCall) -> bool:
         if self._reader.is_over:
-            self._reader = mine
-        elif self._reader is not mine and mine.woken is None:
-            mine.woken = threading.Lock()
-            mine.woken.acquire()
-            self._followers[mine] = None
-        return self._reader is mine
+            self._reader = own_call
+        elif self._reader is not own_call and own_call.woken is None:
+            own_call.woken = threading.Lock()
+            own_call.woken.acquire()
+            self._followers[own_call] = None
+        return self._reader is own_call
 
-    def _leave(self, mine: PendingCall) -> None:
+    def _leave(self, own_call: PendingCall) -> None:
         """Wake a waiting thread to take over reading if there is no reader."""
-        holding(self._roles, partial(self._wake_next, mine))
+        holding(self._roles, partial(self._wake_next, own_call))
 
-    def _wake_next(self, mine: PendingCall) -> None:
-        self._followers.pop(mine, None)
+    def _wake_next(self, own_call: PendingCall) -> None:
+        self._followers.pop(own_call, None)
         if self._reader.is_over:
-            next_one = next((each for each in self._followers if each.reply is _NOTHING), None)
+            next_one = next((each for each in self._followers if each.reply is _NO_REPLY), None)
             if next_one is not None:
                 next_one.wake()
 
@@ -287,7 +287,7 @@ class SharedConnection:
                 sent.extend(map(self._sock.send, (frames_,)))  # one C call; see the module docstring
             except BlockingIOError:
                 if sum(map(len, out)) > self._bounds.write_buffer_bytes_max:
-                    self._fault("it does not read, and too much output is waiting")
+                    self._close_on_violation("it does not read, and too much output is waiting")
                 return
             except OSError as error:
                 self.close(str(error))
@@ -299,16 +299,16 @@ class SharedConnection:
                     else:
                         out[:count] = (frames_[sent[0] :],)
 
-    def _is_unsent(self, mine: PendingCall) -> bool:
+    def _is_unsent(self, own_call: PendingCall) -> bool:
         """Return whether a request was not sent completely before the connection was closed."""
-        return holding(self._sending, partial(self._waits_whole, mine.frame))
+        return holding(self._sending, partial(self._is_fully_queued, own_call.frame))
 
-    def _waits_whole(self, wanted: bytes) -> bool:
+    def _is_fully_queued(self, wanted: bytes) -> bool:
         begun = self._sock.begun_bytes if isinstance(self._sock, TlsSocket) else 0
         starts = itertools.accumulate(map(len, self._out), initial=0)
         return any(frame is wanted and start >= begun for frame, start in zip(self._out, starts, strict=False))
 
-    def _not_sent(self) -> RpcError:
+    def _make_unsent_error(self) -> RpcError:
         return RpcError(codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self.why}")
 
     def _ping(self) -> None:
@@ -318,9 +318,9 @@ class SharedConnection:
 
     def _receive(self) -> None:
         """Read, and deliver all complete messages."""
-        heard = self._heard
+        heard = self._received
         if len(heard) == 1:
-            size = _REST_BYTES if heard[0] else _READ_BYTES
+            size = _LONG_READ_BYTES if heard[0] else _READ_BYTES
             try:
                 heard.extend(map(self._sock.recv, (size,)))  # one C call; see the module docstring
             except BlockingIOError:
@@ -329,7 +329,7 @@ class SharedConnection:
                 self.close(str(error))
                 return
         self._heard_at = monotonic()
-        reader = frames.FrameReader(self._heard_bytes_max, limits.ANSWER_ITEMS_MAX)
+        reader = frames.FrameReader(self._incoming_bytes_max, limits.ANSWER_ITEMS_MAX)
         reader.feed(b"".join(heard))
         answered: list[int] = []
         try:
@@ -341,12 +341,12 @@ class SharedConnection:
         except RemoteProtocolError as error:
             reader.fault = str(error)
         if reader.fault:
-            self._fault(reader.fault)
+            self._close_on_violation(reader.fault)
         elif not heard[-1]:
             if reader.held_bytes:
-                self._fault(f"cut off inside a frame, after {reader.held_bytes} bytes of it")
+                self._close_on_violation(f"cut off inside a frame, after {reader.held_bytes} bytes of it")
             self.close("the other end closed it")
-        self._heard = [reader.rest]
+        self._received = [reader.rest]
         for request_id in answered:
             self._open.pop(request_id, None)
 
@@ -358,10 +358,10 @@ class SharedConnection:
         if waiting is None:
             raise RemoteProtocolError(f"an answer to request {request_id}, which is not open")
         error = message[2]
-        waiting.answer(message[3] if error is None else codes.received(*error))
+        waiting.answer(message[3] if error is None else codes.parse_error(*error))
         return int(request_id)
 
-    def _fault(self, reason: str) -> None:
+    def _close_on_violation(self, reason: str) -> None:
         """Log a protocol violation by the peer and close the connection."""
         self._log.warning("%s: closed the connection of %s: %s", self._label, self.peername, reason)
         self.close(reason)
@@ -384,28 +384,28 @@ def dial(
     sock: AnySocket | None = None
     try:
         opened = open_socket(there.find(), timeout)
-        timeout = opened.patience_s(timeout)
+        timeout = opened.handshake_timeout_s(timeout)
         until = monotonic() + timeout
         sock = opened.connection if tls is None else secured(opened.connection, tls(), until)
         conn = SharedConnection(
             sock, ConnectionBounds(), max_frame_bytes=max_frame_bytes, label=label, on_notify=on_notify
         )
     except OSError as error:
-        if fault := fault_of(sock):
-            raise not_trusted(host, port, fault) from None
-        raise refusal(host, port, timeout, error) from None
+        if fault := get_tls_error(sock):
+            raise make_trust_error(host, port, fault) from None
+        raise make_dial_error(host, port, timeout, error) from None
     except NotTrusted as error:
-        raise not_trusted(host, port, error) from None
+        raise make_trust_error(host, port, error) from None
     try:
         reply = conn.wait(conn.put(hello.METHOD, (hello.PROTOCOL_VERSION, role, details)), until)
         if isinstance(reply, RpcError):
-            if fault := fault_of(sock):
-                raise not_trusted(host, port, fault)
-            raise refusal(host, port, timeout, TimeoutError() if reply is SILENT else reply)
-        said = hello.read_answer(reply, conn.peername)
+            if fault := get_tls_error(sock):
+                raise make_trust_error(host, port, fault)
+            raise make_dial_error(host, port, timeout, TimeoutError() if reply is SILENT else reply)
+        hello_details = hello.parse_response(reply, conn.peername)
     except RaftcoordError as error:
         conn.close(str(error))
         raise
-    there.worked(opened.address)
-    conn.introduced()
-    return conn, said
+    there.record_success(opened.address)
+    conn.complete_hello()
+    return conn, hello_details

@@ -51,19 +51,19 @@ CONNECTION_LOST: Final = "connection_lost"
 INTERNAL: Final = "internal"
 
 
-_CLOCK: Final = "clock"
+_CLOCK_KEY: Final = "clock"
 """Detail key for ``bad_request``: the request is invalid according to the rejecting node's clock."""
 
-_FORGOTTEN: Final = "forgotten"
+_FORGOTTEN_KEY: Final = "forgotten"
 """Detail key for ``bad_request``: the txid is so old that its earlier outcome may be forgotten."""
 
-_FIRST: Final = "first"
+_ACTION_FIRST_KEY: Final = "first"
 """Detail key for ``unavailable``: a retry can only succeed after the action named in the message."""
 FINAL: Final = "final"
 """Detail key that makes the client raise the error without retrying."""
-_NO_MEMBER: Final = "no_member"
+_NO_MEMBER_KEY: Final = "no_member"
 """Detail key for ``wrong_cluster``: the cluster matches, but the dialing node is not a member."""
-_SUPERSEDED: Final = "superseded"
+_SUPERSEDED_KEY: Final = "superseded"
 """Detail key for ``wrong_cluster``: whether the cluster was recovered without the dialing node."""
 
 
@@ -112,13 +112,15 @@ def to_rpc(error: RaftcoordError) -> RpcError:
             IN_DOUBT, str(error), {"txid": bytes(error.txid), "why": error.why, "code": code, "cause": cause}
         )
     if isinstance(error, FutureTxid):
-        return RpcError(BAD_REQUEST, str(error), {_CLOCK: True})
+        return RpcError(BAD_REQUEST, str(error), {_CLOCK_KEY: True})
     if isinstance(error, ForgottenTxid):
-        return RpcError(BAD_REQUEST, str(error), {_FORGOTTEN: True})
+        return RpcError(BAD_REQUEST, str(error), {_FORGOTTEN_KEY: True})
     if isinstance(error, NotYet):
-        return RpcError(UNAVAILABLE, str(error), {_FIRST: True})
+        return RpcError(UNAVAILABLE, str(error), {_ACTION_FIRST_KEY: True})
     if isinstance(error, NoMember):
-        return RpcError(WRONG_CLUSTER, str(error), {_NO_MEMBER: True, _SUPERSEDED: isinstance(error, Superseded)})
+        return RpcError(
+            WRONG_CLUSTER, str(error), {_NO_MEMBER_KEY: True, _SUPERSEDED_KEY: isinstance(error, Superseded)}
+        )
     if isinstance(error, TxidUsed):
         recorded = {} if error.recorded is None else {"stands": list(error.recorded)}
         return RpcError(TXID_USED, str(error), {"txid": bytes(error.txid), **recorded})
@@ -128,7 +130,7 @@ def to_rpc(error: RaftcoordError) -> RpcError:
     return RpcError(INTERNAL, str(error))
 
 
-def received(code: str, message: str, detail: dict[str, Any]) -> RpcError:
+def parse_error(code: str, message: str, detail: dict[str, Any]) -> RpcError:
     """Build an RpcError from a peer's error response, truncating the untrusted code and message."""
     return RpcError(code[: limits.NAME_LENGTH_MAX], message[:ERROR_LENGTH_MAX], detail)
 
@@ -136,29 +138,29 @@ def received(code: str, message: str, detail: dict[str, Any]) -> RpcError:
 def to_error(error: RpcError) -> RaftcoordError:
     """Convert an error response to the exception for its code. Unmapped codes are returned unchanged."""
     if error.code == IN_DOUBT:
-        return _in_doubt(error)
-    if error.code == TXID_USED and (txid := _txid_of(error)) is not None:
+        return _to_in_doubt_error(error)
+    if error.code == TXID_USED and (txid := _parse_txid(error)) is not None:
         return TxidUsed(error.message, txid)
     if is_clock_error(error):
         return FutureTxid(error.message)
-    if error.code == BAD_REQUEST and error.detail.get(_FORGOTTEN) is True:
+    if error.code == BAD_REQUEST and error.detail.get(_FORGOTTEN_KEY) is True:
         return ForgottenTxid(error.message)
     if needs_action_first(error):
         return NotYet(error.message)
-    if error.code == WRONG_CLUSTER and error.detail.get(_NO_MEMBER) is True:
-        return (Superseded if error.detail.get(_SUPERSEDED) is True else NoMember)(error.message)
+    if error.code == WRONG_CLUSTER and error.detail.get(_NO_MEMBER_KEY) is True:
+        return (Superseded if error.detail.get(_SUPERSEDED_KEY) is True else NoMember)(error.message)
     kind = _ERRORS.get(error.code)
     return error if kind is None else kind(error.message)
 
 
 def is_clock_error(error: RpcError) -> bool:
     """Return whether the request was rejected because of the node's clock. Another node may accept it."""
-    return error.code == BAD_REQUEST and error.detail.get(_CLOCK) is True
+    return error.code == BAD_REQUEST and error.detail.get(_CLOCK_KEY) is True
 
 
 def needs_action_first(error: RpcError) -> bool:
     """Return whether a retry can succeed only after the action named in the message."""
-    return error.code == UNAVAILABLE and error.detail.get(_FIRST) is True
+    return error.code == UNAVAILABLE and error.detail.get(_ACTION_FIRST_KEY) is True
 
 
 def is_decision_lost(error: RpcError) -> bool:
@@ -171,15 +173,15 @@ def is_decision_lost(error: RpcError) -> bool:
     return error.detail["code"] == LOST_CODE if "code" in error.detail else error.detail.get("why") == LOST_REASON
 
 
-def _txid_of(error: RpcError) -> TxId | None:
+def _parse_txid(error: RpcError) -> TxId | None:
     try:
         return TxId(error.detail.get("txid", b""))
     except LocalProtocolError:
         return None
 
 
-def _in_doubt(error: RpcError) -> RaftcoordError:
-    txid = _txid_of(error)
+def _to_in_doubt_error(error: RpcError) -> RaftcoordError:
+    txid = _parse_txid(error)
     if txid is None:
         return RemoteProtocolError(f"an in-doubt error without its txid: {error.message}")
     why = str(error.detail.get("why", "")) or error.message

@@ -30,7 +30,7 @@ from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.intake import Intake
 from raftcoord.rpc.keepalive import Keepalive
-from raftcoord.rpc.sockets import keep_alive, written
+from raftcoord.rpc.sockets import format_address, keep_alive
 from raftcoord.tls.principals import Principal, Proof
 from raftcoord.tls.session import TlsSession
 
@@ -149,7 +149,7 @@ class Connection(asyncio.Protocol):
         self._log = RateLimitedLogger(log, self._loop.time) if port is None else port.log
         self._ping: asyncio.TimerHandle | None = None
         self.method_together = ""
-        """The method whose requests are dispatched in batches; see ``take_together``."""
+        """The method whose requests are dispatched in batches; see ``set_batch_handler``."""
         self.greeted = False
         """Whether the hello handshake is complete."""
         self.expendable = False
@@ -206,7 +206,7 @@ class Connection(asyncio.Protocol):
         session: TlsSession | None = None if self._transport is None else self._transport.get_extra_info("tls")
         return session
 
-    def take_together(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
+    def set_batch_handler(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
         """Register ``on_requests`` as the batch handler for ``method``. A request that arrives alone still goes to
         ``Handler.on_request``.
 
@@ -214,20 +214,20 @@ class Connection(asyncio.Protocol):
         """
         self.method_together, self._on_together = method, on_requests
 
-    def introduced(self, handler: Handler) -> None:
+    def complete_hello(self, handler: Handler) -> None:
         """Complete the hello handshake: route messages to ``handler`` and allow full-length frames."""
         self.handler = handler
         self.greeted = True
         self._reader.max_bytes = self._max_frame_bytes
         if self._port is None:
-            self._ping = self._loop.call_later(self.bounds.ping_ms / 1000, self._say_ping)
+            self._ping = self._loop.call_later(self.bounds.ping_ms / 1000, self._send_ping)
         else:
             self._port.greeted(self)
 
-    def _say_ping(self) -> None:
+    def _send_ping(self) -> None:
         if not self.closed:
             self.notify(PING, ())
-            self._ping = self._loop.call_later(self.bounds.ping_ms / 1000, self._say_ping)
+            self._ping = self._loop.call_later(self.bounds.ping_ms / 1000, self._send_ping)
 
     # -- sending --------------------------------------------------------------------------------------------------
 
@@ -282,22 +282,22 @@ class Connection(asyncio.Protocol):
         """Reply to a request. Does nothing if the connection is closed."""
         if self.closed:
             return
-        self._served(request_id)
+        self._mark_replied(request_id)
         try:
             frame = frames.encode((frames.RESPONSE, request_id, None, result), self._pack, self._max_frame_bytes)
         except LocalProtocolError as error:
-            self._complain(f"the answer to request {request_id} was not sent", error)
+            self._report_bug(f"the answer to request {request_id} was not sent", error)
             frame = self._error_frame(request_id, RpcError(codes.INTERNAL, f"the answer cannot be sent: {error}"))
         self._send(frame)
 
-    def reply_alike(self, request_ids: Sequence[int], result: Any) -> None:
+    def reply_many(self, request_ids: Sequence[int], result: Any) -> None:
         """Reply to several requests with the same short result. Does nothing if the connection is closed."""
         if self.closed:
             return
         if not self._serving.issuperset(request_ids):
             broken(f"one of {len(request_ids)} requests of {self.peername} is answered twice, or was never received")
         self._serving.difference_update(request_ids)
-        self._send(frames.responses(request_ids, self._pack(result)))
+        self._send(frames.encode_responses(request_ids, self._pack(result)))
 
     def reply_error(self, request_id: int, code: str, message: str) -> None:
         """Reply to a request with an error (codes.py). Does nothing if the connection is closed."""
@@ -306,10 +306,10 @@ class Connection(asyncio.Protocol):
     def reply_failure(self, request_id: int, error: RaftcoordError) -> None:
         """Reply to a request with ``error``, which determines the code. Does nothing if the connection is closed."""
         if not self.closed:
-            self._served(request_id)
+            self._mark_replied(request_id)
             self._send(self._error_frame(request_id, codes.to_rpc(error)))
 
-    def greet(self, request_id: int, answer: Callable[[], Any]) -> None:
+    def reply_to_hello(self, request_id: int, answer: Callable[[], Any]) -> None:
         """Reply to the hello with the result of ``answer()``. Messages sent by that callback follow the reply."""
         ahead, self._out = self._out, []
         try:
@@ -329,7 +329,7 @@ class Connection(asyncio.Protocol):
     def _refuse(self, on_reply: OnReply, code: str, message: str) -> None:
         self._loop.call_soon(on_reply, RpcError(code, message), None)
 
-    def _served(self, request_id: int) -> None:
+    def _mark_replied(self, request_id: int) -> None:
         if request_id not in self._serving:
             broken(f"request {request_id} of {self.peername} is answered twice, or was never received")
         self._serving.remove(request_id)
@@ -342,7 +342,7 @@ class Connection(asyncio.Protocol):
         self._out.append(frame)
         if not self._flush_due:
             self._flush_due = True
-            self._loop.call_soon(self._flush_gathered)
+            self._loop.call_soon(self._run_scheduled_flush)
 
     def flush(self) -> None:
         """Send the collected frames now, instead of at the end of the loop's iteration."""
@@ -352,11 +352,11 @@ class Connection(asyncio.Protocol):
         self._transport.write(out[0] if len(out) == 1 else b"".join(out))
         out.clear()
         if self.paused and self._transport.get_write_buffer_size() > self.bounds.write_buffer_bytes_max:
-            self.give_up(
+            self.abort(
                 f"it does not read its answers: more than {self.bounds.write_buffer_bytes_max} bytes are waiting"
             )
 
-    def _flush_gathered(self) -> None:
+    def _run_scheduled_flush(self) -> None:
         self._flush_due = False
         self.flush()
 
@@ -377,7 +377,7 @@ class Connection(asyncio.Protocol):
             if on_reply is None:
                 raise RemoteProtocolError(f"an answer to request {message[1]}, which is not open")
             error = message[2]
-            self._answer(on_reply, None if error is None else codes.received(*error), message[3])
+            self._invoke_callback(on_reply, None if error is None else codes.parse_error(*error), message[3])
         elif kind == frames.REQUEST:
             self._serve(message[1], message[2], message[3])
         elif message[1] != PING or not self.greeted:
@@ -386,7 +386,7 @@ class Connection(asyncio.Protocol):
             except RemoteProtocolError:
                 raise
             except Exception as failure:
-                self._complain(f"the notification {message[1][:60]!r} failed", failure)
+                self._report_bug(f"the notification {message[1][:60]!r} failed", failure)
 
     def _serve(self, request_id: int, method: str, params: list[Any]) -> None:
         if request_id in self._serving:
@@ -408,9 +408,9 @@ class Connection(asyncio.Protocol):
         except RemoteProtocolError:
             raise
         except Exception as error:
-            self.failed(request_id, method, error)
+            self.reply_exception(request_id, method, error)
 
-    def serve_together(self, requests: list[frames.Message]) -> None:
+    def serve_batch(self, requests: list[frames.Message]) -> None:
         """Pass a batch of requests to the batch handler. Raises RemoteProtocolError on a protocol violation."""
         ids = {request[1] for request in requests}
         is_right = len(ids) == len(requests) and self._serving.isdisjoint(ids)
@@ -421,11 +421,11 @@ class Connection(asyncio.Protocol):
         self._serving |= ids
         self._on_together(self, requests)
 
-    def failed(self, request_id: int, method: str, error: Exception) -> None:
+    def reply_exception(self, request_id: int, method: str, error: Exception) -> None:
         """Reply with the ``error`` that the handler raised. Unexpected errors are reported as bugs."""
         expected = isinstance(error, RaftcoordError) and codes.to_rpc(error).code != codes.INTERNAL
         if not expected:
-            self._complain(f"the request {method[:60]!r} failed", error)
+            self._report_bug(f"the request {method[:60]!r} failed", error)
             error = RpcError(
                 codes.INTERNAL,
                 f"the request {method[:60]!r} failed with an internal error; look at the log of that node",
@@ -433,13 +433,13 @@ class Connection(asyncio.Protocol):
         if request_id in self._serving and isinstance(error, RaftcoordError):
             self.reply_failure(request_id, error)
 
-    def _answer(self, on_reply: OnReply, error: RpcError | None, result: Any) -> None:
+    def _invoke_callback(self, on_reply: OnReply, error: RpcError | None, result: Any) -> None:
         try:
             on_reply(error, result)
         except Exception as failure:
-            self._complain("an answer could not be handled", failure)
+            self._report_bug("an answer could not be handled", failure)
 
-    def _complain(self, what: str, error: Exception) -> None:
+    def _report_bug(self, what: str, error: Exception) -> None:
         """Report a bug to the event loop's exception handler."""
         message = f"{self.label} {self.peername}: {what}"
         self._loop.call_exception_handler({"message": message, "exception": error, "protocol": self})
@@ -468,7 +468,7 @@ class Connection(asyncio.Protocol):
             self._log.warning("%s: closed the connection of %s: %s", self.label, self.peername, reason)
             self.close(reason)
 
-    def give_up(self, reason: str) -> None:
+    def abort(self, reason: str) -> None:
         """Log ``reason`` and abort the connection, discarding output that the peer is not reading."""
         self.fault(reason)
         if self._transport is not None:
@@ -480,7 +480,7 @@ class Connection(asyncio.Protocol):
             cast("asyncio.Transport", transport).abort()
             return
         self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass asyncio.Transport
-        self.peername = written(self._transport.get_extra_info("peername"))
+        self.peername = format_address(self._transport.get_extra_info("peername"))
         self._transport.set_write_buffer_limits(high=self.bounds.write_buffer_pause_bytes)
         keep_alive(self._transport.get_extra_info("socket"), self.bounds.silent_ms_max)
         self.handler.on_open(self)
@@ -505,7 +505,7 @@ class Connection(asyncio.Protocol):
         """Implement ``asyncio.Protocol.pause_writing``."""
         self.paused = True
         if self._port is not None:
-            self._port.is_unread(self)
+            self._port.track_unsent_data(self)
 
     def resume_writing(self) -> None:
         """Implement ``asyncio.Protocol.resume_writing``."""
@@ -522,12 +522,12 @@ class Connection(asyncio.Protocol):
         calls, self._calls = self._calls, {}
         error = RpcError(codes.CONNECTION_LOST, f"the connection to {self.peername} was lost: {self._reason}")
         for on_reply in calls.values():
-            self._answer(on_reply, error, None)
+            self._invoke_callback(on_reply, error, None)
         log.debug("%s: connection of %s ended: %s", self.label, self.peername, self._reason)
         try:
             if self._transport is not None:
                 self.handler.on_closed(self, self._reason)
         except Exception as failure:
-            self._complain("its end could not be handled", failure)
+            self._report_bug("its end could not be handled", failure)
         if self.on_end is not None:
             self.on_end(self, self._reason)

@@ -23,7 +23,7 @@ from raftcoord.limits import ConnectionBounds
 if TYPE_CHECKING:
     from raftcoord.rpc.connection import Connection
 
-_CANDIDATES: Final = 64
+_EVICTION_BATCH_SIZE: Final = 64
 """How many eviction candidates to select at a time. Sorting all connections on every accept would be too slow."""
 
 
@@ -31,11 +31,11 @@ class ConnectionLimits:
     """Enforces the limits of one port. The server maintains ``connections``."""
 
     def __init__(
-        self, connections: dict[Connection, None], rationed: RateLimitedLogger, bounds: ConnectionBounds
+        self, connections: dict[Connection, None], limited_log: RateLimitedLogger, bounds: ConnectionBounds
     ) -> None:
         self._connections = connections
         self._bounds = bounds
-        self.log = rationed
+        self.log = limited_log
         self._without_hello: dict[Connection, None] = {}  # connections without a hello, the oldest first
         self._idle: list[Connection] = []  # eviction candidates, longest idle last
         self._incomplete: dict[
@@ -47,7 +47,7 @@ class ConnectionLimits:
             Connection, tuple[int, float]
         ] = {}  # (frame number, time of the first sweep that found it incomplete)
 
-    def accepted(self, conn: Connection) -> None:
+    def on_accepted(self, conn: Connection) -> None:
         """Start tracking a newly accepted connection."""
         self._without_hello[conn] = None
 
@@ -55,16 +55,16 @@ class ConnectionLimits:
         """Record that ``conn`` has completed its hello."""
         self._without_hello.pop(conn, None)
 
-    def ended(self, conn: Connection) -> None:
+    def on_closed(self, conn: Connection) -> None:
         """Stop tracking a closed connection."""
         self._without_hello.pop(conn, None)
         self._unread.pop(conn, None)
         self._since.pop(conn, None)
-        self.holds(conn, 0)
+        self.track_partial_frame(conn, 0)
 
     # -- number of connections ------------------------------------------------------------------------------------
 
-    def make_room(self) -> bool:
+    def evict_one(self) -> bool:
         """Evict a connection without a hello, or else the longest idle one. Returns False if none qualifies."""
         while self._without_hello:
             conn = next(iter(self._without_hello))
@@ -72,19 +72,19 @@ class ConnectionLimits:
             if not conn.closed:
                 self._close(conn, "the port is full, and this connection has not sent a hello")
                 return True
-        idle = self._longest_idle()
+        idle = self._find_longest_idle()
         if idle is not None:
             self._close(idle, "the port is full, and this connection was idle longest; dial again")
         return idle is not None
 
-    def _longest_idle(self) -> Connection | None:
+    def _find_longest_idle(self) -> Connection | None:
         while True:
             while self._idle:
                 conn = self._idle.pop()
-                if _may_be_closed(conn):
+                if _is_evictable(conn):
                     return conn
             found = heapq.nsmallest(
-                _CANDIDATES, filter(_may_be_closed, self._connections), key=lambda conn: conn.heard_at
+                _EVICTION_BATCH_SIZE, filter(_is_evictable, self._connections), key=lambda conn: conn.heard_at
             )
             if not found:
                 return None
@@ -96,28 +96,28 @@ class ConnectionLimits:
 
     # -- bytes ----------------------------------------------------------------------------------------------------
 
-    def holds(self, conn: Connection, half: int) -> None:
+    def track_partial_frame(self, conn: Connection, partial_bytes: int) -> None:
         """Record the size of a partial frame on ``conn`` (0 if negligible), and enforce the port's memory limit."""
         before, number = self._incomplete.get(conn, (0, -1))
-        self._incomplete_bytes += half - before
+        self._incomplete_bytes += partial_bytes - before
         # The order is by age: a new frame goes to the end, and the same one keeps its place.
-        if not half or number != conn.intake.frames_read:
+        if not partial_bytes or number != conn.intake.frames_read:
             self._incomplete.pop(conn, None)
-        if half:
-            self._incomplete[conn] = (half, conn.intake.frames_read)
+        if partial_bytes:
+            self._incomplete[conn] = (partial_bytes, conn.intake.frames_read)
         while self._incomplete_bytes > self._bounds.half_frames_bytes_max:
             slowest = next(iter(self._incomplete))
-            self.holds(slowest, 0)
+            self.track_partial_frame(slowest, 0)
             slowest.fault(f"all incomplete frames together have more than {self._bounds.half_frames_bytes_max} bytes")
 
-    def is_unread(self, conn: Connection) -> None:
+    def track_unsent_data(self, conn: Connection) -> None:
         """Record that ``conn`` has over ``write_buffer_pause_bytes`` of unsent data, and enforce the port's limit."""
         self._unread.setdefault(conn, asyncio.get_running_loop().time())
         waiting = sum(other.unsent_bytes for other in self._unread)
         if waiting > self._bounds.unsent_bytes_max:
             longest = next((other for other in self._unread if other.paused), conn)
             del self._unread[longest]
-            longest.give_up(f"all unread answers together have more than {self._bounds.unsent_bytes_max} bytes")
+            longest.abort(f"all unread answers together have more than {self._bounds.unsent_bytes_max} bytes")
 
     # -- time -----------------------------------------------------------------------------------------------------
 
@@ -128,12 +128,12 @@ class ConnectionLimits:
             if not conn.paused:
                 del self._unread[conn]
             elif since < late:
-                conn.give_up(f"it has not read its answers for {self._bounds.frame_ms_max} ms")
+                conn.abort(f"it has not read its answers for {self._bounds.frame_ms_max} ms")
         silent = now - self._bounds.idle_ms_max / 1000
         for conn in tuple(self._connections):
             if conn.closed:
                 continue
-            if not conn.intake.half_bytes or conn.paused:
+            if not conn.intake.buffered_bytes or conn.paused:
                 self._since.pop(conn, None)
             else:
                 self._watch_incomplete(conn, now, late)
@@ -153,9 +153,9 @@ class ConnectionLimits:
         elif since < late:
             conn.fault(
                 f"a frame has been incomplete for {self._bounds.frame_ms_max} ms, after "
-                f"{conn.intake.half_bytes} bytes of it"
+                f"{conn.intake.buffered_bytes} bytes of it"
             )
 
 
-def _may_be_closed(conn: Connection) -> bool:
+def _is_evictable(conn: Connection) -> bool:
     return conn.expendable and not conn.closed and conn.open_requests == 0

@@ -29,10 +29,10 @@ from raftcoord._internal.env import monotonic
 LOOKUP_S_MAX: Final = 10.0
 """DNS lookup timeout (s). It is long enough for the second name server to respond if the first is down."""
 
-LOOKUP_KNOWN_S_MAX: Final = 1.0
+LOOKUP_WITH_FALLBACK_S_MAX: Final = 1.0
 """DNS lookup timeout when a previously working address is available as a fallback (s)."""
 
-LOOKUP_KEPT_S: Final = 30.0
+LOOKUP_TTL_S: Final = 30.0
 """How long a lookup result stays valid (s), since the host may move."""
 
 STAGGER_S: Final = 0.25
@@ -56,7 +56,7 @@ class Destination:
         self._looked_up_at = 0.0
         self._worked: Address | None = None
 
-    def worked(self, address: Address) -> None:
+    def record_success(self, address: Address) -> None:
         """Record that the expected node responded at ``address``."""
         self._worked = address
 
@@ -67,21 +67,21 @@ class Destination:
 
     def find(self) -> list[Address]:
         """Return the host's addresses, preferred first. Raises OSError if none is resolved in time."""
-        if found := self._numeric():
+        if found := self._parse_ip_literal():
             return found
         lookup, wait_s = self._look_up()
         with suppress(OSError):  # includes TimeoutError
             lookup.result(wait_s)
-        return self._found(lookup)
+        return self._select_addresses(lookup)
 
     async def find_async(self) -> list[Address]:
         """Like ``find``, without blocking the event loop."""
         lookup = await self.look_up()
-        return self._numeric() if lookup is None else self._found(lookup)
+        return self._parse_ip_literal() if lookup is None else self._select_addresses(lookup)
 
     async def look_up(self) -> Future[list[Address]] | None:
         """Wait for the next attempt's DNS lookup, up to its timeout. Returns None if the host is an IP address."""
-        if self._numeric():
+        if self._parse_ip_literal():
             return None
         lookup, wait_s = self._look_up()
         with suppress(OSError):
@@ -89,21 +89,21 @@ class Destination:
                 await asyncio.wrap_future(lookup)
         return lookup
 
-    def _numeric(self) -> list[Address]:
+    def _parse_ip_literal(self) -> list[Address]:
         """Return the address if the host is an IP literal, otherwise an empty list."""
         try:
-            return _addresses(self._host, self._port, socket.AI_NUMERICHOST)
+            return _resolve(self._host, self._port, socket.AI_NUMERICHOST)
         except socket.gaierror:
             return []
 
     def _look_up(self) -> tuple[Future[list[Address]], float]:
         """Start or reuse a DNS lookup, and return it with its timeout (s)."""
         now = monotonic()
-        if self._lookup is None or (self._lookup.done() and now - self._looked_up_at > LOOKUP_KEPT_S):
-            self._lookup, self._looked_up_at = _begun(self._host, self._port), now
-        return self._lookup, LOOKUP_S_MAX if self._worked is None else LOOKUP_KNOWN_S_MAX
+        if self._lookup is None or (self._lookup.done() and now - self._looked_up_at > LOOKUP_TTL_S):
+            self._lookup, self._looked_up_at = _start_lookup(self._host, self._port), now
+        return self._lookup, LOOKUP_S_MAX if self._worked is None else LOOKUP_WITH_FALLBACK_S_MAX
 
-    def _found(self, lookup: Future[list[Address]]) -> list[Address]:
+    def _select_addresses(self, lookup: Future[list[Address]]) -> list[Address]:
         if lookup.done() and self._lookup is lookup:
             self._lookup = None
         try:
@@ -126,18 +126,18 @@ def destination(host: str, port: int) -> Destination:
 portable.at_fork(after_in_child=destination.cache_clear)  # lookup threads do not survive a fork
 
 
-def _addresses(host: str, port: int, flags: int = 0) -> list[Address]:
+def _resolve(host: str, port: int, flags: int = 0) -> list[Address]:
     return cast("list[Address]", socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=flags))
 
 
-def _begun(host: str, port: int) -> Future[list[Address]]:
+def _start_lookup(host: str, port: int) -> Future[list[Address]]:
     """Start a DNS lookup in a daemon thread, so that it cannot block process exit."""
     lookup: Future[list[Address]] = Future()
     lookup.set_running_or_notify_cancel()
 
     def look_up() -> None:
         try:
-            lookup.set_result(_addresses(host, port))
+            lookup.set_result(_resolve(host, port))
         except Exception as error:
             lookup.set_exception(error)
 
@@ -152,12 +152,12 @@ class OpenConnection(NamedTuple, Generic[_T]):
     address: Address
     round_trip_s: float
 
-    def patience_s(self, timeout: float) -> float:
+    def handshake_timeout_s(self, timeout: float) -> float:
         """Return the timeout for TLS and the hello: ``timeout`` plus three round trips (s)."""
         return timeout + 3 * self.round_trip_s
 
 
-def _starts(addresses: Sequence[Address], timeout: float) -> list[tuple[Address, float]]:
+def _schedule_attempts(addresses: Sequence[Address], timeout: float) -> list[tuple[Address, float]]:
     """Pair each address with the delay before the next attempt (s). The last address gets the full ``timeout``."""
     return [*((address, STAGGER_S) for address in addresses[:-1]), (addresses[-1], timeout)]
 
@@ -167,10 +167,10 @@ def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[
     attempts: dict[socket.socket, tuple[Address, float]] = {}
     failure: OSError = TimeoutError()
     try:
-        for address, wait_s in _starts(addresses, timeout):
+        for address, wait_s in _schedule_attempts(addresses, timeout):
             now = monotonic()
             try:
-                attempts[_connecting(address)] = address, now
+                attempts[_start_connect(address)] = address, now
             except OSError as error:
                 failure = error
             until = now + wait_s
@@ -178,7 +178,7 @@ def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[
                 left_s = until - monotonic()
                 if not attempts or left_s <= 0:
                     break
-                for sock in _ready(attempts, left_s):
+                for sock in _wait_for_connects(attempts, left_s):
                     reached, began = attempts.pop(sock)
                     code = sock.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR)
                     if not code:
@@ -191,7 +191,7 @@ def open_socket(addresses: Sequence[Address], timeout: float) -> OpenConnection[
     raise failure
 
 
-def _connecting(address: Address) -> socket.socket:
+def _start_connect(address: Address) -> socket.socket:
     sock = socket.socket(*address[:3])
     try:
         sock.setblocking(False)
@@ -203,7 +203,7 @@ def _connecting(address: Address) -> socket.socket:
     return sock
 
 
-def _ready(sockets: Iterable[socket.socket], seconds: float) -> list[socket.socket]:
+def _wait_for_connects(sockets: Iterable[socket.socket], seconds: float) -> list[socket.socket]:
     """Wait up to ``seconds``, and return the sockets whose connection attempt has finished."""
     with selectors.DefaultSelector() as selector:
         for sock in sockets:
@@ -211,7 +211,7 @@ def _ready(sockets: Iterable[socket.socket], seconds: float) -> list[socket.sock
         return [cast("socket.socket", key.fileobj) for key, _ in selector.select(seconds)]
 
 
-class Early(asyncio.Protocol):
+class BufferingProtocol(asyncio.Protocol):
     """A temporary protocol that buffers incoming data until its connection attempt is chosen."""
 
     def __init__(self) -> None:
@@ -243,19 +243,19 @@ class Early(asyncio.Protocol):
             self.transport.close()
 
 
-async def open_connection(addresses: Sequence[Address], timeout: float) -> OpenConnection[Early]:
+async def open_connection(addresses: Sequence[Address], timeout: float) -> OpenConnection[BufferingProtocol]:
     """Connect to one of ``addresses``. This is the asyncio version of ``open_socket``."""
     loop = asyncio.get_running_loop()
 
-    async def attempt(address: Address) -> OpenConnection[Early]:
+    async def attempt(address: Address) -> OpenConnection[BufferingProtocol]:
         began = loop.time()
-        _, early = await loop.create_connection(Early, *address[4][:2])
+        _, early = await loop.create_connection(BufferingProtocol, *address[4][:2])
         return OpenConnection(early, address, loop.time() - began)
 
-    attempts: set[asyncio.Task[OpenConnection[Early]]] = set()
+    attempts: set[asyncio.Task[OpenConnection[BufferingProtocol]]] = set()
     failure: BaseException = TimeoutError()
     try:
-        for address, wait_s in _starts(addresses, timeout):
+        for address, wait_s in _schedule_attempts(addresses, timeout):
             attempts.add(loop.create_task(attempt(address), name=f"connect to {address[4][0]}"))
             until = loop.time() + wait_s
             while attempts and (left_s := until - loop.time()) > 0:
@@ -273,6 +273,6 @@ async def open_connection(addresses: Sequence[Address], timeout: float) -> OpenC
     raise failure
 
 
-def _close_unused(attempt: asyncio.Task[OpenConnection[Early]]) -> None:
+def _close_unused(attempt: asyncio.Task[OpenConnection[BufferingProtocol]]) -> None:
     if not attempt.cancelled() and attempt.exception() is None:
         attempt.result().connection.transport.abort()

@@ -31,7 +31,7 @@ BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
 CONNECT_S_MAX: Final = 1.0
 
-_NOT_REACHED: Final = re.compile(r"(cannot reach \S+: |(no answer) from \S+)(.*); is that node running\?")
+_UNREACHABLE_PATTERN: Final = re.compile(r"(cannot reach \S+: |(no answer) from \S+)(.*); is that node running\?")
 
 OnUp = Callable[[Connection, dict[str, Any]], None]
 
@@ -82,30 +82,30 @@ async def connect(
     is_open = is_up = False
     try:
         opened = await open_connection(await there.find_async(), timeout)
-        timeout = opened.patience_s(timeout)
+        timeout = opened.handshake_timeout_s(timeout)
         opened.connection.hand_over(secured or conn)
         is_open = True
         async with asyncio.timeout(timeout):
             both = await answered
-        there.worked(opened.address)
+        there.record_success(opened.address)
         is_up = True
         return both
     except (OSError, RpcError) as error:
         if secured is not None and secured.fault is not None:
-            raise not_trusted(host, port, secured.fault) from None
-        raise refusal(host, port, timeout, error) from None
+            raise make_trust_error(host, port, secured.fault) from None
+        raise make_dial_error(host, port, timeout, error) from None
     finally:
         answered.cancel()
         if is_open and not is_up:
             conn.close("the hello was not answered in time")
 
 
-def not_trusted(host: str, port: int, error: NotTrusted) -> NotTrusted:
+def make_trust_error(host: str, port: int, error: NotTrusted) -> NotTrusted:
     """Return the error for a certificate that either end rejected."""
     return NotTrusted(f"{host}:{port}: {error}")
 
 
-def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> RaftcoordError:
+def make_dial_error(host: str, port: int, timeout: float, error: OSError | RpcError) -> RaftcoordError:
     """Convert a dial failure to a raftcoord error. ``timeout`` is the limit that a TimeoutError exceeded (s)."""
     if isinstance(error, socket.gaierror):
         why = error.strerror or error
@@ -115,7 +115,7 @@ def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> 
     if isinstance(error, TimeoutError):
         return Unavailable(f"no answer from {host}:{port} within {timeout:.2g} s; is that node running?")
     if isinstance(error, OSError):
-        return Unavailable(f"cannot reach {host}:{port}: {_why(error)}; is that node running?")
+        return Unavailable(f"cannot reach {host}:{port}: {_describe_os_error(error)}; is that node running?")
     if error.code == codes.CONNECTION_LOST:
         return Unavailable(
             f"{host}:{port} hung up before it answered the hello: {error.message}; is that a raftcoord node, and the "
@@ -126,10 +126,10 @@ def refusal(host: str, port: int, timeout: float, error: OSError | RpcError) -> 
 
 def briefly(why: str) -> str:
     """Strip the address and the hint from a dial error message, for node lists that already show the address."""
-    return _NOT_REACHED.sub(r"\2\3", why)
+    return _UNREACHABLE_PATTERN.sub(r"\2\3", why)
 
 
-def _why(error: OSError) -> str:
+def _describe_os_error(error: OSError) -> str:
     """Return the system's description of ``error``. asyncio's own event loop would repeat the address."""
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
@@ -205,13 +205,13 @@ class Dialer:
         attempt = 0
         while True:
             began = loop.time()
-            await self._once()
+            await self._dial_once()
             if loop.time() - began > BACKOFF_S_MAX:
                 attempt = 0
             await asyncio.sleep(backoff(attempt, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2))
             attempt += 1
 
-    async def _once(self) -> None:
+    async def _dial_once(self) -> None:
         """Dial once, and wait until that connection has ended."""
         self._ended = asyncio.get_running_loop().create_future()
         try:
@@ -224,7 +224,7 @@ class Dialer:
                 max_frame_bytes=self._max_frame_bytes,
                 label=self._label,
                 timeout=CONNECT_S_MAX,
-                on_up=self._up,
+                on_up=self._handle_connect,
                 bounds=self._bounds,
                 tls=self._tls,
             )
@@ -232,17 +232,17 @@ class Dialer:
             self.is_no_member = isinstance(error, NoMember)
             if self.conn is None:
                 self._on_refused(error)
-                self._failed(str(error), refused=isinstance(error, LocalProtocolError | NotTrusted))
+                self._record_failure(str(error), refused=isinstance(error, LocalProtocolError | NotTrusted))
                 return
         except Exception as error:  # a bug, but without its dialer this node would stay disconnected
-            self._failed(f"dialing failed because of a bug in raftcoord; please report it: {error!r}", error)
+            self._record_failure(f"dialing failed because of a bug in raftcoord; please report it: {error!r}", error)
             return
         reason = await self._ended
         self.conn = None
         self.last_error = reason
         self._on_down(reason)
 
-    def _failed(self, reason: str, bug: Exception | None = None, *, refused: bool = False) -> None:
+    def _record_failure(self, reason: str, bug: Exception | None = None, *, refused: bool = False) -> None:
         """Log a dial failure unless it repeats the previous one.
 
         ``refused`` means that the peer will keep rejecting this node until the configuration changes.
@@ -254,12 +254,12 @@ class Dialer:
                 logging.ERROR if bug or refused else logging.INFO, "%s: %s", self._label, sanitize(reason), exc_info=bug
             )
 
-    def _up(self, conn: Connection, hello: dict[str, Any]) -> None:
-        conn.on_end = self._down
+    def _handle_connect(self, conn: Connection, hello: dict[str, Any]) -> None:
+        conn.on_end = self._handle_disconnect
         self.conn = conn
         self.last_error, self._logged, self.is_no_member = "", "", False
         self._on_up(conn, hello)
 
-    def _down(self, conn: Connection, reason: str) -> None:
+    def _handle_disconnect(self, conn: Connection, reason: str) -> None:
         if self._ended is not None and not self._ended.done():
             self._ended.set_result(reason)

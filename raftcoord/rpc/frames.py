@@ -34,7 +34,7 @@ ID_MAX: Final = (1 << 32) - 1
 
 Message = list[Any]
 
-_UNFIT: Final = (TypeError, ValueError, OverflowError, RecursionError, MemoryError, msgpack.UnpackException)
+_MSGPACK_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError, MemoryError, msgpack.UnpackException)
 """The exceptions of msgpack for values that it cannot pack or unpack, including subclasses such as StackError and
 ExtraData.
 
@@ -45,9 +45,9 @@ _HEADER: Final = struct.Struct(">I")
 _HEADER_BYTES: Final = _HEADER.size
 _pack_id: Final = _HEADER.pack
 _unpack_header: Final = _HEADER.unpack_from
-_TLS: Final = 0x1603
+_TLS_PREFIX: Final = 0x1603
 """The first two bytes of a TLS client (RFC 8446 section 5.1). As a length, they would mean 369 MB."""
-_SPEAKS_TLS: Final = (
+_TLS_MISMATCH_MESSAGE: Final = (
     "it speaks TLS, and this end plain text; use the same cluster.yaml, with 'tls:' or without, on both ends"
 )
 _unpackb: Final = msgpack.unpackb
@@ -113,15 +113,17 @@ class FrameReader:
             (length,) = _unpack_header(held, at)
             end = body + length
             if length > limit:
-                is_tls = length >> 16 == _TLS
-                self._end(_SPEAKS_TLS if is_tls else f"a frame of {length} bytes: at most {limit} are allowed here")
+                is_tls = length >> 16 == _TLS_PREFIX
+                self._fail(
+                    _TLS_MISMATCH_MESSAGE if is_tls else f"a frame of {length} bytes: at most {limit} are allowed here"
+                )
                 return messages, costs
             if len(held) < end:
                 break
             try:
                 messages.append(decode(held[body:end], self.items_max))
             except RemoteProtocolError as error:
-                self._end(str(error))
+                self._fail(str(error))
                 return messages, costs
             at = end
             cost = 1 + (length >> 10)
@@ -139,7 +141,7 @@ class FrameReader:
         self._held.clear()
         self._at = 0
 
-    def _end(self, why: str) -> None:
+    def _fail(self, why: str) -> None:
         self.fault = why
         self.forget()
 
@@ -156,10 +158,10 @@ def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> 
             max_array_len=items_max,
             max_map_len=items_max,
             max_ext_len=0,
-            object_hook=_text_keys,
-            ext_hook=_no_extension,
+            object_hook=_check_text_keys,
+            ext_hook=_reject_extension,
         )
-    except _UNFIT as error:
+    except _MSGPACK_ERRORS as error:
         raise RemoteProtocolError(f"a frame that is not MessagePack ({type(error).__name__}: {error})") from None
     if type(message) is list and len(message) == 4:
         kind, request_id, third, fourth = message
@@ -182,7 +184,7 @@ def encode(message: tuple[Any, ...], pack: Callable[[Any], bytes], max_bytes: in
     """
     try:
         body = pack(message)
-    except _UNFIT as error:
+    except _MSGPACK_ERRORS as error:
         raise LocalProtocolError(
             f"this cannot be sent: {error}; send None, bool, int (64 bits), float, str, "
             "bytes, and lists and str-keyed dicts of them"
@@ -193,7 +195,7 @@ def encode(message: tuple[Any, ...], pack: Callable[[Any], bytes], max_bytes: in
     return length.to_bytes(_HEADER_BYTES, "big") + body
 
 
-def responses(request_ids: Iterable[int], result: bytes) -> bytes:
+def encode_responses(request_ids: Iterable[int], result: bytes) -> bytes:
     """Return the frames that answer these requests with the same packed result."""
     head = _HEADER.pack(8 + len(result)) + b"\x94\x01\xce"  # response prefix for a four-byte id
     tail = b"\xc0" + result
@@ -225,21 +227,21 @@ def _is_error(value: Any) -> bool:
     )
 
 
-def _text_keys(value: dict[Any, Any]) -> dict[Any, Any]:
+def _check_text_keys(value: dict[Any, Any]) -> dict[Any, Any]:
     for key in value:
         if type(key) is not str:
             raise RemoteProtocolError("a frame with a map key that is not text")
     return value
 
 
-def _no_extension(code: int, _data: bytes) -> NoReturn:
+def _reject_extension(code: int, _data: bytes) -> NoReturn:
     raise RemoteProtocolError(f"a frame with MessagePack extension type {code}, which raftcoord does not use")
 
 
-_CONTAINERS: Final = bytes((*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF))  # first bytes of arrays and maps
+_CONTAINER_TAGS: Final = bytes((*range(0x80, 0xA0), 0xDC, 0xDD, 0xDE, 0xDF))  # first bytes of arrays and maps
 
 
-def _plain(first: int) -> int:
+def _get_scalar_size(first: int) -> int:
     """Return the size of a fixed-size scalar with this first byte, or 0 for any other type."""
     if first < 0x80 or first >= 0xE0 or first in (0xC0, 0xC2, 0xC3):
         return 1
@@ -248,9 +250,21 @@ def _plain(first: int) -> int:
     return {0xCA: 5, 0xCB: 9, 0xCC: 2, 0xCD: 3, 0xCE: 5, 0xCF: 9, 0xD0: 2, 0xD1: 3, 0xD2: 5, 0xD3: 9}.get(first, 0)
 
 
-_PLAIN: Final = tuple(map(_plain, range(256)))
-_LENGTHS: Final = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}  # width of the length field of a bin or str
-_COUNTS: Final = {0xDC: (2, 1), 0xDD: (4, 1), 0xDE: (2, 2), 0xDF: (4, 2)}  # (width of the count, items per element)
+_SCALAR_SIZES: Final = tuple(map(_get_scalar_size, range(256)))
+_LENGTH_WIDTHS: Final = {
+    0xC4: 1,
+    0xC5: 2,
+    0xC6: 4,
+    0xD9: 1,
+    0xDA: 2,
+    0xDB: 4,
+}  # width of the length field of a bin or str
+_CONTAINER_HEADERS: Final = {
+    0xDC: (2, 1),
+    0xDD: (4, 1),
+    0xDE: (2, 2),
+    0xDF: (4, 2),
+}  # (width of the count, items per element)
 
 
 def check_shape(body: bytes | bytearray, items_max: int) -> None:
@@ -262,7 +276,7 @@ def check_shape(body: bytes | bytearray, items_max: int) -> None:
     length = len(body)
     if length <= limits.FRAME_NESTING_MAX:
         return
-    if length <= items_max and length - len(body.translate(None, _CONTAINERS)) <= limits.FRAME_NESTING_MAX:
+    if length <= items_max and length - len(body.translate(None, _CONTAINER_TAGS)) <= limits.FRAME_NESTING_MAX:
         return
     _walk(body, length, items_max)
 
@@ -281,19 +295,19 @@ def _walk(body: bytes | bytearray, end: int, items_max: int) -> None:
             _refuse("that is not MessagePack (it ends too soon)")
         left -= 1
         first = body[at]
-        step = _PLAIN[first]
+        step = _SCALAR_SIZES[first]
         if step:
             at += step
             continue
         if first < 0xA0:
             count = first & 0x0F if first >= 0x90 else (first & 0x0F) * 2
             at += 1
-        elif first in _LENGTHS:
-            width = _LENGTHS[first]
+        elif first in _LENGTH_WIDTHS:
+            width = _LENGTH_WIDTHS[first]
             at += 1 + width + int.from_bytes(body[at + 1 : at + 1 + width], "big")
             continue
-        elif first in _COUNTS:
-            width, each = _COUNTS[first]
+        elif first in _CONTAINER_HEADERS:
+            width, each = _CONTAINER_HEADERS[first]
             count = int.from_bytes(body[at + 1 : at + 1 + width], "big") * each
             at += 1 + width
         else:

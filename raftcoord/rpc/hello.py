@@ -27,15 +27,15 @@ METHOD: Final = "hello"
 class HelloReceiver:
     """The handler of an accepted connection until its hello is done. Then ``handler`` replaces it."""
 
-    def __init__(self, handler: Handler, rationed: RateLimitedLogger) -> None:
+    def __init__(self, handler: Handler, limited_log: RateLimitedLogger) -> None:
         self._handler = handler
-        self._log = rationed
+        self._log = limited_log
         self._timer: asyncio.TimerHandle | None = None
 
     def on_open(self, conn: Connection) -> None:
         """Start the hello timeout."""
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(conn.bounds.hello_ms_max / 1000, self._too_late, conn)
+        self._timer = loop.call_later(conn.bounds.hello_ms_max / 1000, self._on_timeout, conn)
         self._handler.on_open(conn)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
@@ -44,7 +44,9 @@ class HelloReceiver:
             raise RemoteProtocolError(f"the request {method[:60]!r} before the hello")
         match params:
             case [int(version), *_] if version != PROTOCOL_VERSION:
-                self._refuse(conn, request_id, RpcError(codes.WRONG_VERSION, _versions("this node", version)))
+                self._refuse(
+                    conn, request_id, RpcError(codes.WRONG_VERSION, _describe_version_mismatch("this node", version))
+                )
             case [int(), str(role), dict(details)]:
                 self._admit(conn, request_id, role, details)
             case _:
@@ -65,12 +67,12 @@ class HelloReceiver:
 
     def _admit(self, conn: Connection, request_id: int, role: str, details: dict[str, Any]) -> None:
         try:
-            conn.greet(request_id, lambda: [PROTOCOL_VERSION, self._handler.on_hello(conn, role, details)])
+            conn.reply_to_hello(request_id, lambda: [PROTOCOL_VERSION, self._handler.on_hello(conn, role, details)])
         except RaftcoordError as error:
             self._refuse(conn, request_id, error)
             return
         self._stop_waiting()
-        conn.introduced(self._handler)
+        conn.complete_hello(self._handler)
 
     def _refuse(self, conn: Connection, request_id: int, error: RaftcoordError) -> None:
         # Unavailable is not a warning: nodes that connect before a new cluster is founded retry shortly.
@@ -79,7 +81,7 @@ class HelloReceiver:
         conn.reply_failure(request_id, error)
         conn.close(str(error))
 
-    def _too_late(self, conn: Connection) -> None:
+    def _on_timeout(self, conn: Connection) -> None:
         self._log.warning(
             "%s: closed the connection of %s: no hello for %d ms", conn.label, conn.peername, conn.bounds.hello_ms_max
         )
@@ -113,7 +115,7 @@ class HelloSender:
     def on_open(self, conn: Connection) -> None:
         """Send the hello."""
         self._handler.on_open(conn)
-        conn.call(METHOD, self._hello, lambda error, result: self._answered(conn, error, result))
+        conn.call(METHOD, self._hello, lambda error, result: self._on_response(conn, error, result))
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Reject the hello, because only the dialing end may send one."""
@@ -131,22 +133,22 @@ class HelloSender:
         """Notify the wrapped handler, which has already received ``on_open``."""
         self._handler.on_closed(conn, reason)
 
-    def _answered(self, conn: Connection, error: RpcError | None, result: Any) -> None:
+    def _on_response(self, conn: Connection, error: RpcError | None, result: Any) -> None:
         if error is not None:
             conn.close(error.message)
             self._on_refused(error)
             return
         try:
-            details = read_answer(result, conn.peername)
+            details = parse_response(result, conn.peername)
         except RemoteProtocolError as misunderstood:
             conn.close(str(misunderstood))
             self._on_refused(misunderstood)
             return
-        conn.introduced(self._handler)
+        conn.complete_hello(self._handler)
         self._on_up(conn, details)
 
 
-def read_answer(result: Any, peername: str) -> dict[str, Any]:
+def parse_response(result: Any, peername: str) -> dict[str, Any]:
     """Return the details in the response to a hello.
 
     Raises RemoteProtocolError if it is malformed or has another version.
@@ -155,12 +157,12 @@ def read_answer(result: Any, peername: str) -> dict[str, Any]:
         case [int(version), dict(details)] if version == PROTOCOL_VERSION:
             return details
         case [int(version), *_] if version != PROTOCOL_VERSION:
-            raise RemoteProtocolError(f"{peername}: {_versions('this end', version)}")
+            raise RemoteProtocolError(f"{peername}: {_describe_version_mismatch('this end', version)}")
         case _:
             raise RemoteProtocolError(f"{peername}: a malformed answer to the hello")
 
 
-def _versions(here: str, there: int) -> str:
+def _describe_version_mismatch(here: str, there: int) -> str:
     return (
         f"{here} speaks version {PROTOCOL_VERSION} of the protocol, the other end speaks {there}; "
         "use the same raftcoord release on both"

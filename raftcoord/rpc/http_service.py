@@ -36,21 +36,21 @@ from raftcoord.core.participant import ParticipantFailed
 from raftcoord.errors import ConfigError
 from raftcoord.rpc.sockets import is_ready
 
-TIME: Final = "Raftcoord-Time"
+TIME_HEADER: Final = "Raftcoord-Time"
 """The header that carries the Unix time in whole seconds."""
-SIGNATURE: Final = "Raftcoord-Signature"
+SIGNATURE_HEADER: Final = "Raftcoord-Signature"
 """The header that carries the hex signature."""
 VARIABLE: Final = "RAFTCOORD_PARTICIPANT_SECRET"
 _SECRET_LENGTH_MIN: Final = 16
-_MAKE_SECRET: Final = "generate one with `openssl rand -hex 32`, and configure the service with the same secret"
+_SECRET_ADVICE: Final = "generate one with `openssl rand -hex 32`, and configure the service with the same secret"
 
 ANSWER_BYTES_MAX: Final = 8 << 20
 """Maximum response size (8 MiB), enough for a list of 200,000 prepared txids."""
 CALL_S: Final = 10.0
 """The timeout of a call that has no deadline (s)."""
 
-_CONNECT_S: Final = 5.0
-_QUOTED_MAX: Final = 200
+_CONNECT_TIMEOUT_S: Final = 5.0
+_QUOTE_LENGTH_MAX: Final = 200
 _CLOSED_BY_SERVICE: Final = (
     http.client.RemoteDisconnected,
     BrokenPipeError,
@@ -59,7 +59,7 @@ _CLOSED_BY_SERVICE: Final = (
     ssl.SSLZeroReturnError,
 )
 """The errors that show that the service has closed the connection."""
-_NEXT: Final = {
+_ADVICE_BY_STATUS: Final = {
     301: "use the redirect's target URL instead",
     401: "configure raftcoord and the service with the same secret, and check that their clocks agree",
     403: "configure raftcoord and the service with the same secret",
@@ -69,16 +69,16 @@ _NEXT: Final = {
     429: "exempt raftcoord's requests from the service's rate limit",
 }
 """Advice for error messages, keyed by HTTP status."""
-_OTHERWISE: Final = "check the service's log; the service must return 200 for every valid request"
-_NEXT_FOR_WEBHOOK: Final = {
-    **_NEXT,
+_DEFAULT_ADVICE: Final = "check the service's log; the service must return 200 for every valid request"
+_WEBHOOK_ADVICE_BY_STATUS: Final = {
+    **_ADVICE_BY_STATUS,
     **dict.fromkeys((401, 403), "check the secret, the --header options and the receiver's clock"),
     429: "raise the receiver's rate limit if messages wait too long",
 }
-_OTHERWISE_FOR_WEBHOOK: Final = "see the receiver's log; any status from 200 to 299 accepts the message"
+_DEFAULT_WEBHOOK_ADVICE: Final = "see the receiver's log; any status from 200 to 299 accepts the message"
 _HTML: Final = re.compile(rb"\s*<(!doctype html|html)", re.IGNORECASE)
-_WRITE: Final = "expected http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
-_ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
+_URL_FORMAT_HINT: Final = "expected http://HOST:PORT/PATH, such as http://127.0.0.1:8080/tcc"
+_STATUS_ALIASES: Final = {302: 301, 303: 301, 307: 301, 308: 301}
 
 
 def sign(secret: bytes, method: str, path: str, time_s: int, body: bytes) -> str:
@@ -97,11 +97,11 @@ def read_secret(file: Path | None) -> bytes:
         try:
             secret, where = secret_in(file.read_bytes()), str(file)
         except OSError as error:
-            raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_MAKE_SECRET}") from None
+            raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_SECRET_ADVICE}") from None
     if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
         raise ConfigError(
             f"the secret in {where} has {len(secret)} characters, but at least {_SECRET_LENGTH_MIN} are needed: "
-            f"{_MAKE_SECRET}"
+            f"{_SECRET_ADVICE}"
         )
     return secret
 
@@ -151,10 +151,10 @@ class Service:
         ``hidden`` holds secrets that the error must not quote. Error pages often repeat the path or a header.
         """
         what, path = f"POST to {self.origin}", self._path or "/"
-        status, headers_of, answer = self._call(what, "POST", path, body, headers, timeout_s)
+        status, response_headers, answer = self._call(what, "POST", path, body, headers, timeout_s)
         if not 200 <= status < 300:
-            advice = _NEXT_FOR_WEBHOOK.get(_ALIASES.get(status, status), _OTHERWISE_FOR_WEBHOOK)
-            raise _status_error(what, status, headers_of, b"" if _HTML.match(answer) else answer, advice, hidden)
+            advice = _WEBHOOK_ADVICE_BY_STATUS.get(_STATUS_ALIASES.get(status, status), _DEFAULT_WEBHOOK_ADVICE)
+            raise _status_error(what, status, response_headers, b"" if _HTML.match(answer) else answer, advice, hidden)
 
     def ask(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
@@ -169,10 +169,16 @@ class Service:
             txid = question["txid"]
             # With one key for all verbs, a service that caches responses by key would repeat its vote.
             headers["Idempotency-Key"] = txid if verb == "prepare" else f"{txid}-{verb}"
-        status, headers_of, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
+        status, response_headers, answer = self._call(what, method, f"{self._path}/{verb}", body, headers, timeout_s)
         if status != 200:
-            raise _status_error(what, status, headers_of, answer, _NEXT.get(_ALIASES.get(status, status), _OTHERWISE))
-        return _object(what, answer)
+            raise _status_error(
+                what,
+                status,
+                response_headers,
+                answer,
+                _ADVICE_BY_STATUS.get(_STATUS_ALIASES.get(status, status), _DEFAULT_ADVICE),
+            )
+        return _parse_json_object(what, answer)
 
     def _call(
         self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
@@ -181,24 +187,24 @@ class Service:
         headers = {"User-Agent": f"raftcoord/{__version__}", **headers}
         if self._secret:
             now_s = int(time.time())
-            headers |= {TIME: str(now_s), SIGNATURE: sign(self._secret, method, path, now_s, body)}
+            headers |= {TIME_HEADER: str(now_s), SIGNATURE_HEADER: sign(self._secret, method, path, now_s, body)}
         self._local.has_sent = False
         try:
             answer = self._exchange(method, path, body, headers, time.monotonic() + timeout_s)
         except TimeoutError:
             why = f"{what} timed out after {timeout_s:.3g} s; check why the service is slow"
-            raise self._unanswered(ServiceLate, why) from None
+            raise self._record_failure(ServiceLate, why) from None
         except ssl.SSLCertVerificationError as error:
             why = f"{what} failed: {error.verify_message}; renew the service's certificate"
-            raise self._unanswered(ServiceFailed, why) from None
+            raise self._record_failure(ServiceFailed, why) from None
         except (OSError, http.client.HTTPException) as error:
             why = error.strerror if isinstance(error, OSError) and error.strerror else repr(error)
-            why = f"{what} failed ({sanitize(why, _QUOTED_MAX)}): start the service, or correct its URL"
-            raise self._unanswered(ServiceFailed, why) from None
+            why = f"{what} failed ({sanitize(why, _QUOTE_LENGTH_MAX)}): start the service, or correct its URL"
+            raise self._record_failure(ServiceFailed, why) from None
         self.trouble = ""
         return answer
 
-    def _unanswered(self, kind: type[ServiceFailed], why: str) -> ServiceFailed:
+    def _record_failure(self, kind: type[ServiceFailed], why: str) -> ServiceFailed:
         self.trouble = why
         error = kind(why)
         error.was_sent = self._local.has_sent
@@ -240,8 +246,8 @@ class Service:
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
         keep, self._local.has_sent = False, True
         try:
-            status, headers_of, answer, keep = connection.exchange(method, path, body, headers, until)
-            return status, headers_of, answer
+            status, response_headers, answer, keep = connection.exchange(method, path, body, headers, until)
+            return status, response_headers, answer
         finally:
             if not keep:
                 self._drop(connection)
@@ -275,7 +281,7 @@ def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: b
 
 class _ServiceConnection:
     def __init__(self, address: Address, context: ssl.SSLContext | None, until: float) -> None:
-        timeout_s = min(_CONNECT_S, max(until - time.monotonic(), 0.001))
+        timeout_s = min(_CONNECT_TIMEOUT_S, max(until - time.monotonic(), 0.001))
         where = (address.host, address.port, timeout_s)
         self._connection = (
             http.client.HTTPConnection(*where[:2], timeout=where[2])
@@ -317,13 +323,13 @@ class _TimedSocket:
         self.connected = connected
 
     def sendall(self, sent: bytes) -> None:
-        self.limit()
+        self.apply_deadline()
         self.connected.sendall(sent)
 
     def makefile(self, mode: str) -> io.BufferedReader:
         return io.BufferedReader(_TimedReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
 
-    def limit(self) -> None:
+    def apply_deadline(self) -> None:
         """Set the timeout of the next operation to the time that is left."""
         left_s = self.until - time.monotonic()
         if left_s <= 0:
@@ -343,7 +349,7 @@ class _TimedReader(io.RawIOBase):
         return True
 
     def readinto(self, into: Any) -> int | None:
-        self._timed.limit()
+        self._timed.apply_deadline()
         return self._raw.readinto(into)
 
     def close(self) -> None:
@@ -354,8 +360,8 @@ class _TimedReader(io.RawIOBase):
 def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     """Return the address, whether it uses TLS, and the path with the query."""
     # There may be a password before an '@', and a webhook may have a token in its path or query.
-    shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTED_MAX)}"
-    wrong = f"{'the webhook URL' if has_query else shown_url} is invalid: {_WRITE}"
+    shown_url = "the URL" if "@" in url else f"the URL {sanitize(url, _QUOTE_LENGTH_MAX)}"
+    wrong = f"{'the webhook URL' if has_query else shown_url} is invalid: {_URL_FORMAT_HINT}"
     try:
         read = Url.parse(url)
         host, port = parse_host(read.host_list)
@@ -374,7 +380,7 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
     if read.user is not None and has_query:
         raise ConfigError("a user name in the URL is not supported; remove it, and use --header 'Authorization: ...'")
     if read.user is not None or read.fragment or (read.query and not has_query):
-        raise ConfigError(f"the URL must not contain a user name, '?' or '#'; {_WRITE}")
+        raise ConfigError(f"the URL must not contain a user name, '?' or '#'; {_URL_FORMAT_HINT}")
     path = f"{read.path or '/'}?{read.query}" if read.query else read.path
     return Address(lower_host(host), port or {"http": 80, "https": 443}[scheme]), scheme == "https", path
 
@@ -386,8 +392,8 @@ def _status_error(
     target = headers.get("Location")
     quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
     for secret in sorted(hidden, key=len, reverse=True):
-        quoted = re.sub("".join(map(_escaped_forms, secret)), "***", quoted)
-    quoted = sanitize(quoted[:_QUOTED_MAX].strip(), _QUOTED_MAX)
+        quoted = re.sub("".join(map(_build_escape_pattern, secret)), "***", quoted)
+    quoted = sanitize(quoted[:_QUOTE_LENGTH_MAX].strip(), _QUOTE_LENGTH_MAX)
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
     error = ServiceFailed(f"{what} returned {response}: {advice}")
@@ -395,7 +401,7 @@ def _status_error(
     return error
 
 
-def _escaped_forms(character: str) -> str:
+def _build_escape_pattern(character: str) -> str:
     """Return a regex for ``character``: literal, JSON-escaped, or percent-encoded one or more times."""
     if character.isalnum():
         return character
@@ -414,7 +420,7 @@ def _retry_after_s(headers: http.client.HTTPMessage) -> float:
         return 0.0
 
 
-def _object(what: str, answer: bytes) -> dict[str, Any]:
+def _parse_json_object(what: str, answer: bytes) -> dict[str, Any]:
     if len(answer) > ANSWER_BYTES_MAX:
         raise ServiceFailed(
             f"{what} returned more than {ANSWER_BYTES_MAX >> 20} MiB; the response must contain only the JSON object"
@@ -424,7 +430,7 @@ def _object(what: str, answer: bytes) -> dict[str, Any]:
     except (ValueError, RecursionError):
         made = None
     if not isinstance(made, dict):
-        quoted = sanitize(answer[:_QUOTED_MAX].decode("utf-8", "replace"), _QUOTED_MAX)
+        quoted = sanitize(answer[:_QUOTE_LENGTH_MAX].decode("utf-8", "replace"), _QUOTE_LENGTH_MAX)
         raise ServiceFailed(
             f"{what} returned {quoted!r}, which is not a JSON object: check which program listens at that address"
         )

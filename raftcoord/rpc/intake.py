@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from raftcoord.rpc.connection import Connection
     from raftcoord.rpc.connection_limits import ConnectionLimits
 
-HALF_FRAME_BYTES_FREE: Final = 32 << 10
+PARTIAL_FRAME_FREE_BYTES: Final = 32 << 10
 """Bytes of an incomplete frame that do not count towards ``half_frames_bytes_max``. All connections together can hold
 ``connections_max`` times as much."""
 
@@ -45,7 +45,7 @@ class Intake:
         """Whether received data waits for a later iteration."""
 
     @property
-    def half_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of bytes that were received and not processed."""
         return self._reader.held_bytes
 
@@ -61,7 +61,7 @@ class Intake:
         if not self.behind:
             self._read()
         elif self._reader.held_bytes > _UNREAD_BYTES_MAX:
-            self._read_more(False)
+            self._set_reading(False)
 
     def resume(self) -> None:
         """Resume processing after the peer has read its pending responses."""
@@ -87,15 +87,15 @@ class Intake:
                 return
             messages, costs = reader.read(room if conn.greeted else 1)  # after the hello, frames may be longer
             if not messages:
-                self._all_read()
+                self._on_drained()
                 return
             room -= sum(costs)
             try:
-                self._hand_over(messages, costs)
+                self._dispatch(messages, costs)
             except RemoteProtocolError as error:
                 conn.fault(str(error))
 
-    def _hand_over(self, messages: list[Message], costs: list[int]) -> None:
+    def _dispatch(self, messages: list[Message], costs: list[int]) -> None:
         """Dispatch the messages in order, grouping consecutive requests for the batch handler."""
         conn, together = self._conn, list[Message]()
         method = conn.method_together if len(messages) > 1 else ""  # one message is served faster on its own
@@ -106,7 +106,7 @@ class Intake:
                 self.cost = max(self.cost, cost)
                 continue
             if together:
-                conn.serve_together(together)
+                conn.serve_batch(together)
                 together = []
             if conn.closed:
                 return
@@ -114,19 +114,19 @@ class Intake:
             conn.receive(message)
             self.cost = 1
         if together and not conn.closed:
-            conn.serve_together(together)
+            conn.serve_batch(together)
 
-    def _all_read(self) -> None:
+    def _on_drained(self) -> None:
         if self._reader.fault:
             self._conn.fault(self._reader.fault)
             return
-        self._read_more(True)
+        self._set_reading(True)
         half = self._reader.held_bytes
-        if self._port is not None and (half > HALF_FRAME_BYTES_FREE or self._is_counted):
-            self._is_counted = half > HALF_FRAME_BYTES_FREE
-            self._port.holds(self._conn, half if self._is_counted else 0)
+        if self._port is not None and (half > PARTIAL_FRAME_FREE_BYTES or self._is_counted):
+            self._is_counted = half > PARTIAL_FRAME_FREE_BYTES
+            self._port.track_partial_frame(self._conn, half if self._is_counted else 0)
 
-    def _read_more(self, more: bool) -> None:
+    def _set_reading(self, more: bool) -> None:
         """Resume or pause reading from the socket."""
         if more is self._is_paused and self._transport is not None and not self._transport.is_closing():
             self._is_paused = not more

@@ -17,10 +17,10 @@ CLIENT_QUIET_MS: Final = 200
 
 
 QUIET_S: Final = CLIENT_QUIET_MS / 1000
-_ANSWER_S: Final = 0.15
+_PING_TIMEOUT_S_MIN: Final = 0.15
 """Minimum time to wait for a ping response (s), because this process may have been suspended too."""
 
-_ASKS: Final = 10
+_PING_INTERVAL_DIVISOR: Final = 10
 """A request that has waited for t seconds sends a ping after t / 10 s of silence, but not before QUIET_S."""
 
 
@@ -38,9 +38,9 @@ class Keepalive:
 
     def is_quiet(self, now: float, began: float, heard_at: float) -> bool:
         """Return whether a ping is due. Each silent period gets one ping; long-running requests ping less often."""
-        quiet_s = max(QUIET_S, (now - began) / _ASKS)
+        quiet_s = max(QUIET_S, (now - began) / _PING_INTERVAL_DIVISOR)
         return now - max(began, heard_at) >= quiet_s and self.asked_at <= heard_at
 
     def is_mute(self, now: float, began: float, heard_at: float, mute_s: float) -> bool:
         """Return whether the peer has sent nothing for ``mute_s`` and has not answered a ping."""
-        return now - max(began, heard_at) >= mute_s and heard_at < self.asked_at <= now - _ANSWER_S
+        return now - max(began, heard_at) >= mute_s and heard_at < self.asked_at <= now - _PING_TIMEOUT_S_MIN

@@ -25,10 +25,10 @@ from raftcoord.rpc.tls_transport import TlsTransport
 from raftcoord.tls.session import MakeSession
 
 _BACKLOG = 512
-EVERYWHERE = ("::", "0.0.0.0")
+WILDCARD_HOSTS = ("::", "0.0.0.0")
 """The addresses for ``::``, because asyncio makes a socket for ``::`` accept IPv6 only."""
 
-_SWEEP_S = 1.0
+_SWEEP_INTERVAL_S = 1.0
 """The interval between checks for timed-out connections (s)."""
 
 
@@ -49,7 +49,7 @@ class Server:
         self._max_frame_bytes = max_frame_bytes
         self._label = label
         self._bounds = bounds
-        self._connections_max = _affordable(bounds.connections_max)
+        self._connections_max = _cap_by_file_limit(bounds.connections_max)
         self._listener: asyncio.Server | None = None
         self._emptied: asyncio.Event = asyncio.Event()
         self._limits = ConnectionLimits(self.connections, self.log, bounds)
@@ -59,21 +59,21 @@ class Server:
         """Create the protocol for a new connection."""
         handler: Handler
         if self._listener is None:  # raced with close(); untracked, because without a transport it would never end
-            return self._made(_TurnedAway("the node stops", self.log))
-        if len(self.connections) >= self._connections_max and not self._limits.make_room():
+            return self._create_connection(_RejectingHandler("the node stops", self.log))
+        if len(self.connections) >= self._connections_max and not self._limits.evict_one():
             why = f"the port is at its limit of {self._connections_max} connections, and all are busy"
-            handler = _TurnedAway(why, self.log)
+            handler = _RejectingHandler(why, self.log)
         else:
             handler = HelloReceiver(self._handler_factory(), self.log)
-        conn = self._made(handler)
-        conn.on_end = self._ended
+        conn = self._create_connection(handler)
+        conn.on_end = self._on_closed
         self.connections[conn] = None
-        self._limits.accepted(conn)
+        self._limits.on_accepted(conn)
         if self._sweeping is None:
             self._sweep()
         return conn
 
-    def _made(self, handler: Handler) -> Connection:
+    def _create_connection(self, handler: Handler) -> Connection:
         return Connection(
             handler, self._bounds, max_frame_bytes=self._max_frame_bytes, label=self._label, port=self._limits
         )
@@ -101,11 +101,11 @@ class Server:
     def _sweep(self) -> None:
         loop = asyncio.get_running_loop()
         self._limits.sweep(loop.time())
-        self._sweeping = loop.call_later(_SWEEP_S, self._sweep)
+        self._sweeping = loop.call_later(_SWEEP_INTERVAL_S, self._sweep)
 
-    def _ended(self, conn: Connection, _reason: str) -> None:
+    def _on_closed(self, conn: Connection, _reason: str) -> None:
         self.connections.pop(conn, None)
-        self._limits.ended(conn)
+        self._limits.on_closed(conn)
         if not self.connections:
             self._emptied.set()
             if self._sweeping is not None:
@@ -113,12 +113,12 @@ class Server:
                 self._sweeping = None
 
 
-class _TurnedAway:
+class _RejectingHandler:
     """The handler of a connection that is closed as soon as it is open."""
 
-    def __init__(self, why: str, rationed: RateLimitedLogger) -> None:
+    def __init__(self, why: str, limited_log: RateLimitedLogger) -> None:
         self._why = why
-        self._log = rationed
+        self._log = limited_log
 
     def on_open(self, conn: Connection) -> None:
         self._log.warning("%s: closed the connection of %s: %s", conn.label, conn.peername, self._why)
@@ -137,7 +137,7 @@ class _TurnedAway:
         pass
 
 
-def _affordable(connections_max: int) -> int:
+def _cap_by_file_limit(connections_max: int) -> int:
     """Cap the connection limit at half the open-file limit, because a node has two ports and other files."""
     return min(connections_max, max(8, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
 
@@ -159,27 +159,27 @@ async def listen(
     """
     server = Server(handler_factory, max_frame_bytes, label, bounds)
 
-    def secured(make: MakeSession) -> TlsTransport:
+    def accept_tls(make: MakeSession) -> TlsTransport:
         return TlsTransport(server.accept(), make(), accepts=True)
 
     loop = asyncio.get_running_loop()
     try:
         listener = await loop.create_server(
-            partial(secured, tls) if tls else server.accept,
-            EVERYWHERE if host == "::" else host,
+            partial(accept_tls, tls) if tls else server.accept,
+            WILDCARD_HOSTS if host == "::" else host,
             port,
             backlog=_BACKLOG,
             reuse_address=True,
             start_serving=False,
         )
     except OSError as error:
-        raise ConfigError(_cannot_listen(host, port, error)) from None
+        raise ConfigError(_describe_listen_error(host, port, error)) from None
     server.attach(listener)
     await listener.start_serving()
     return server
 
 
-def _cannot_listen(host: str, port: int, error: OSError) -> str:
+def _describe_listen_error(host: str, port: int, error: OSError) -> str:
     if error.errno == errno.EADDRINUSE:
         return (
             f"port {host}:{port} is in use by another process; find it with `ss -ltnp 'sport = :{port}'`, "

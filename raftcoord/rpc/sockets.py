@@ -9,7 +9,7 @@ from typing import Any
 from raftcoord._internal.portable import KEEPIDLE
 
 
-def written(peer: Any) -> str:
+def format_address(peer: Any) -> str:
     """Format a socket's peer address as host:port."""
     if isinstance(peer, tuple) and len(peer) >= 2:
         return f"[{peer[0]}]:{peer[1]}" if ":" in str(peer[0]) else f"{peer[0]}:{peer[1]}"

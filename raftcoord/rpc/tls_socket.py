@@ -22,7 +22,7 @@ from raftcoord._internal.signal_safe import holding
 from raftcoord.errors import NotTrusted
 from raftcoord.tls.session import CLOSED_IN_HANDSHAKE, TlsSession
 
-_PORTION_BYTES: Final = 256 << 10
+_CHUNK_BYTES: Final = 256 << 10
 
 
 class TlsSocket:
@@ -52,18 +52,18 @@ class TlsSocket:
         try:
             while not session.is_open:
                 sock.settimeout(max(0.001, until - monotonic()))
-                self._shake_hands()
+                self._advance_handshake()
         except ConnectionError:
             raise NotTrusted(CLOSED_IN_HANDSHAKE) from None
 
-    def _shake_hands(self) -> None:
+    def _advance_handshake(self) -> None:
         """Send the next part of the handshake, and process the response."""
         self._sock.sendall(self._session.take())
-        came = self._sock.recv(_PORTION_BYTES)
-        if not came:
+        received = self._sock.recv(_CHUNK_BYTES)
+        if not received:
             raise NotTrusted(CLOSED_IN_HANDSHAKE)
         try:
-            self._session.receive(came)
+            self._session.receive(received)
         finally:
             self._sock.sendall(self._session.take())
 
@@ -75,7 +75,7 @@ class TlsSocket:
             raise
         except BaseException:
             self._is_broken = True  # set before any function call, in case of a second Ctrl-C
-            self._break_off()
+            self._abort()
             raise
 
     def recv(self, size: int) -> bytes:
@@ -89,14 +89,14 @@ class TlsSocket:
             raise ConnectionError(str(error)) from None
         except BaseException:
             self._is_broken = True  # set before any function call, in case of a second Ctrl-C
-            self._break_off()
+            self._abort()
             raise
 
     def _send(self, data: bytes) -> int:
-        self._check_whole()  # before ``begun_bytes`` is reset: an interrupted call may have sent everything
+        self._check_not_broken()  # before ``begun_bytes`` is reset: an interrupted call may have sent everything
         if not self._counted:
             self.begun_bytes = 0
-            portion = data[:_PORTION_BYTES]
+            portion = data[:_CHUNK_BYTES]
             self._sealed += self._session.seal(portion)
             self._counted = len(portion)
         self._push()
@@ -106,11 +106,11 @@ class TlsSocket:
     def _recv(self, size: int) -> bytes:
         if self._session.is_over:
             return b""
-        self._check_whole()
-        came = self._sock.recv(size)
-        if not came:
+        self._check_not_broken()
+        received = self._sock.recv(size)
+        if not received:
             return b""
-        plain = self._session.receive(came)
+        plain = self._session.receive(received)
         if self._session.has_more:
             self._sealed += self._session.take()
             with suppress(BlockingIOError):  # the next ``send`` flushes the rest
@@ -119,7 +119,7 @@ class TlsSocket:
             raise BlockingIOError
         return plain
 
-    def _check_whole(self) -> None:
+    def _check_not_broken(self) -> None:
         if self._is_broken:
             raise ConnectionAbortedError("it was interrupted here")
 
@@ -134,7 +134,7 @@ class TlsSocket:
                 raise
             self._sealed = self._sealed[taken:]
 
-    def _break_off(self) -> None:
+    def _abort(self) -> None:
         with suppress(OSError):
             self._sock.shutdown(socket.SHUT_RDWR)
 
@@ -143,7 +143,7 @@ AnySocket = socket.socket | TlsSocket
 """The sockets that a SharedConnection can use."""
 
 
-def fault_of(sock: AnySocket | None) -> NotTrusted | None:
+def get_tls_error(sock: AnySocket | None) -> NotTrusted | None:
     """Return why TLS ended a failed connection, or None.
 
     In TLS 1.3, the server checks the client's certificate after the client has finished its handshake. If the server
@@ -154,7 +154,7 @@ def fault_of(sock: AnySocket | None) -> NotTrusted | None:
     if sock.fault is None:
         with suppress(OSError):
             sock.setblocking(False)
-            sock.recv(_PORTION_BYTES)
+            sock.recv(_CHUNK_BYTES)
     return sock.fault
 
 

@@ -46,8 +46,8 @@ class SecuredProtocol(Protocol):
 def plain_text_refusal(error: NotTrusted) -> bytes:
     """Return a plaintext error response to the hello of a peer that does not use TLS."""
     known = codes.to_rpc(ConfigError(str(error)))
-    said = (frames.RESPONSE, 1, [known.code, known.message, known.detail], None)
-    return frames.encode(said, frames.packer(), frames.ID_MAX)
+    response = (frames.RESPONSE, 1, [known.code, known.message, known.detail], None)
+    return frames.encode(response, frames.packer(), frames.ID_MAX)
 
 
 class TlsTransport(asyncio.Protocol):
@@ -71,17 +71,17 @@ class TlsTransport(asyncio.Protocol):
         self._accepts = accepts
         self._waiting: list[bytes] = []
         self._is_over = False
-        self._under: asyncio.Transport
+        self._raw_transport: asyncio.Transport
 
     # -- what the socket's transport calls ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Implement ``asyncio.Protocol.connection_made``."""
-        self._under = cast("asyncio.Transport", transport)
+        self._raw_transport = cast("asyncio.Transport", transport)
         self._conn.connection_made(cast("asyncio.Transport", self))
-        if not self._accepts and not self._under.is_closing():
+        if not self._accepts and not self._raw_transport.is_closing():
             self._session.begin()
-            self._under.write(self._session.take())
+            self._raw_transport.write(self._session.take())
 
     def data_received(self, data: bytes) -> None:
         """Implement ``asyncio.Protocol.data_received``."""
@@ -91,16 +91,16 @@ class TlsTransport(asyncio.Protocol):
         try:
             plain = session.receive(data)
         except NotTrusted as error:
-            self._give_up(error)
+            self._fail(error)
             return
         if session.has_more:
-            self._under.write(session.take())
+            self._raw_transport.write(session.take())
         if session.is_open and not was_open and self._waiting:
             waiting, self._waiting = self._waiting, []
-            self._under.write(session.seal(b"".join(waiting)))
+            self._raw_transport.write(session.seal(b"".join(waiting)))
         if plain:
             self._conn.data_received(plain)
-        if session.is_over and not self._under.is_closing():
+        if session.is_over and not self._raw_transport.is_closing():
             self._conn.eof_received()
             self.close()
 
@@ -113,7 +113,7 @@ class TlsTransport(asyncio.Protocol):
         if self._session.is_open or is_probe:
             self._conn.eof_received()
         elif self.fault is None:
-            self._give_up(NotTrusted(CLOSED_IN_HANDSHAKE))
+            self._fail(NotTrusted(CLOSED_IN_HANDSHAKE))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Implement ``asyncio.Protocol.connection_lost``."""
@@ -131,9 +131,9 @@ class TlsTransport(asyncio.Protocol):
         """Implement ``asyncio.Protocol.resume_writing``."""
         self._conn.resume_writing()
 
-    def _give_up(self, error: NotTrusted) -> None:
+    def _fail(self, error: NotTrusted) -> None:
         self.fault = error
-        self._under.write(self._in_plain(error) if isinstance(error, PlainText) else self._session.take())
+        self._raw_transport.write(self._in_plain(error) if isinstance(error, PlainText) else self._session.take())
         if self._accepts:
             self._conn.fault(str(error))
         else:  # the dialer logs each reason once
@@ -146,7 +146,7 @@ class TlsTransport(asyncio.Protocol):
         if self._is_over:  # the peer has closed, and the connection was not notified yet
             return
         if self._session.is_open:
-            self._under.write(self._session.seal(data))
+            self._raw_transport.write(self._session.seal(data))
         else:
             self._waiting.append(data)
 
@@ -154,33 +154,33 @@ class TlsTransport(asyncio.Protocol):
         """Implement ``asyncio.Transport.close``."""
         if self._session.is_open and not self._is_over:
             self._is_over = True
-            self._under.write(self._session.end())
-        self._under.close()
+            self._raw_transport.write(self._session.end())
+        self._raw_transport.close()
 
     def abort(self) -> None:
         """Implement ``asyncio.Transport.abort``."""
-        self._under.abort()
+        self._raw_transport.abort()
 
     def is_closing(self) -> bool:
         """Implement ``asyncio.Transport.is_closing``."""
-        return self._under.is_closing()
+        return self._raw_transport.is_closing()
 
     def pause_reading(self) -> None:
         """Implement ``asyncio.Transport.pause_reading``."""
-        self._under.pause_reading()
+        self._raw_transport.pause_reading()
 
     def resume_reading(self) -> None:
         """Implement ``asyncio.Transport.resume_reading``."""
-        self._under.resume_reading()
+        self._raw_transport.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
         """Implement ``asyncio.Transport.set_write_buffer_limits``."""
-        self._under.set_write_buffer_limits(high=high, low=low)
+        self._raw_transport.set_write_buffer_limits(high=high, low=low)
 
     def get_write_buffer_size(self) -> int:
         """Implement ``asyncio.Transport.get_write_buffer_size``."""
-        return self._under.get_write_buffer_size()
+        return self._raw_transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
         """Return transport details. "tls" gives the session, as does "sslcontext", by which libraries detect TLS."""
-        return self._session if name in ("tls", "sslcontext") else self._under.get_extra_info(name, default)
+        return self._session if name in ("tls", "sslcontext") else self._raw_transport.get_extra_info(name, default)

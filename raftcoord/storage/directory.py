@@ -50,11 +50,11 @@ class DirectoryLock:
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
                 raise
             raise ConfigError(
-                f"the data directory {directory} is in use by {self._named_holder()}: stop that node first, or give "
+                f"the data directory {directory} is in use by {self._describe_holder()}: stop that node first, or give "
                 "this one its own directory"
             ) from None
 
-    def sign(self) -> None:
+    def write_pid(self) -> None:
         """Write the id of this process to LOCK. Call it only after checking that the directory belongs to this node."""
         permissions.make_file(self._holder)
         self._holder.write_text(f"{os.getpid()}\n")
@@ -65,13 +65,13 @@ class DirectoryLock:
             os.close(self._descriptor)
             self._descriptor = -1
 
-    def _named_holder(self) -> str:
+    def _describe_holder(self) -> str:
         with contextlib.suppress(OSError, ValueError):
             return f"process {int(self._holder.read_text())}"
         return "another process"
 
 
-def has_spare_room(directory: Path) -> bool:
+def has_spare_space(directory: Path) -> bool:
     """Return whether the disk of ``directory`` has more free space than the reserve for the log."""
     try:
         check_room(directory, 0, "more than the log")

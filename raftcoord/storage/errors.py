@@ -18,9 +18,9 @@ from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, Stora
 
 NO_SPACE: Final = {errno.ENOSPC, errno.EDQUOT, errno.EFBIG}
 _NO_ACCESS: Final = {errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST, errno.EISDIR, errno.ELOOP}
-_FULL: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE}
+_DISK_FULL_CODES: Final = {sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE}
 """SQLITE_IOERR_SHMSIZE: there is no room to extend node.db-shm."""
-_NOT_OUR_BYTES: Final = {
+_CORRUPTION_CODES: Final = {
     sqlite3.SQLITE_CORRUPT,
     sqlite3.SQLITE_NOTADB,
     sqlite3.SQLITE_ERROR,  # "no such column" and the like: the stored schema is not ours
@@ -37,7 +37,7 @@ def primary_code(error: sqlite3.Error) -> int:
     return code & 0xFF
 
 
-def corrupt(path: Path, what: str) -> CorruptionError:
+def corruption_error(path: Path, what: str) -> CorruptionError:
     """Return the error for a file whose content is damaged, so that the node must not use it."""
     return CorruptionError(
         f"{path} is damaged: {what}. Nothing was changed. Move {path.parent} away, start the node again and run "
@@ -46,42 +46,45 @@ def corrupt(path: Path, what: str) -> CorruptionError:
     )
 
 
-def bad_snapshot(path: Path, what: str) -> CorruptionError:
+def snapshot_error(path: Path, what: str) -> CorruptionError:
     """Return the error for a snapshot that cannot be used."""
     return CorruptionError(
         f"the copy of the ledger in {path} cannot be used: {what}. Nothing was changed; fetch it again"
     )
 
 
-def refused_write(error: sqlite3.Error | OSError, path: Path) -> RaftcoordError:
+def convert_write_error(error: sqlite3.Error | OSError, path: Path) -> RaftcoordError:
     """Return the error for a failed write or sync: CorruptionError if the file is damaged, else StorageError."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
-        return corrupt(path, f"SQLite found it malformed while writing ({error})")
+        return corruption_error(path, f"SQLite found it malformed while writing ({error})")
     return StorageError(
-        f"cannot write {path}: {_cause(error)}; {_free(path.parent)}. The node stops, because after a failed sync "
-        f"it is unknown what is on disk; {_remedy(error)} and start it again: no acknowledged data is lost"
+        f"cannot write {path}: {_describe_cause(error)}; {_describe_free_space(path.parent)}. The node stops, because "
+        f"after a failed sync it is unknown what is on disk; {_suggest_remedy(error)} and start it again: no "
+        "acknowledged data is lost"
     )
 
 
-def refused_read(error: sqlite3.Error | UnicodeDecodeError, path: Path) -> RaftcoordError:
+def convert_read_error(error: sqlite3.Error | UnicodeDecodeError, path: Path) -> RaftcoordError:
     """Return the error for a failed read.
 
     The sqlite3 module raises UnicodeDecodeError for messages that quote damaged bytes.
     """
-    if isinstance(error, UnicodeDecodeError) or primary_code(error) in _NOT_OUR_BYTES:
-        return corrupt(path, f"SQLite cannot read it ({error})")
-    return StorageError(f"cannot read {path}: {_cause(error)}; {_remedy(error)} and start the node again")
+    if isinstance(error, UnicodeDecodeError) or primary_code(error) in _CORRUPTION_CODES:
+        return corruption_error(path, f"SQLite cannot read it ({error})")
+    return StorageError(
+        f"cannot read {path}: {_describe_cause(error)}; {_suggest_remedy(error)} and start the node again"
+    )
 
 
-def refused_copy(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
+def convert_copy_error(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
     """Return the error for a snapshot that could not be made. The node itself is not affected."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
-        return corrupt(node_db, f"SQLite found it malformed while copying it ({error})")
+        return corruption_error(node_db, f"SQLite found it malformed while copying it ({error})")
     # To read node.db, SQLite creates a file next to it.
     place = node_db if getattr(error, "sqlite_errorcode", 0) == sqlite3.SQLITE_IOERR_SHMSIZE else target
     return StorageError(
-        f"the ledger cannot be copied to {target}. {place}: {_cause(error)}; {_free(place.parent)}. The node continues "
-        f"without it. To get one, {_remedy(error)}"
+        f"the ledger cannot be copied to {target}. {place}: {_describe_cause(error)}; "
+        f"{_describe_free_space(place.parent)}. The node continues without it. To get one, {_suggest_remedy(error)}"
     )
 
 
@@ -91,40 +94,40 @@ def opening(path: Path) -> Iterator[None]:
     try:
         yield
     except UnicodeDecodeError as error:
-        raise refused_read(error, path) from error
+        raise convert_read_error(error, path) from error
     except sqlite3.Error as error:
         code = primary_code(error)
-        if code in _NOT_OUR_BYTES:
-            raise corrupt(path, f"SQLite cannot read it ({error})") from error
+        if code in _CORRUPTION_CODES:
+            raise corruption_error(path, f"SQLite cannot read it ({error})") from error
         if code in {sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM}:
-            raise _no_access(path, str(error)) from error
+            raise _make_access_error(path, str(error)) from error
         if code in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
             raise ConfigError(
                 f"{path} is locked by another program, perhaps a sqlite3 shell: close that (`fuser {path}` names it) "
                 "and start the node again"
             ) from error
-        raise _refused_open(error, path) from error
+        raise _make_open_error(error, path) from error
     except OSError as error:
         if error.errno in _NO_ACCESS:
-            raise _no_access(path, str(error)) from error
-        raise _refused_open(error, path) from error
+            raise _make_access_error(path, str(error)) from error
+        raise _make_open_error(error, path) from error
 
 
-def _refused_open(error: sqlite3.Error | OSError, path: Path) -> StorageError:
+def _make_open_error(error: sqlite3.Error | OSError, path: Path) -> StorageError:
     return StorageError(
-        f"cannot open {path}: {_cause(error)}; {_free(path.parent)}. Nothing is lost; {_remedy(error)} and start "
-        "the node again"
+        f"cannot open {path}: {_describe_cause(error)}; {_describe_free_space(path.parent)}. Nothing is lost; "
+        f"{_suggest_remedy(error)} and start the node again"
     )
 
 
-def _no_access(path: Path, why: str) -> ConfigError:
+def _make_access_error(path: Path, why: str) -> ConfigError:
     return ConfigError(
         f"the data directory {path.parent} cannot be used: {why}. It must be a directory on a local disk that this "
         "user may write; change its permissions, or data_dir in cluster.yaml"
     )
 
 
-def _cause(error: sqlite3.Error | OSError) -> str:
+def _describe_cause(error: sqlite3.Error | OSError) -> str:
     if _is_full(error):
         return "the disk, a quota or a file size limit is full"
     if isinstance(error, sqlite3.Error):
@@ -134,11 +137,11 @@ def _cause(error: sqlite3.Error | OSError) -> str:
 
 def _is_full(error: sqlite3.Error | OSError) -> bool:
     if isinstance(error, sqlite3.Error):
-        return getattr(error, "sqlite_errorcode", 0) in _FULL
+        return getattr(error, "sqlite_errorcode", 0) in _DISK_FULL_CODES
     return error.errno in NO_SPACE
 
 
-def _remedy(error: sqlite3.Error | OSError) -> str:
+def _suggest_remedy(error: sqlite3.Error | OSError) -> str:
     if _is_full(error):
         return "make room there"
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
@@ -146,7 +149,7 @@ def _remedy(error: sqlite3.Error | OSError) -> str:
     return "look for disk errors (`dmesg`) and limits (`ulimit -f`), repair them"
 
 
-def _free(directory: Path) -> str:
+def _describe_free_space(directory: Path) -> str:
     try:
         return f"{shutil.disk_usage(directory).free:,} bytes are free on its disk"
     except OSError:

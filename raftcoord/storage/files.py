@@ -27,8 +27,8 @@ from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.errors import corrupt
-from raftcoord.storage.integrity import Examination, check_header
+from raftcoord.storage.errors import corruption_error
+from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.journal import (
     UNFINISHED_JOURNAL,
     HardState,
@@ -36,21 +36,21 @@ from raftcoord.storage.journal import (
     RecoveredJournal,
     create_journal,
     has_journal,
-    log_after,
     recover,
+    replay_log,
 )
-from raftcoord.storage.page_sums import Pages
+from raftcoord.storage.page_sums import PageCheckResult
 from raftcoord.storage.records import (
+    DECODE_ERRORS,
     JOINED,
     NO_EPOCHS,
     OWN_ROWS,
     START,
-    UNREADABLE,
     Entry,
     Identity,
     LogBase,
     NodeState,
-    epoch_of,
+    get_epoch,
     identity_row,
     meta_crc,
     read_field,
@@ -60,7 +60,7 @@ from raftcoord.storage.records import (
     state_row,
 )
 from raftcoord.storage.schema import (
-    JOURNALED,
+    FIRST_JOURNAL_FORMAT,
     NODE_DB_ID,
     PAGE_BYTES,
     connect,
@@ -75,14 +75,14 @@ from raftcoord.storage.write import Extent
 _T = TypeVar("_T")
 
 DB_FILE: Final = "node.db"
-_COPIES: Final = "copy-*.tmp"
+_SNAPSHOT_GLOB: Final = "copy-*.tmp"
 
 ANCHOR: Final = Entry(b"\x01", 1, 0)
 """The initial log entry of a new node: PySyncObj's no-op, the same on every node. It counts as applied."""
 
 _META_KEYS: Final = ("identity", "state", *OWN_ROWS, JOINED)
 
-_UNFINISHED: Final = "node.db.new"
+_TEMP_DB_FILE: Final = "node.db.new"
 _SIDE_FILES: Final = ("", "-wal", "-shm", "-journal")
 
 
@@ -110,7 +110,7 @@ def is_new(directory: Path) -> bool:
         or (directory / f"{DB_FILE}-wal").exists()
         or (mark is None and has_journal(directory))
     ):
-        raise corrupt(
+        raise corruption_error(
             db, f"the file is missing, but {MARK_FILE}, {DB_FILE}-wal or the journal shows that there was a node"
         )
     return True
@@ -121,9 +121,9 @@ def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
     create_mark(directory)
     sync_file(directory)  # a journal without a watermark would look like a node whose other files were deleted
     create_journal(directory, identity.uuid, (0, None), (), disk)
-    unfinished = directory / _UNFINISHED
+    unfinished = directory / _TEMP_DB_FILE
     for side in _SIDE_FILES:
-        (directory / f"{_UNFINISHED}{side}").unlink(missing_ok=True)
+        (directory / f"{_TEMP_DB_FILE}{side}").unlink(missing_ok=True)
     permissions.make_file(unfinished)  # SQLite gives its other files the same mode
     with closing(connect(unfinished, "mode=rwc")) as connection:
         for pragma in (f"page_size={PAGE_BYTES}", "journal_mode=WAL", "synchronous=FULL"):
@@ -145,23 +145,23 @@ def owner(directory: Path, *, read_only: bool = False) -> Identity:
 
     Raises CorruptionError, or ConfigError for a newer format.
     """
-    with closing(_open_checked(directory, read_only=read_only)) as examination:
-        examination.schema()
-        examination.meta_keys(_META_KEYS)
-        return examination.meta("identity", read_identity)
+    with closing(_open_checked(directory, read_only=read_only)) as checker:
+        checker.schema()
+        checker.check_meta_keys(_META_KEYS)
+        return checker.meta("identity", read_identity)
 
 
 def is_of_earlier_release(directory: Path) -> bool:
     """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``owner``."""
-    with closing(_open_checked(directory)) as examination:
-        return examination.schema() < JOURNALED
+    with closing(_open_checked(directory)) as checker:
+        return checker.schema() < FIRST_JOURNAL_FORMAT
 
 
 def applied(directory: Path) -> tuple[int, int]:
     """Return the term and index of the last applied entry. The node may be running. Raises like ``owner``."""
-    with closing(_open_checked(directory)) as examination:
-        examination.schema()
-        state = examination.meta("state", read_state)
+    with closing(_open_checked(directory)) as checker:
+        checker.schema()
+        state = checker.meta("state", read_state)
     return state.applied_term, state.applied_index
 
 
@@ -197,7 +197,12 @@ class CheckedData(NamedTuple):
 
 
 def check_data(
-    directory: Path, identity: Identity, reading: Reading, pages: Pages = Pages.UNKNOWN, *, read_only: bool = False
+    directory: Path,
+    identity: Identity,
+    reading: Reading,
+    pages: PageCheckResult = PageCheckResult.UNKNOWN,
+    *,
+    read_only: bool = False,
 ) -> CheckedData:
     """Read and verify all files, reporting progress to ``reading``. Raises CorruptionError.
 
@@ -205,33 +210,35 @@ def check_data(
     node.db are not checked. With ``read_only``, SQLite creates no files, so the disk may be read-only.
     """
     db = directory / DB_FILE
-    with closing(_open_checked(directory, read_only=read_only)) as examination:
-        state = examination.meta("state", read_state)
+    with closing(_open_checked(directory, read_only=read_only)) as checker:
+        state = checker.meta("state", read_state)
         mark = _mark_of(directory)
         if mark is None:
-            raise corrupt(db, f"{MARK_FILE} in the same directory is missing, so lost writes could not be detected")
-        is_as_written = pages is not Pages.UNKNOWN and _belong_together(db, state, pages)
+            raise corruption_error(
+                db, f"{MARK_FILE} in the same directory is missing, so lost writes could not be detected"
+            )
+        is_as_written = pages is not PageCheckResult.UNKNOWN and _wal_matches_db(db, state, pages)
         if not is_as_written:
             reading.begin(f"structure of {DB_FILE} ({db.stat().st_size / (1 << 20):,.0f} MiB)")
-            examination.structure()
+            checker.check_structure()
         reading.begin("log")
-        form = examination.schema()
+        form = checker.schema()
         journal: RecoveredJournal | EarlierFormat
         version = state.fields[ClusterVersion.name]
-        if form >= JOURNALED and form != version:
-            raise corrupt(db, f"it has format {form}, but its content was written in format {version}")
-        if form < JOURNALED:
-            log = examination.log()
-            journal = EarlierFormat(form, examination.meta("state", read_hard_state), log)
+        if form >= FIRST_JOURNAL_FORMAT and form != version:
+            raise corruption_error(db, f"it has format {form}, but its content was written in format {version}")
+        if form < FIRST_JOURNAL_FORMAT:
+            log = checker.log()
+            journal = EarlierFormat(form, checker.meta("state", read_hard_state), log)
             reach, ends = Reach(state.writes, log[-1].index), "its log at entry"
             is_short = mark > reach
         else:
-            journal, log = journal_of(directory, identity, state)
+            journal, log = load_journal(directory, identity, state)
             reach, ends = Reach(state.writes, journal.link.number), "the journal at batch"
             mark = Reach(mark.writes, max(mark.last, state.batch))
             is_short = mark.writes > reach.writes or mark.last > reach.last
         if is_short:
-            raise corrupt(
+            raise corruption_error(
                 db,
                 f"it ends at write {reach.writes}, and {ends} {reach.last}, but write {mark.writes} and {mark.last} "
                 f"were acknowledged: {DB_FILE}-wal or the journal was cut, damaged or removed, or an old "
@@ -239,16 +246,18 @@ def check_data(
             )
         first, last = log[0].index, log[-1].index
         if not first <= state.applied_index <= last:
-            raise corrupt(db, f"log entry {state.applied_index} was applied, but its log has entries {first} to {last}")
+            raise corruption_error(
+                db, f"log entry {state.applied_index} was applied, but its log has entries {first} to {last}"
+            )
         if not is_as_written:
-            examination.tables(form, reading)
-        found = {name: examination.field(name, epoch) for name, epoch in state.epochs.items()}
+            checker.tables(form, reading)
+        found = {name: checker.field(name, epoch) for name, epoch in state.epochs.items()}
     fields = {name: field.default if found[name] is None else found[name] for name, field in OWN_ROWS.items()}
-    epochs = {name: 0 if value is None else epoch_of(name, value) for name, value in found.items()}
+    epochs = {name: 0 if value is None else get_epoch(name, value) for name, value in found.items()}
     return CheckedData(state._replace(epochs=epochs), Extent(first, last), fields, found[JOINED], journal)
 
 
-def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
+def _wal_matches_db(db: Path, state: NodeState, pages: PageCheckResult) -> bool:
     """Return whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it
     certainly does not.
 
@@ -256,34 +265,34 @@ def _belong_together(db: Path, state: NodeState, pages: Pages) -> bool:
     proves nothing.
     """
     try:
-        with closing(_open_checked(db.parent, alone=True)) as examination:
-            alone = examination.meta("state", read_state)
+        with closing(_open_checked(db.parent, alone=True)) as checker:
+            alone = checker.meta("state", read_state)
     except (CorruptionError, sqlite3.Error):
         return False
     if state.moved <= alone.writes <= state.writes:
         return True
-    if pages is Pages.MOVING:
+    if pages is PageCheckResult.MOVING:
         return False
-    raise corrupt(
+    raise corruption_error(
         db,
         f"it ends at write {alone.writes}, but {DB_FILE}-wal has writes {state.moved + 1} to {state.writes}: an old "
         "copy was put back, or one that was made while the node was running",
     )
 
 
-def journal_of(directory: Path, identity: Identity, state: NodeState) -> tuple[RecoveredJournal, list[Entry]]:
+def load_journal(directory: Path, identity: Identity, state: NodeState) -> tuple[RecoveredJournal, list[Entry]]:
     """Recover the journal, and return it with the log rebuilt from it and ``state``."""
     try:
         found = recover(directory, identity.uuid, state.segment)
         return found, log_of(found, state)
     except BrokenJournal as error:
-        raise corrupt(directory / error.file, str(error)) from None
+        raise corruption_error(directory / error.file, str(error)) from None
 
 
 def log_of(found: RecoveredJournal, state: NodeState) -> list[Entry]:
     """Return the log of a node with this journal and state. Raises BrokenJournal."""
     since, index, term = state.base
-    return log_after(found.changes, Entry(ANCHOR.data, index, term), since, state.first)
+    return replay_log(found.changes, Entry(ANCHOR.data, index, term), since, state.first)
 
 
 def upgrade(
@@ -320,16 +329,16 @@ def upgrade(
 def delete_leftovers(directory: Path) -> None:
     """Delete unfinished files of a process that died."""
     unfinished = (directory / UNFINISHED_MARK, directory / UNFINISHED_JOURNAL)
-    for leftover in (*directory.glob(_COPIES), *directory.glob(f"{_UNFINISHED}*"), *unfinished):
+    for leftover in (*directory.glob(_SNAPSHOT_GLOB), *directory.glob(f"{_TEMP_DB_FILE}*"), *unfinished):
         leftover.unlink(missing_ok=True)
 
 
-def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = False) -> Examination:
+def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = False) -> IntegrityChecker:
     """Open node.db after checking its header. ``alone`` ignores node.db-wal; for ``read_only``, see ``check_data``."""
     db, wal = directory / DB_FILE, directory / f"{DB_FILE}-wal"
 
     def refuse(what: str) -> CorruptionError:
-        return corrupt(db, what)
+        return corruption_error(db, what)
 
     check_header(db, NODE_DB_ID, refuse)
     # A read-only connection cannot checkpoint. If node.db-wal is empty, it does not need shared memory either.
@@ -338,14 +347,14 @@ def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = Fal
     connection = connect(db, f"{query}&vfs=unix-none" if read_only else query)
     if read_only:  # keeps the content of node.db-shm in memory (https://sqlite.org/wal.html, section 8)
         connection.execute("PRAGMA locking_mode=EXCLUSIVE").fetchall()
-    return Examination(db, connection, NODE_DB_ID, refuse)
+    return IntegrityChecker(db, connection, NODE_DB_ID, refuse)
 
 
 def _mark_of(directory: Path) -> Reach | None:
     try:
         return read_mark(directory)
     except ValueError as error:
-        raise corrupt(directory / MARK_FILE, str(error)) from None
+        raise corruption_error(directory / MARK_FILE, str(error)) from None
 
 
 def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
@@ -355,7 +364,7 @@ def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
     lock and without node.db-wal, so it may miss a cluster that was founded a moment ago.
     """
     for directory in directories:
-        state = _peek(directory / DB_FILE, "state", read_state)
+        state = _peek_meta(directory / DB_FILE, "state", read_state)
         if state is not None and state.cluster:
             return state.cluster, directory
     return "", Path()
@@ -363,12 +372,12 @@ def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
 
 def stored_members(directories: Iterable[Path]) -> Members | None:
     """Return the newest membership in these data directories, reading without locks like ``founded_in``."""
-    found = (_peek(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
+    found = (_peek_meta(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
     return max(filter(None, found), key=lambda members: members.epoch, default=None)
 
 
-def _peek(db: Path, key: str, read: Callable[[bytes], _T]) -> _T | None:
-    with contextlib.suppress(sqlite3.Error, OSError, *UNREADABLE):
+def _peek_meta(db: Path, key: str, read: Callable[[bytes], _T]) -> _T | None:
+    with contextlib.suppress(sqlite3.Error, OSError, *DECODE_ERRORS):
         if db.is_file():
             with closing(connect(db, "mode=ro&immutable=1")) as connection:
                 [(value, crc)] = connection.execute("SELECT value, crc FROM meta WHERE key = ?", [key]).fetchall()

@@ -16,16 +16,16 @@ from typing import Any, Final, TypeVar
 from raftcoord.core.tables.table import Rows
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.records import UNREADABLE, Entry, epoch_of, log_crc, meta_crc, read_field
+from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, meta_crc, read_field
 from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, format_of, schema, stored_tables
 
 _HEADER_BYTES: Final = 100
 
-Refuse = Callable[[str], CorruptionError]
+ErrorFactory = Callable[[str], CorruptionError]
 T = TypeVar("T")
 
 
-def check_header(path: Path, application_id: int, refuse: Refuse) -> None:
+def check_header(path: Path, application_id: int, refuse: ErrorFactory) -> None:
     """Compare the file's header with its constant parts (https://sqlite.org/fileformat2.html, section 1.3).
 
     Raises ConfigError for a newer format. Without this check SQLite would treat a changed version byte as "read-only",
@@ -37,7 +37,7 @@ def check_header(path: Path, application_id: int, refuse: Refuse) -> None:
         raise refuse("it is not a SQLite database" if raw else "it is empty")
     found_format = int.from_bytes(raw[60:64], "big")
     if raw[68:72] == application_id.to_bytes(4, "big") and found_format > format_of(application_id):
-        raise _newer(path, found_format, format_of(application_id))
+        raise _make_newer_format_error(path, found_format, format_of(application_id))
     journal = 2 if application_id == NODE_DB_ID else 1  # 2: write-ahead log
     fixed = (
         (16, PAGE_BYTES.to_bytes(2, "big") + bytes((journal, journal, 0, 64, 32, 32))),
@@ -50,17 +50,17 @@ def check_header(path: Path, application_id: int, refuse: Refuse) -> None:
         raise refuse("its header is not what raftcoord writes")
 
 
-def _newer(path: Path, found_format: int, known: int) -> ConfigError:
+def _make_newer_format_error(path: Path, found_format: int, known: int) -> ConfigError:
     return ConfigError(
         f"{path} has format {found_format}, and this release of raftcoord reads format {known}: a newer release wrote "
         "it; start the node with that release"
     )
 
 
-class Examination:
+class IntegrityChecker:
     """Runs the integrity checks on one file. ``refuse`` builds the exception to raise if the file is damaged."""
 
-    def __init__(self, path: Path, connection: sqlite3.Connection, application_id: int, refuse: Refuse) -> None:
+    def __init__(self, path: Path, connection: sqlite3.Connection, application_id: int, refuse: ErrorFactory) -> None:
         self._path = path
         self._connection = connection
         self._application_id = application_id
@@ -76,14 +76,14 @@ class Examination:
         """
         [(form,)] = self._connection.execute("PRAGMA user_version").fetchall()
         if form > format_of(self._application_id):
-            raise _newer(self._path, form, format_of(self._application_id))
+            raise _make_newer_format_error(self._path, form, format_of(self._application_id))
         # One flipped bit turns a name into a blob. SQLite then still has the table, but cannot find it by name.
         rows = self._connection.execute("SELECT name, sql FROM sqlite_schema WHERE typeof(name) = 'text'").fetchall()
         if dict(rows) != {name.encode(): sql.encode() for name, sql in schema(self._application_id, form).items()}:
             raise self._refuse("its tables are not those that raftcoord makes")
         return int(form)
 
-    def structure(self) -> None:
+    def check_structure(self) -> None:
         """Check pages, cells, free lists, and the index against its table.
 
         quick_check would skip the index, where one flipped bit can hide decisions from the list of open ones.
@@ -92,7 +92,7 @@ class Examination:
         if verdict != b"ok":
             raise self._refuse(f"integrity_check says {verdict.decode(errors='replace')!r}")
 
-    def meta_keys(self, known: Collection[str]) -> None:
+    def check_meta_keys(self, known: Collection[str]) -> None:
         """Check that meta has only ``known`` rows. Others would be lost silently."""
         for (key,) in self._connection.execute("SELECT key FROM meta").fetchall():
             if key not in {one.encode() for one in known}:
@@ -105,7 +105,7 @@ class Examination:
             [(value, crc)] = rows
             if meta_crc(key, value) == crc:
                 return read(value)
-        except UNREADABLE:
+        except DECODE_ERRORS:
             pass
         raise self._refuse(f"the row '{key}' of its table meta is missing or has a wrong checksum")
 
@@ -117,18 +117,18 @@ class Examination:
         if not epoch and not self._connection.execute("SELECT 1 FROM meta WHERE key = ?", (name,)).fetchall():
             return None
         value = self.meta(name, partial(read_field, name))
-        found = epoch_of(name, value)
+        found = get_epoch(name, value)
         if epoch and found != epoch:
             raise self._refuse(f"the row '{name}' of its table meta has epoch {found}, but epoch {epoch} was stored")
         return value
 
     def log(self) -> list[Entry]:
-        """Return the log in a node.db from before JOURNALED. Checks every row, and that none is missing."""
+        """Return the log in a node.db from before FIRST_JOURNAL_FORMAT. Checks every row, and that none is missing."""
         log: list[Entry] = []
         for index, term, data, crc in self._connection.execute("SELECT idx, term, data, crc FROM log ORDER BY idx"):
             if log and index != log[-1].index + 1:
                 raise self._refuse(f"log entries {log[-1].index + 1} to {index - 1} are missing")
-            if not _right(lambda: log_crc(index, term, data) == crc):  # noqa: B023 - called at once
+            if not _is_valid(lambda: log_crc(index, term, data) == crc):  # noqa: B023 - called at once
                 raise self._refuse(f"log entry {index} has a wrong checksum")
             log.append(Entry(data, index, term))
         if not log:
@@ -138,15 +138,15 @@ class Examination:
     def tables(self, form: int, reading: Reading) -> None:
         """Check every row of the ledger's tables in a file of format ``form``."""
         for name, rows in stored_tables(form).items():
-            self._keys(name, rows.columns[0])
+            self._check_key_type(name, rows.columns[0])
             if rows.many is not None:
-                self._many(name, rows, reading)
+                self._check_large_table(name, rows, reading)
                 continue
             for row in self._connection.execute(f"SELECT {', '.join(rows.columns)} FROM {name}"):
-                if not _right(lambda: rows.is_right(*row) and rows.unpack(*row)):  # noqa: B023 - called at once
+                if not _is_valid(lambda: rows.is_right(*row) and rows.unpack(*row)):  # noqa: B023 - called at once
                     raise self._refuse(f"{rows.called(*row)} has a wrong checksum")
 
-    def _keys(self, table: str, key: str) -> None:
+    def _check_key_type(self, table: str, key: str) -> None:
         """Check that the keys of ``table`` are of type BLOB. Text keys look the same here but sort lower, so look-ups
         would miss them.
 
@@ -156,7 +156,7 @@ class Examination:
         if first and first[0][0] != b"blob":
             raise self._refuse(f"a key in its table {table} is not what was written: {first[0][1]!r}")
 
-    def _many(self, name: str, rows: Rows, reading: Reading) -> None:
+    def _check_large_table(self, name: str, rows: Rows, reading: Reading) -> None:
         """Check the checksums of a large table. Its rows are decoded later, when they are needed."""
         [(total,)] = self._connection.execute(f"SELECT count(*) FROM {name}").fetchall()
         reading.begin(name, total)
@@ -167,16 +167,16 @@ class Examination:
             for reading.done, row in enumerate(self._connection.execute(select), 1):
                 if not is_right(*row):
                     raise self._refuse(f"{rows.called(*row)} has a wrong checksum")
-        except UNREADABLE:
+        except DECODE_ERRORS:
             raise self._refuse(f"{rows.called(*row)} is not what was written") from None
 
 
-def _right(holds: Callable[[], object]) -> bool:
+def _is_valid(holds: Callable[[], object]) -> bool:
     """Return whether a check succeeds.
 
     If a value has the wrong type, the check raises, and that counts as a failure.
     """
     try:
         return bool(holds())
-    except UNREADABLE:
+    except DECODE_ERRORS:
         return False

@@ -35,9 +35,9 @@ from raftcoord.storage.segment import NO_BATCH, SECTOR, BatchLink, BrokenJournal
 
 _PREFIX: Final = "journal-"
 UNFINISHED_JOURNAL: Final = "journal.new"
-_TAKEN_OVER_BYTES: Final = 1 << 20
+_IMPORT_BATCH_BYTES: Final = 1 << 20
 
-ROOM_TIMES: Final = 4
+PREALLOCATION_SPACE_FACTOR: Final = 4
 """A segment is preallocated only if the disk has room for this many segments."""
 
 HardState = tuple[int, int | None]
@@ -98,7 +98,7 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
     changes: list[Change] = []
     hard_state: HardState | None = None
     link, end = None, 0
-    for at, number in enumerate(number for number in _numbers(directory) if number >= oldest):
+    for at, number in enumerate(number for number in _list_segment_numbers(directory) if number >= oldest):
         path = directory / f"{_PREFIX}{number}"
         if number != oldest + at:
             raise BrokenJournal("it is missing", f"{_PREFIX}{oldest + at}")
@@ -107,8 +107,8 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
             if not content.bodies:  # the newest segment: power failed before its first batch was written
                 continue
             first = content.last.number - len(content.bodies) + 1
-            begun = _hard_state(_unpacked(content.bodies[0]))
-            read = [_change(first + at, body) for at, body in enumerate(content.bodies[1:], 1)]
+            begun = _hard_state(_unpack(content.bodies[0]))
+            read = [_decode_change(first + at, body) for at, body in enumerate(content.bodies[1:], 1)]
         except BrokenJournal as error:
             raise BrokenJournal(str(error), path.name) from None
         hard_state = hard_state or begun
@@ -125,16 +125,16 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
 
 def has_journal(directory: Path) -> bool:
     """Return whether there is any segment."""
-    return bool(_numbers(directory))
+    return bool(_list_segment_numbers(directory))
 
 
-def _numbers(directory: Path) -> list[int]:
+def _list_segment_numbers(directory: Path) -> list[int]:
     """Return the numbers of the segments in ``directory``, sorted."""
     names = (path.name.removeprefix(_PREFIX) for path in directory.glob(f"{_PREFIX}*"))
     return sorted(int(name) for name in names if name.isdecimal() and name == str(int(name)) != "0")
 
 
-def _unpacked(body: bytes) -> Any:
+def _unpack(body: bytes) -> Any:
     try:
         return msgpack.unpackb(body, use_list=False)
     except Exception:
@@ -148,20 +148,20 @@ def _hard_state(value: Any) -> HardState:
     raise BrokenJournal("a batch holds what raftcoord does not write")
 
 
-def _batch(truncate_from: int | None, hard_state: HardState | None, rows: Iterable[Entry]) -> tuple[Any, ...]:
+def _make_batch(truncate_from: int | None, hard_state: HardState | None, rows: Iterable[Entry]) -> tuple[Any, ...]:
     """Return a batch in its on-disk form, in which each entry is (index, term, data)."""
     return truncate_from, hard_state, [(index, term, data) for data, index, term in rows]
 
 
-def _change(number: int, body: bytes) -> Change:
-    match _unpacked(body):
+def _decode_change(number: int, body: bytes) -> Change:
+    match _unpack(body):
         case (int() | None as truncate_from, hard_state, (*rows,)):
             state = None if hard_state is None else _hard_state(hard_state)
             return Change(number, truncate_from, state, [Entry(data, index, term) for index, term, data in rows])
     raise BrokenJournal("a batch holds what raftcoord does not write")
 
 
-def log_after(changes: Iterable[Change], base: Entry, since: int, first: int) -> list[Entry]:
+def replay_log(changes: Iterable[Change], base: Entry, since: int, first: int) -> list[Entry]:
     """Replay ``changes`` and return the log from index ``first`` on.
 
     The log starts with the entry ``base``, and batches up to number ``since`` are skipped. Raises BrokenJournal if
@@ -191,7 +191,7 @@ def create_journal(
     """Create a journal that holds ``log``, replacing any other. The caller syncs the directory. May be repeated after a
     crash.
     """
-    for number in _numbers(directory):
+    for number in _list_segment_numbers(directory):
         (directory / f"{_PREFIX}{number}").unlink()
     unfinished = directory / UNFINISHED_JOURNAL
     unfinished.unlink(missing_ok=True)
@@ -199,8 +199,11 @@ def create_journal(
     segment, link, at = Segment(1, owner), NO_BATCH, 0
     descriptor = os.open(unfinished, os.O_RDWR | os.O_CLOEXEC)
     try:
-        for body in (msgpack.packb(hard_state), *(msgpack.packb(_batch(None, None, part)) for part in _parts(log))):
-            data, link = segment.sealed(link, body)
+        for body in (
+            msgpack.packb(hard_state),
+            *(msgpack.packb(_make_batch(None, None, part)) for part in _split_into_batches(log)),
+        ):
+            data, link = segment.encode_batch(link, body)
             disk.write(descriptor, data, at)
             at += len(data)
         disk.sync(descriptor)
@@ -209,13 +212,13 @@ def create_journal(
     unfinished.rename(directory / f"{_PREFIX}1")
 
 
-def _parts(log: Sequence[Entry]) -> Iterator[list[Entry]]:
+def _split_into_batches(log: Sequence[Entry]) -> Iterator[list[Entry]]:
     part: list[Entry] = []
     size = 0
     for row in log:
         part.append(row)
         size += len(row.data)
-        if size > _TAKEN_OVER_BYTES:
+        if size > _IMPORT_BATCH_BYTES:
             yield part
             part, size = [], 0
     if part:
@@ -239,13 +242,13 @@ class RaftJournal:
         self._end = found.end
         self._segment = Segment(found.held[-1].number, owner)
         self._pack = msgpack.Packer().pack  # packb would allocate and free 256 KiB in each call
-        self._descriptor = self._opened(self._segment.number)
+        self._descriptor = self._open_segment(self._segment.number)
         self._write_again()
-        for number in _numbers(directory):
+        for number in _list_segment_numbers(directory):
             if number < found.held[0].number:  # a power failure undid its deletion
                 self._remove(number)
 
-    def _opened(self, number: int) -> int:
+    def _open_segment(self, number: int) -> int:
         return os.open(self._directory / f"{_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
 
     def _write_again(self) -> None:
@@ -258,7 +261,7 @@ class RaftJournal:
         check(len(content) == self._end, "the journal is shorter than it was a moment ago")
         self._disk.write(self._descriptor, content.ljust(size, b"\0"), 0)
         self._disk.sync(self._descriptor)
-        self._lengthen(self._descriptor, size)
+        self._preallocate(self._descriptor, size)
 
     @property
     def hard_state(self) -> HardState:
@@ -274,8 +277,8 @@ class RaftJournal:
         """Write and sync one batch: an optional truncation, an optional term and vote, and the new entries ``rows``."""
         if self._end >= self._length:
             self._begin_next()
-        body = self._pack(_batch(truncate_from, hard_state, rows))
-        self._store(*self._segment.sealed(self._link, body))
+        body = self._pack(_make_batch(truncate_from, hard_state, rows))
+        self._store(*self._segment.encode_batch(self._link, body))
         self._hard_state = hard_state or self._hard_state
         if rows:
             self._top = max(self._top, rows[-1].index)
@@ -292,24 +295,24 @@ class RaftJournal:
         permissions.make_file(unfinished)
         descriptor = os.open(unfinished, os.O_RDWR | os.O_CLOEXEC)
         try:
-            self._lengthen(descriptor, 0)
+            self._preallocate(descriptor, 0)
         finally:
             os.close(descriptor)
         unfinished.rename(self._directory / f"{_PREFIX}{number}")
         sync_file(self._directory)
-        before, self._descriptor = self._descriptor, self._opened(number)
+        before, self._descriptor = self._descriptor, self._open_segment(number)
         os.close(before)
         self._before.append(StoredSegment(self._segment.number, self._link.number, self._top))
         self._segment, self._end, self._top = Segment(number, self._owner), 0, 0
-        self._store(*self._segment.sealed(self._link, self._pack(self._hard_state)))
+        self._store(*self._segment.encode_batch(self._link, self._pack(self._hard_state)))
 
-    def _lengthen(self, descriptor: int, size: int) -> None:
+    def _preallocate(self, descriptor: int, size: int) -> None:
         """Extend a file of ``size`` bytes to its full length with zeros.
 
         If the disk is nearly full, the file grows with each write instead. That is slower, but leaves the space to the
         node.
         """
-        if size >= self._length or shutil.disk_usage(self._directory).free < ROOM_TIMES * self._length:
+        if size >= self._length or shutil.disk_usage(self._directory).free < PREALLOCATION_SPACE_FACTOR * self._length:
             return
         try:
             self._disk.write(descriptor, bytes(self._length - size), size)

@@ -73,7 +73,7 @@ def is_grown(config: Config) -> bool:
     if config.path is None or config.tls is None:
         return False
     listed = [node.name for node in config.nodes]
-    return bool(joined_name(config)) or _exists(record_path(config.path)) or _is_of_first_node(config.tls, listed)
+    return bool(joined_name(config)) or _exists(record_path(config.path)) or _has_issued_invitations(config.tls, listed)
 
 
 def has_grown_files(config: Config) -> bool:
@@ -85,10 +85,10 @@ def leftovers(config_path: Path) -> list[Path]:
     """Return the files of a grown cluster next to ``config_path``, which need not exist."""
     certs, record = config_path.with_name("certs"), record_path(config_path)
     has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))
-    return [certs] * (has_joined or _is_of_first_node(certs)) + [record] * _exists(record)
+    return [certs] * (has_joined or _has_issued_invitations(certs)) + [record] * _exists(record)
 
 
-def _is_of_first_node(certs: Path, listed: Collection[str] = ()) -> bool:
+def _has_issued_invitations(certs: Path, listed: Collection[str] = ()) -> bool:
     """Return whether ``certs`` belongs to a node that has invited others.
 
     A ``client:local`` certificate is not proof, because an operator can issue one too.

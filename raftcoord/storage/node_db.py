@@ -47,7 +47,7 @@ from raftcoord.errors import StorageError, check
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import files
 from raftcoord.storage.directory import DirectoryLock, Reading, check_room
-from raftcoord.storage.errors import corrupt, opening, refused_write
+from raftcoord.storage.errors import convert_write_error, corruption_error, opening
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk, RaftJournal, RecoveredJournal
 from raftcoord.storage.page_sums import WAL_FRAME_BYTES, PageSums
 from raftcoord.storage.reader import Reader
@@ -58,8 +58,8 @@ from raftcoord.storage.records import (
     Identity,
     LogBase,
     NodeState,
-    epoch_of,
     field_row,
+    get_epoch,
     state_row,
 )
 from raftcoord.storage.schema import BulkInsert, connect, stored_tables, sync_file, upgrade_tables, uri
@@ -69,9 +69,9 @@ from raftcoord.storage.write import (
     Extent,
     Write,
     check_hard_state,
+    collect_own_rows,
     extent_after,
     fields_after,
-    own_rows_in,
     state_after,
 )
 from raftcoord.types import TxId
@@ -80,14 +80,14 @@ __all__ = ["Entry", "NodeDb", "SnapshotInfo", "Stored", "Write"]
 
 log: Final = logging.getLogger("raftcoord.storage")
 
-_PUTS: Final = {
+_BULK_INSERTS: Final = {
     name: BulkInsert(f"INSERT OR REPLACE INTO {name}", columns=len(rows.columns), rows_max=2048 if rows.many else 64)
     for name, rows in stored_tables().items()
 }
 _PUT_META: Final = "INSERT OR REPLACE INTO meta VALUES(?, ?, ?)"
 
-_CLOSED: Final = "it was closed"
-_DEAD: Final = (
+_CLOSED_REASON: Final = "it was closed"
+_WRITE_FAILED_REASON: Final = (
     "an earlier write failed, and a failed sync is never tried again; stop the node, repair the disk, start it again"
 )
 
@@ -146,7 +146,7 @@ class NodeDb:
         self._is_ending = False
         self._wal = self._path.with_name(f"{files.DB_FILE}-wal")
         self._sums: Final = sums
-        self._writer = parts.enter_context(closing(_writing(self._path)))
+        self._writer = parts.enter_context(closing(_open_writer(self._path)))
         self._reader = parts.enter_context(closing(Reader(self._path)))
         journal = RaftJournal(directory, identity.uuid, found, bounds.segment_bytes, disk)
         self._journal = parts.enter_context(closing(journal))
@@ -160,7 +160,7 @@ class NodeDb:
         """Whether the last node.db commit was synced and recorded in the watermark."""
         self._checkpoint("TRUNCATE")  # drops a torn WAL tail from the previous run, so that it is never replayed
         if not sums.are_known:
-            sums.make()
+            sums.rebuild()
         self._parts = parts.pop_all()
 
     @classmethod
@@ -197,7 +197,7 @@ class NodeDb:
             files.check_owner(directory, identity, cluster_name=cluster_name, node=node)
             if taken := permissions.restrict_directory(directory):
                 log.info("removed the permissions of other users from: %s", ", ".join(map(str, taken)))
-            lock.sign()
+            lock.write_pid()
             reading = reading or Reading()
             checked = files.check_data(directory, identity, reading, sums.match(reading))
             checked, found = files.upgrade(directory, identity, checked, disk)
@@ -216,15 +216,15 @@ class NodeDb:
         term, vote = self._journal.hard_state
         with closing(Reader(self._path)) as reader:
             tables = {
-                table.name: reader.part(table, self._fields_of(table), partial(self._item, table), keep)
-                if self._has(table)
-                else Part(self._fields_of(table), older=partial(self._item, table))
+                table.name: reader.part(table, self._get_fields(table), partial(self._read_item, table), keep)
+                if self._has_table(table)
+                else Part(self._get_fields(table), older=partial(self._read_item, table))
                 for table in TABLES
             }
             return Stored(
                 term=term,
                 vote=vote,
-                log=self._log(),
+                log=self._load_log(),
                 applied_index=state.applied_index,
                 applied_term=state.applied_term,
                 tables=tables,
@@ -233,23 +233,23 @@ class NodeDb:
                 joined=self._joined,
             )
 
-    def _log(self) -> list[Entry]:
+    def _load_log(self) -> list[Entry]:
         with opening(self._path):
-            return files.journal_of(self.directory, self.identity, self._state)[1]
+            return files.load_journal(self.directory, self.identity, self._state)[1]
 
-    def _fields_of(self, table: type[Table]) -> dict[str, Any]:
+    def _get_fields(self, table: type[Table]) -> dict[str, Any]:
         return {name: (self._own_rows if name in OWN_ROWS else self._state.fields)[name] for name in table.fields}
 
     @property
     def _version(self) -> int:
         return self._state.fields[ClusterVersion.name]  # type: ignore[no-any-return]
 
-    def _has(self, table: type[Table]) -> bool:
+    def _has_table(self, table: type[Table]) -> bool:
         """Return whether ``table`` exists in the cluster's version."""
         return table.rows is None or table.rows.since <= self._version
 
-    def _item(self, table: type[Table], key: Any) -> Any:
-        return self._reader.item(table, key) if self._has(table) else None
+    def _read_item(self, table: type[Table], key: Any) -> Any:
+        return self._reader.item(table, key) if self._has_table(table) else None
 
     def decision(self, txid: TxId) -> Decision | None:
         """Return the stored decision, or None. Raises CorruptionError, or StorageError if the disk cannot be read."""
@@ -302,7 +302,7 @@ class NodeDb:
             self._own_rows = fields_after(w.changes, self._own_rows)
             self._joined = w.joined or self._joined
             self._forget()
-            self._checkpoint_in_time()
+            self._checkpoint_if_due()
 
     def _with_segment(self, state: NodeState) -> NodeState:
         return state._replace(segment=self._journal.oldest(state.first, state.base.since))
@@ -334,7 +334,7 @@ class NodeDb:
             applied_index=head.index,
             applied_term=head.term,
             fields={name: head.fields[name] for name in STATE_FIELDS},
-            epochs={**self._state.epochs, **{name: epoch_of(name, value) for name, value in own_rows.items()}},
+            epochs={**self._state.epochs, **{name: get_epoch(name, value) for name, value in own_rows.items()}},
         )
         state = self._with_segment(state)
         execute = self._writer.execute
@@ -354,7 +354,7 @@ class NodeDb:
 
     def close(self) -> None:
         """Run a checkpoint, close all files and release the lock. Do not call it during another call."""
-        if self._refusal == _CLOSED:
+        if self._refusal == _CLOSED_REASON:
             return
         self._is_ending = True
         try:
@@ -365,20 +365,20 @@ class NodeDb:
                     self._checkpoint("TRUNCATE")
                     self._mark.sync()
         finally:
-            self._refusal = _CLOSED
+            self._refusal = _CLOSED_REASON
             with contextlib.suppress(sqlite3.Error, OSError):
                 self._parts.close()
 
     def _store(self, w: Write) -> None:
         for table in TABLES:
             if table.name in w.changes:
-                self._change(table, w.changes[table.name])
-        self._put_own_rows(own_rows_in(w))
+                self._store_change(table, w.changes[table.name])
+        self._put_own_rows(collect_own_rows(w))
 
-    def _change(self, table: type[Table], change: TableChange) -> None:
+    def _store_change(self, table: type[Table], change: TableChange) -> None:
         """Store a change, in the order that TableChange defines."""
         if change.before is not None:
-            self._change(table, change.before)
+            self._store_change(table, change.before)
         if table.rows is not None:
             key = " AND ".join(f"{column} = ?" for column in table.rows.columns[: table.rows.keys])
             for gone in change.deletes:
@@ -387,7 +387,7 @@ class NodeDb:
                 packed = decision_rows(change.puts.values(), self._state.applied_index)
             else:
                 packed = list(map(table.rows.pack, change.puts.values()))
-            _PUTS[table.name].run(self._writer, packed)
+            _BULK_INSERTS[table.name].run(self._writer, packed)
             if table.rows.many is not None and change.forget_below is not None:
                 forgettable = f"{table.rows.columns[0]} < ? AND {table.rows.many.forgettable}"
                 self._writer.execute(f"DELETE FROM {table.name} WHERE {forgettable}", (change.forget_below,))
@@ -398,10 +398,10 @@ class NodeDb:
         condition, parameters = groups_around(bound)
         for row in self._writer.execute(f"SELECT * FROM decisions {condition}", parameters).fetchall():
             if not ROWS.is_right(*row):  # otherwise the damaged group would get a valid checksum
-                raise corrupt(self._path, f"{ROWS.called(*row)} has a wrong checksum")
+                raise corruption_error(self._path, f"{ROWS.called(*row)} has a wrong checksum")
             self._writer.execute("DELETE FROM decisions WHERE txid = ?", row[:1])
             left = [decision for decision in decisions_in(*row) if decision.txid >= bound]
-            _PUTS[Decisions.name].run(self._writer, decision_rows(left, 0))
+            _BULK_INSERTS[Decisions.name].run(self._writer, decision_rows(left, 0))
 
     def _put_own_rows(self, fields: Mapping[str, Any]) -> None:
         for name, value in fields.items():
@@ -433,11 +433,11 @@ class NodeDb:
             self._writer.execute(f"PRAGMA synchronous={'FULL' if synced else 'NORMAL'}")
             self._are_synced = synced
 
-    def _checkpoint_in_time(self) -> None:
+    def _checkpoint_if_due(self) -> None:
         """Run a checkpoint if node.db-wal is long.
 
-        If a reader such as a copy blocks it, the next attempt waits until the file is a quarter longer, because each
-        attempt reads all of it.
+        If a reader such as a snapshot blocks it, the next attempt waits until the file is a quarter longer, because
+        each attempt reads all of it.
         """
         size, enough = self._wal.stat().st_size, self._bounds.wal_pages * WAL_FRAME_BYTES
         if size < enough:
@@ -458,16 +458,16 @@ class NodeDb:
         if not self._is_counted:
             with self._committing(self._state, synced=True):
                 pass
-        pages = self._sums.waiting()
+        pages = self._sums.prepare_checkpoint()
         with self._stop_on_error():
             [(_, there, moved)] = self._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
             is_moved = there == moved
             if is_moved:
-                self._sums.note(pages)
+                self._sums.update_pages(pages)
             if mode == "TRUNCATE":
                 [(is_busy, _, _)] = self._writer.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
                 if not (is_moved or is_busy):
-                    self._sums.note(pages)
+                    self._sums.update_pages(pages)
                     is_moved = True
         if is_moved:
             self._state = self._state._replace(moved=self._state.writes)
@@ -477,11 +477,11 @@ class NodeDb:
         try:
             yield
         except BaseException as error:
-            self._refusal = _DEAD
+            self._refusal = _WRITE_FAILED_REASON
             with contextlib.suppress(sqlite3.Error):
                 self._writer.execute("ROLLBACK")
             if isinstance(error, sqlite3.Error | OSError):
-                raise refused_write(error, self._path) from error
+                raise convert_write_error(error, self._path) from error
             raise
 
     @property
@@ -494,7 +494,7 @@ class NodeDb:
             raise StorageError(f"cannot write {self._path}: {self._refusal}")
 
 
-def _writing(path: Path) -> sqlite3.Connection:
+def _open_writer(path: Path) -> sqlite3.Connection:
     """Open the write connection. An unwritable file fails here instead of at the first write."""
     connection = connect(path, "mode=rw")
     try:

@@ -44,7 +44,7 @@ SUMS_FILE: Final = "node.sums"
 
 _READ_PAGES: Final = 1_024
 _SUM_BYTES: Final = array("I").itemsize
-_COUNT_AT, _COUNT_BYTES = 28, 4
+_PAGE_COUNT_OFFSET, _COUNT_BYTES = 28, 4
 """Where the first page stores the number of pages (https://sqlite.org/fileformat2.html, section 1.3.8)."""
 
 _WAL_HEADER: Final = struct.Struct(">16x8s8x")
@@ -54,7 +54,7 @@ _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
 WAL_FRAME_BYTES: Final = _FRAME_HEADER.size + PAGE_BYTES
 
 
-class Pages(enum.Enum):
+class PageCheckResult(enum.Enum):
     """The result of comparing node.db with its checksums."""
 
     UNKNOWN = "a mismatch, so node.db must be examined"
@@ -83,83 +83,83 @@ class PageSums:
     def close(self) -> None:
         os.close(self._db)
 
-    def match(self, reading: Reading) -> Pages:
+    def match(self, reading: Reading) -> PageCheckResult:
         """Compare every page with its checksum, reporting progress to ``reading``. Nothing is modified."""
-        count = self._count()
+        count = self._count_pages()
         with contextlib.suppress(OSError, ValueError):  # missing or incomplete
             if count and self._sums.stat().st_size <= count * _SUM_BYTES:
                 self._known = array("I", self._sums.read_bytes())
         if self._known is None:
-            return Pages.UNKNOWN
+            return PageCheckResult.UNKNOWN
         reading.begin("pages of node.db", count)
         self._moving = None
-        said = int.from_bytes(os.pread(self._db, _COUNT_BYTES, _COUNT_AT))
-        is_known = said <= count or said in self._in_wal()
+        header_count = int.from_bytes(os.pread(self._db, _COUNT_BYTES, _PAGE_COUNT_OFFSET))
+        is_known = header_count <= count or header_count in self._get_wal_checksums()
         for first in range(1, count + 1, _READ_PAGES):
             reading.done = first - 1
-            is_known = is_known and self._damaged_in(first, min(_READ_PAGES, count + 1 - first)) is None
+            is_known = is_known and self._find_damaged_page(first, min(_READ_PAGES, count + 1 - first)) is None
         if not is_known:
             self._known = None
-            return Pages.UNKNOWN
-        return Pages.AS_WRITTEN if self._moving is None else Pages.MOVING
+            return PageCheckResult.UNKNOWN
+        return PageCheckResult.AS_WRITTEN if self._moving is None else PageCheckResult.MOVING
 
     @property
     def are_known(self) -> bool:
         """Whether node.db is known to hold what was written to it."""
         return self._known is not None
 
-    def make(self) -> None:
+    def rebuild(self) -> None:
         """Rebuild all checksums. node.db must have passed its integrity check, and node.db-wal must be empty."""
         self._known = array("I")
         with contextlib.suppress(OSError):
             self._sums.unlink(missing_ok=True)
-        self.note(())
+        self.update_pages(())
 
-    def waiting(self) -> list[int]:
+    def prepare_checkpoint(self) -> list[int]:
         """Return the pages that the next checkpoint will overwrite, after verifying their current checksums."""
         if self._known is None:
             return []
         try:
-            pages = sorted({page for page, _ in self._frames()})
+            pages = sorted({page for page, _ in self._iter_wal_frames()})
             self._moving = None
             known = len(self._known)
-            for first, count in _runs([page for page in pages if 0 < page <= known]):
-                damaged = self._damaged_in(first, count)
+            for first, count in _iter_runs([page for page in pages if 0 < page <= known]):
+                damaged = self._find_damaged_page(first, count)
                 if damaged is not None:
-                    self._give_up(f"page {damaged} of {self._path} is not as it was written; restart this node soon")
+                    self._invalidate(f"page {damaged} of {self._path} is not as it was written; restart this node soon")
                     return []
         except OSError as error:
-            self._give_up(f"the pages of {self._path} cannot be compared with their checksums: {error}")
+            self._invalidate(f"the pages of {self._path} cannot be compared with their checksums: {error}")
             return []
         return pages
 
-    def note(self, moved: Iterable[int]) -> None:
+    def update_pages(self, moved: Iterable[int]) -> None:
         """Update the checksums of the checkpointed pages ``moved`` and of newly appended pages."""
         if self._known is None:
             return
-        count, known = self._count(), self._known
+        count, known = self._count_pages(), self._known
         pages = sorted({page for page in moved if 0 < page <= count}.union(range(len(known) + 1, count + 1)))
         known.extend([0] * (count - len(known)))
         try:
             permissions.make_file(self._sums)
             descriptor = os.open(self._sums, os.O_WRONLY | os.O_CLOEXEC)
             try:
-                for first, run in _runs(pages):
+                for first, run in _iter_runs(pages):
                     known[first - 1 : first - 1 + run] = found = self._read(first, run)
                     os.pwrite(descriptor, found.tobytes(), (first - 1) * _SUM_BYTES)
                 portable.sync(descriptor)  # so that the next start is fast even after a power failure
             finally:
                 os.close(descriptor)
         except OSError as error:
-            self._give_up(f"{self._sums} cannot be written: {error}")
+            self._invalidate(f"{self._sums} cannot be written: {error}")
 
-    def _give_up(self, why: str) -> None:
+    def _invalidate(self, why: str) -> None:
         log.error("%s. The next start examines all of node.db, which takes longer", why)
         self._known = None
         with contextlib.suppress(OSError):
             self._sums.unlink(missing_ok=True)
 
-    def _damaged_in(self, first: int, count: int) -> int | None:
+    def _find_damaged_page(self, first: int, count: int) -> int | None:
         """Return the first of these pages that matches neither its checksum nor a version in node.db-wal, or None if
         all match.
         """
@@ -167,11 +167,13 @@ class PageSums:
         if found == known[first - 1 : first - 1 + count]:
             return None
         for page, checksum in enumerate(found, first):
-            if known[page - 1 : page] != array("I", (checksum,)) and checksum not in self._in_wal().get(page, ()):
+            if known[page - 1 : page] != array("I", (checksum,)) and checksum not in self._get_wal_checksums().get(
+                page, ()
+            ):
                 return page
         return None
 
-    def _count(self) -> int:
+    def _count_pages(self) -> int:
         return os.fstat(self._db).st_size // PAGE_BYTES
 
     def _read(self, first: int, count: int) -> array[int]:
@@ -179,14 +181,14 @@ class PageSums:
         data = memoryview(os.pread(self._db, count * PAGE_BYTES, (first - 1) * PAGE_BYTES))
         return array("I", [crc32(data[n * PAGE_BYTES : (n + 1) * PAGE_BYTES], first + n) for n in range(count)])
 
-    def _in_wal(self) -> dict[int, set[int]]:
+    def _get_wal_checksums(self) -> dict[int, set[int]]:
         if self._moving is None:
             self._moving = {}
-            for page, content in self._frames(with_content=True):
+            for page, content in self._iter_wal_frames(with_content=True):
                 self._moving.setdefault(page, set()).add(crc32(content, page))
         return self._moving
 
-    def _frames(self, *, with_content: bool = False) -> Iterator[tuple[int, bytes]]:
+    def _iter_wal_frames(self, *, with_content: bool = False) -> Iterator[tuple[int, bytes]]:
         """Yield the number and, optionally, the content of each page written to the WAL since the last checkpoint."""
         try:
             descriptor = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)  # SQLite takes no locks on this file
@@ -205,7 +207,7 @@ class PageSums:
             os.close(descriptor)
 
 
-def _runs(pages: Sequence[int]) -> Iterator[tuple[int, int]]:
+def _iter_runs(pages: Sequence[int]) -> Iterator[tuple[int, int]]:
     """Yield (first page, count) for each run of consecutive pages, up to _READ_PAGES long."""
     start = 0
     for at in range(1, len(pages) + 1):

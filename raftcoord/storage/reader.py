@@ -15,17 +15,21 @@ from typing import Any, Final
 from raftcoord.core.tables.decision import ABOVE_ALL, GROUP_FLAG, ROWS, Decision, decisions_in, groups_around
 from raftcoord.core.tables.table import Part, Rows, Table
 from raftcoord.errors import LocalProtocolError
-from raftcoord.storage.errors import corrupt, refused_read
-from raftcoord.storage.records import UNREADABLE
+from raftcoord.storage.errors import convert_read_error, corruption_error
+from raftcoord.storage.records import DECODE_ERRORS
 from raftcoord.storage.schema import connect, stored_tables
 
 _GROUPS: Final = (GROUP_FLAG, GROUP_FLAG + 1)
-_FLAGS_OF: Final[dict[str, tuple[int, ...]]] = {"aborted": (0, 2, 8), "committed": (1, 3, 5, 7, 9), "open": (2, 3, 7)}
+_FLAGS_BY_STATE: Final[dict[str, tuple[int, ...]]] = {
+    "aborted": (0, 2, 8),
+    "committed": (1, 3, 5, 7, 9),
+    "open": (2, 3, 7),
+}
 
 _SELECT: Final = f"SELECT {', '.join(ROWS.columns)} FROM decisions"
-_NEWEST: Final = f"{_SELECT} WHERE txid < ? ORDER BY txid DESC"
+_SELECT_NEWEST: Final = f"{_SELECT} WHERE txid < ? ORDER BY txid DESC"
 _NEWEST_WITH_FLAGS: Final = f"{_SELECT} INDEXED BY decisions_by_flags WHERE flags = ? AND txid < ? ORDER BY txid DESC"
-_FROM_ON: Final = "SELECT txid FROM decisions WHERE txid >= ? ORDER BY txid LIMIT 1 OFFSET ?"
+_SELECT_TXID_AT_OFFSET: Final = "SELECT txid FROM decisions WHERE txid >= ? ORDER BY txid LIMIT 1 OFFSET ?"
 
 
 class Reader:
@@ -43,38 +47,42 @@ class Reader:
 
     def item(self, table: type[Table], key: Any) -> Any:
         """Return the item of ``table`` with this key, or None."""
-        rows, sql = _by_key(table.name)
-        found = self._items(rows, sql, rows.key(key))
+        rows, sql = _build_key_query(table.name)
+        found = self._fetch_items(rows, sql, rows.key(key))
         if found or rows is not ROWS:
             return found[0] if found else None
-        for decision in self._around(key, _GROUPS):
+        for decision in self._read_groups_around(key, _GROUPS):
             if decision.txid == key:
                 return decision
-        found = self._items(rows, sql, rows.key(key))  # a write may have moved it out of its group meanwhile
+        found = self._fetch_items(rows, sql, rows.key(key))  # a write may have moved it out of its group meanwhile
         return found[0] if found else None
 
     def newest(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
         """Return the newest ``limit`` decisions in ``state`` with a txid below ``before``; see NodeDb.decisions."""
-        if limit < 1 or (state is not None and state not in _FLAGS_OF):
+        if limit < 1 or (state is not None and state not in _FLAGS_BY_STATE):
             raise LocalProtocolError(
                 f"cannot list {limit} decisions in state {state!r}: use a limit of 1 or more, and one of "
-                f"{', '.join(_FLAGS_OF)}, or no state for all"
+                f"{', '.join(_FLAGS_BY_STATE)}, or no state for all"
             )
         below = ABOVE_ALL if before is None else before
-        with self._reading(), contextlib.ExitStack() as cursors:
+        with self._convert_errors(), contextlib.ExitStack() as cursors:
 
             def cursor(sql: str, *parameters: object) -> sqlite3.Cursor:
                 # Closed at the end: an unfinished cursor would keep this connection on an old state of the database.
                 return cursors.enter_context(closing(self._connection.execute(sql, parameters)))
 
             if state is None:
-                return self._merged(cursor(_NEWEST, below), self._around(below, _GROUPS), limit, below)
-            flags = _FLAGS_OF[state]
+                return self._merge_newest(
+                    cursor(_SELECT_NEWEST, below), self._read_groups_around(below, _GROUPS), limit, below
+                )
+            flags = _FLAGS_BY_STATE[state]
             rows = [cursor(_NEWEST_WITH_FLAGS, each, below) for each in flags]
-            around = self._around(below, flags) if before else []
-            return self._merged(heapq.merge(*rows, key=itemgetter(0), reverse=True), around, limit, below)
+            around = self._read_groups_around(below, flags) if before else []
+            return self._merge_newest(heapq.merge(*rows, key=itemgetter(0), reverse=True), around, limit, below)
 
-    def _merged(self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes) -> list[Decision]:
+    def _merge_newest(
+        self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes
+    ) -> list[Decision]:
         """Merge the descending ``rows`` with ``around``, and return the newest ``limit`` decisions below ``below``.
 
         A key starts with the newest txid of its row. So every decision that is newer than the next key has been read.
@@ -86,13 +94,13 @@ class Reader:
                 newest.append(waiting.pop())
             if len(newest) >= limit:
                 break
-            waiting += self._right(ROWS, decisions_in, row)
+            waiting += self._verify_and_unpack(ROWS, decisions_in, row)
             waiting.sort()
         return (newest + waiting[::-1])[:limit]
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
         """See NodeDb.txid_after."""
-        found = self._rows(_FROM_ON, (above, count))
+        found = self._fetch_rows(_SELECT_TXID_AT_OFFSET, (above, count))
         return bytes(found[0][0][:16]) if found else None
 
     def part(self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int) -> Part:
@@ -104,42 +112,44 @@ class Reader:
         if rows is None:
             return Part(fields)
         if rows.many is None:
-            return Part(fields, self._items(rows, f"SELECT {', '.join(rows.columns)} FROM {table.name}", ()))
+            return Part(fields, self._fetch_items(rows, f"SELECT {', '.join(rows.columns)} FROM {table.name}", ()))
         newest = self.newest(None, keep, None)
         floor = b"" if len(newest) < keep else bytes(newest[-1].txid)
-        pinned = self._items(rows, f"{_SELECT} {rows.many.pinned} AND txid < ? ORDER BY txid DESC", (floor,))
+        pinned = self._fetch_items(rows, f"{_SELECT} {rows.many.pinned} AND txid < ? ORDER BY txid DESC", (floor,))
         return Part(fields, newest + pinned, floor, older)
 
-    def _around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
+    def _read_groups_around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
         """Return the decisions from grouped rows that have one of ``flags`` and may contain ``txid``."""
         condition, parameters = groups_around(txid)
-        rows = self._rows(f"{_SELECT} {condition}", parameters)
-        return [decision for row in rows if row[1] in flags for decision in self._right(ROWS, decisions_in, row)]
+        rows = self._fetch_rows(f"{_SELECT} {condition}", parameters)
+        return [
+            decision for row in rows if row[1] in flags for decision in self._verify_and_unpack(ROWS, decisions_in, row)
+        ]
 
-    def _rows(self, sql: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
-        with self._reading():
+    def _fetch_rows(self, sql: str, parameters: tuple[Any, ...] = ()) -> list[Any]:
+        with self._convert_errors():
             return self._connection.execute(sql, parameters).fetchall()
 
-    def _items(self, rows: Rows, sql: str, parameters: tuple[Any, ...]) -> list[Any]:
-        return [self._right(rows, rows.unpack, row) for row in self._rows(sql, parameters)]
+    def _fetch_items(self, rows: Rows, sql: str, parameters: tuple[Any, ...]) -> list[Any]:
+        return [self._verify_and_unpack(rows, rows.unpack, row) for row in self._fetch_rows(sql, parameters)]
 
-    def _right(self, rows: Rows, unpack: Callable[..., Any], row: tuple[Any, ...]) -> Any:
+    def _verify_and_unpack(self, rows: Rows, unpack: Callable[..., Any], row: tuple[Any, ...]) -> Any:
         """Decode ``row`` with ``unpack`` after checking its checksum."""
-        with contextlib.suppress(*UNREADABLE):
+        with contextlib.suppress(*DECODE_ERRORS):
             if rows.is_right(*row):
                 return unpack(*row)
-        raise corrupt(self._path, f"{rows.called(*row)} has a wrong checksum")
+        raise corruption_error(self._path, f"{rows.called(*row)} has a wrong checksum")
 
     @contextlib.contextmanager
-    def _reading(self) -> Iterator[None]:
+    def _convert_errors(self) -> Iterator[None]:
         try:
             yield
         except (sqlite3.Error, UnicodeDecodeError) as error:
-            raise refused_read(error, self._path) from error
+            raise convert_read_error(error, self._path) from error
 
 
 @cache
-def _by_key(table: str) -> tuple[Rows, str]:
+def _build_key_query(table: str) -> tuple[Rows, str]:
     rows = stored_tables()[table]
     key = " AND ".join(f"{column} = ?" for column in rows.columns[: rows.keys])
     return rows, f"SELECT {', '.join(rows.columns)} FROM {table} WHERE {key}"

@@ -21,7 +21,15 @@ from raftcoord.core.tables.table import TableField
 INDEX_MAX: Final = (1 << 63) - 1
 """The largest log index and term. SQLite's INTEGER is signed and has 64 bits."""
 
-UNREADABLE: Final = (TypeError, ValueError, KeyError, IndexError, OverflowError, struct.error, msgpack.UnpackException)
+DECODE_ERRORS: Final = (
+    TypeError,
+    ValueError,
+    KeyError,
+    IndexError,
+    OverflowError,
+    struct.error,
+    msgpack.UnpackException,
+)
 """The exceptions that decoding a damaged value may raise here. Callers convert them to a CorruptionError."""
 
 _LOG_KEY: Final = struct.Struct(">QQ")
@@ -143,7 +151,7 @@ def read_identity(value: bytes) -> Identity:
 
 
 def state_row(state: NodeState) -> tuple[str, bytes, int]:
-    flat = _flat(state, STATE_FIELDS)
+    flat = _flatten(state, STATE_FIELDS)
     epochs = flat.pop("epochs")
     # Older releases do not know all of these rows.
     rows = {f"{name}_epoch": epochs[name] for name in _META_ROWS if epochs[name]}
@@ -152,7 +160,7 @@ def state_row(state: NodeState) -> tuple[str, bytes, int]:
 
 def read_state(value: bytes) -> NodeState:
     """Decode the row 'state'. Before the journal existed, it had term and vote, and no base."""
-    own, fields = _parted(value, STATE_FIELDS)
+    own, fields = _split_fields(value, STATE_FIELDS)
     epochs = {name: own.pop(f"{name}_epoch", 0) for name in _META_ROWS}
     base = LogBase(*own.pop("base", (0, 0, 0)))
     known = {
@@ -172,15 +180,15 @@ def read_hard_state(value: bytes) -> tuple[int, int | None]:
 
 
 def snapshot_row(head: SnapshotHead) -> tuple[str, bytes, int]:
-    return _meta_row("snapshot", _flat(head, FIELDS))
+    return _meta_row("snapshot", _flatten(head, FIELDS))
 
 
 def read_snapshot_head(value: bytes) -> SnapshotHead:
-    own, fields = _parted(value, FIELDS)
+    own, fields = _split_fields(value, FIELDS)
     return SnapshotHead(**own, fields=fields)
 
 
-def _flat(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -> dict[str, Any]:
+def _flatten(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -> dict[str, Any]:
     flat = value._asdict()
     fields = flat.pop("fields")
     # Defaults are omitted, because older releases may not know the field.
@@ -188,7 +196,7 @@ def _flat(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -> d
     return {**flat, **{name: known[name].write(value) for name, value in there.items()}}
 
 
-def _parted(value: bytes, known: Mapping[str, TableField]) -> tuple[dict[str, Any], dict[str, Any]]:
+def _split_fields(value: bytes, known: Mapping[str, TableField]) -> tuple[dict[str, Any], dict[str, Any]]:
     """Split a meta row into the node's own values and the table fields, with defaults for missing fields."""
     flat = dict(json.loads(value))
     fields = {name: field.read(flat.pop(name)) if name in flat else field.default for name, field in known.items()}
@@ -208,7 +216,7 @@ def read_field(name: str, value: bytes) -> Any:
     return read
 
 
-def epoch_of(name: str, value: Any) -> int:
+def get_epoch(name: str, value: Any) -> int:
     """Return the epoch of a value stored in a separate meta row, or 0 if the value needs no row."""
     field = _META_ROWS[name]
     return 0 if field.epoch is None or value == field.default else field.epoch(value)

@@ -4,7 +4,7 @@ A reader compares the schema of a file with the exact texts here before it trust
 
     meta  key -> JSON text, readable in a sqlite3 shell; 'identity' never changes, 'state' changes with every commit
     ...   the tables of the ledger (core/tables), each row with a checksum
-    log   only before JOURNALED: one row for each log entry, with a checksum over idx, term and data
+    log   only before FIRST_JOURNAL_FORMAT: one row per log entry, with a checksum over idx, term and data
 
 A snapshot has meta and the ledger tables, without their indexes.
 """
@@ -22,7 +22,7 @@ from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.table import Rows
 from raftcoord.core.tables.version import NEWEST
 
-JOURNALED: Final = 3
+FIRST_JOURNAL_FORMAT: Final = 3
 """The first format of node.db whose log is in the journal."""
 
 NODE_DB_ID: Final = int.from_bytes(b"rcDB", "big")
@@ -31,7 +31,7 @@ SNAPSHOT_ID: Final = int.from_bytes(b"rcSN", "big")
 
 PAGE_BYTES: Final = 4096
 
-_SMALL_INSERT: Final = 64
+_SMALL_INSERT_ROWS: Final = 64
 """An INSERT of at most this many rows is not split."""
 
 _META: Final = "CREATE TABLE meta(key TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID"
@@ -48,16 +48,16 @@ def stored_tables(form: int = NEWEST) -> dict[str, Rows]:
 def format_of(application_id: int, version: int = NEWEST) -> int:
     """Return the file format for this file type and cluster ``version``. Formats above NEWEST's need a newer release.
 
-    It is stored as SQLite's user_version. It equals the version, except for snapshots of version JOURNALED, whose
-    format did not change.
+    It is stored as SQLite's user_version. It equals the version, except for snapshots of version FIRST_JOURNAL_FORMAT,
+    whose format did not change.
     """
-    return JOURNALED - 1 if version == JOURNALED and application_id == SNAPSHOT_ID else version
+    return FIRST_JOURNAL_FORMAT - 1 if version == FIRST_JOURNAL_FORMAT and application_id == SNAPSHOT_ID else version
 
 
 def schema(application_id: int, form: int) -> dict[str, str]:
     """Return the CREATE statements for this file type and format, keyed by table or index name."""
     is_node_db = application_id == NODE_DB_ID
-    tables = {"meta": _META, "log": _LOG} if is_node_db and form < JOURNALED else {"meta": _META}
+    tables = {"meta": _META, "log": _LOG} if is_node_db and form < FIRST_JOURNAL_FORMAT else {"meta": _META}
     for name, rows in stored_tables(form).items():
         tables[name] = rows.sql
         tables.update(rows.indexes if is_node_db else {})
@@ -156,4 +156,4 @@ class BulkInsert:
         A NULL row costs half as much as a full one.
         """
         size = min(1 << (left - 1).bit_length(), self._rows_max)
-        return size if (size - left) * 8 <= size or size <= _SMALL_INSERT else size // 2
+        return size if (size - left) * 8 <= size or size <= _SMALL_INSERT_ROWS else size // 2

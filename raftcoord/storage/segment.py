@@ -25,10 +25,10 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 SECTOR: Final = 512
-_ROOM: Final = SECTOR - 1
+_SECTOR_PAYLOAD_BYTES: Final = SECTOR - 1
 _MARKER: Final = b"\x01"
 _HEAD: Final = struct.Struct(">IQII")
-_SEALED: Final = struct.Struct(">IQIII")
+_HEAD_WITH_CRC: Final = struct.Struct(">IQIII")
 
 
 class BrokenJournal(ValueError):
@@ -50,7 +50,7 @@ NO_BATCH: Final = BatchLink(0, 0)
 """The predecessor of the first batch of a journal."""
 
 
-class Content(NamedTuple):
+class SegmentContent(NamedTuple):
     """The bodies of a segment's batches, the last batch, and where it ends (bytes)."""
 
     bodies: list[bytes]
@@ -75,66 +75,66 @@ class Segment(NamedTuple):
     def _seed(self) -> int:
         return crc32(self.owner + self.number.to_bytes(8, "big"))
 
-    def sealed(self, before: BatchLink, body: bytes) -> tuple[bytes, BatchLink]:
+    def encode_batch(self, before: BatchLink, body: bytes) -> tuple[bytes, BatchLink]:
         """Encode the batch that follows ``before``, and return its bytes and its link."""
         link = BatchLink(before.number + 1, crc32(body, self._seed))
         head = _HEAD.pack(len(body), link.number, before.crc, link.crc)
         content = head + crc32(head, self._seed).to_bytes(4, "big") + body
-        if len(content) <= _ROOM:
-            return content.ljust(_ROOM, b"\0") + _MARKER, link
-        parts = [content[at : at + _ROOM] for at in range(0, len(content), _ROOM)]
-        parts[-1] = parts[-1].ljust(_ROOM, b"\0")
+        if len(content) <= _SECTOR_PAYLOAD_BYTES:
+            return content.ljust(_SECTOR_PAYLOAD_BYTES, b"\0") + _MARKER, link
+        parts = [content[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(content), _SECTOR_PAYLOAD_BYTES)]
+        parts[-1] = parts[-1].ljust(_SECTOR_PAYLOAD_BYTES, b"\0")
         return _MARKER.join(parts) + _MARKER, link
 
-    def read(self, raw: bytes, before: BatchLink | None) -> Content:
+    def read(self, raw: bytes, before: BatchLink | None) -> SegmentContent:
         """Decode a segment. ``before`` is the last batch of the previous one, None if unknown. Raises BrokenJournal.
 
         After the last complete batch there may be a torn one, but nothing else.
         """
         bodies: list[bytes] = []
         last, at = before, 0
-        while (head := self._head(raw, at)) is not None:
+        while (head := self._read_head(raw, at)) is not None:
             if last is not None and (head.number, head.before) != (last.number + 1, last.crc):
                 raise BrokenJournal(f"batch {head.number} is where batch {last.number + 1} belongs")
-            sectors = _sectors(head.length)
+            sectors = _count_sectors(head.length)
             body = self._body(raw[at : at + sectors * SECTOR], head)
             if body is None:
                 break
             bodies.append(body)
             last, at = BatchLink(head.number, head.crc), at + sectors * SECTOR
         self._must_be_the_end(raw, at)
-        return Content(bodies, last or NO_BATCH, at)
+        return SegmentContent(bodies, last or NO_BATCH, at)
 
     def _body(self, written: bytes, head: _Head) -> bytes | None:
         """Return the body of a batch, or None if the batch is torn.
 
         That includes a file that ends in the last sector of the batch.
         """
-        if len(written) < _sectors(head.length) * SECTOR:
+        if len(written) < _count_sectors(head.length) * SECTOR:
             return None
-        parts = [written[at : at + _ROOM] for at in range(0, len(written), SECTOR)]
-        body = b"".join(parts)[_SEALED.size : _SEALED.size + head.length]
+        parts = [written[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(written), SECTOR)]
+        body = b"".join(parts)[_HEAD_WITH_CRC.size : _HEAD_WITH_CRC.size + head.length]
         if len(body) == head.length and crc32(body, self._seed) == head.crc:
             return body
-        if written[_ROOM::SECTOR] == _MARKER * _sectors(head.length):
+        if written[_SECTOR_PAYLOAD_BYTES::SECTOR] == _MARKER * _count_sectors(head.length):
             raise BrokenJournal(f"batch {head.number} has a wrong checksum")
         return None
 
-    def _head(self, raw: bytes, at: int) -> _Head | None:
+    def _read_head(self, raw: bytes, at: int) -> _Head | None:
         """Return the head of the batch that starts at byte ``at``, or None if there is none."""
         if len(raw) < at + SECTOR:
             return None
-        *head, seal = _SEALED.unpack_from(raw, at)
+        *head, seal = _HEAD_WITH_CRC.unpack_from(raw, at)
         return _Head(*head) if crc32(raw[at : at + _HEAD.size], self._seed) == seal else None
 
     def _must_be_the_end(self, raw: bytes, end: int) -> None:
         """Check that nothing but a torn batch follows ``end``. Its first sector must be valid or entirely unwritten."""
-        if raw[end + _ROOM : end + SECTOR] == _MARKER and self._head(raw, end) is None:
+        if raw[end + _SECTOR_PAYLOAD_BYTES : end + SECTOR] == _MARKER and self._read_head(raw, end) is None:
             raise BrokenJournal(f"no batch begins at byte {end}, where one was written")
-        markers = raw[end + _ROOM :: SECTOR]
+        markers = raw[end + _SECTOR_PAYLOAD_BYTES :: SECTOR]
         at = markers.find(_MARKER, 1)
         while at > 0:
-            if self._head(raw, end + at * SECTOR) is not None:
+            if self._read_head(raw, end + at * SECTOR) is not None:
                 raise BrokenJournal(f"the batch at byte {end} is missing, and a later one exists")
             at = markers.find(_MARKER, at + 1)
 
@@ -142,12 +142,12 @@ class Segment(NamedTuple):
 def batch_starts(raw: bytes) -> list[int]:
     """Return the byte offset of each batch, without validation. Tests use this to damage a batch."""
     starts, at = list[int](), 0
-    while at + SECTOR <= len(raw) and raw[at + _ROOM : at + SECTOR] == _MARKER:
+    while at + SECTOR <= len(raw) and raw[at + _SECTOR_PAYLOAD_BYTES : at + SECTOR] == _MARKER:
         starts.append(at)
-        at += _sectors(_HEAD.unpack_from(raw, at)[0]) * SECTOR
+        at += _count_sectors(_HEAD.unpack_from(raw, at)[0]) * SECTOR
     return starts
 
 
-def _sectors(length: int) -> int:
+def _count_sectors(length: int) -> int:
     """Return how many sectors a body of ``length`` bytes takes."""
-    return -(-(_SEALED.size + length) // _ROOM)
+    return -(-(_HEAD_WITH_CRC.size + length) // _SECTOR_PAYLOAD_BYTES)

@@ -22,11 +22,11 @@ from zlib import crc32
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import CorruptionError, StorageError
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.errors import bad_snapshot, corrupt, refused_copy
-from raftcoord.storage.integrity import Examination, check_header
+from raftcoord.storage.errors import convert_copy_error, corruption_error, snapshot_error
+from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.records import (
+    DECODE_ERRORS,
     OWN_ROWS,
-    UNREADABLE,
     SnapshotHead,
     meta_crc,
     read_field,
@@ -37,7 +37,7 @@ from raftcoord.storage.records import (
 from raftcoord.storage.schema import PAGE_BYTES, SNAPSHOT_ID, connect, create_tables, stored_tables, uri
 
 _READ_BYTES: Final = 1 << 20
-_LOOK_STEPS: Final = 1 << 18
+_CANCEL_CHECK_INSTRUCTIONS: Final = 1 << 18
 """SQLite VM instructions between cancellation checks (about 20,000 rows)."""
 _META_KEYS: Final = ("snapshot",)
 
@@ -64,12 +64,12 @@ def write_snapshot(
     target.unlink(missing_ok=True)
     try:
         with closing(connect(target, "mode=rwc")) as copy:
-            copy.set_progress_handler(lambda: not is_wanted(), _LOOK_STEPS)
+            copy.set_progress_handler(lambda: not is_wanted(), _CANCEL_CHECK_INSTRUCTIONS)
             head = _fill(copy, node_db, cluster_name)
         size, checksum = _size_and_crc(target)
     except (sqlite3.Error, OSError) as error:
         target.unlink(missing_ok=True)
-        raise refused_copy(error, node_db, target) from error
+        raise convert_copy_error(error, node_db, target) from error
     return SnapshotInfo(head.index, head.term, size, checksum)
 
 
@@ -79,13 +79,13 @@ def _fill(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> Snapsho
         copy.execute(f"PRAGMA {pragma}").fetchall()
     copy.execute("ATTACH ? AS node", (uri(node_db, "mode=ro"),))
     copy.execute("BEGIN")
-    state = _meta_of(copy, node_db, "state", read_state)
+    state = _read_meta(copy, node_db, "state", read_state)
     version = state.fields[ClusterVersion.name]
     create_tables(copy, SNAPSHOT_ID, version)
     fields = dict(state.fields)
     for name, field in OWN_ROWS.items():
         there = copy.execute("SELECT 1 FROM node.meta WHERE key = ?", (name,)).fetchall()
-        fields[name] = _meta_of(copy, node_db, name, partial(read_field, name)) if there else field.default
+        fields[name] = _read_meta(copy, node_db, name, partial(read_field, name)) if there else field.default
     head = SnapshotHead(cluster_name, state.applied_index, state.applied_term, fields)
     for name, rows in stored_tables(version).items():
         order = ", ".join(rows.columns[: rows.keys])
@@ -95,13 +95,13 @@ def _fill(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> Snapsho
     return head
 
 
-def _meta_of(copy: sqlite3.Connection, node_db: Path, key: str, read: Callable[[bytes], T]) -> T:
+def _read_meta(copy: sqlite3.Connection, node_db: Path, key: str, read: Callable[[bytes], T]) -> T:
     rows = copy.execute("SELECT value, crc FROM node.meta WHERE key = ?", (key,)).fetchall()
-    with contextlib.suppress(*UNREADABLE):
+    with contextlib.suppress(*DECODE_ERRORS):
         [(value, crc)] = rows
         if meta_crc(key, value) == crc:
             return read(value)
-    raise corrupt(node_db, f"the row '{key}' of its table meta is missing or has a wrong checksum")
+    raise corruption_error(node_db, f"the row '{key}' of its table meta is missing or has a wrong checksum")
 
 
 def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster: str) -> SnapshotHead:
@@ -113,7 +113,7 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
     """
 
     def refuse(what: str) -> CorruptionError:
-        return bad_snapshot(path, what)
+        return snapshot_error(path, what)
 
     try:
         size, checksum = _size_and_crc(path)
@@ -123,8 +123,8 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
                 f"{info.crc32:08x}"
             )
         check_header(path, SNAPSHOT_ID, refuse)
-        with closing(Examination(path, connect(path, "mode=ro&immutable=1"), SNAPSHOT_ID, refuse)) as examination:
-            head = _examine(examination)
+        with closing(IntegrityChecker(path, connect(path, "mode=ro&immutable=1"), SNAPSHOT_ID, refuse)) as checker:
+            head = _check_integrity(checker)
     except (sqlite3.Error, UnicodeDecodeError) as error:  # UnicodeDecodeError: SQLite's message quotes damaged bytes
         raise refuse(f"SQLite cannot read it ({error})") from error
     except OSError as error:
@@ -148,7 +148,7 @@ def edited(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[
     """
     try:
         with closing(connect(path, "mode=rw")) as copy:
-            head = change(_head_in(copy))
+            head = change(_read_head(copy))
             copy.execute("PRAGMA synchronous=FULL").fetchall()
             copy.execute("INSERT OR REPLACE INTO meta VALUES(?, ?, ?)", snapshot_row(head))
         size, checksum = _size_and_crc(path)
@@ -157,17 +157,17 @@ def edited(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[
     return head, SnapshotInfo(head.index, head.term, size, checksum)
 
 
-def _head_in(copy: sqlite3.Connection) -> SnapshotHead:
+def _read_head(copy: sqlite3.Connection) -> SnapshotHead:
     [(value,)] = copy.execute("SELECT value FROM meta WHERE key = 'snapshot'").fetchall()
     return read_snapshot_head(value)
 
 
-def _examine(examination: Examination) -> SnapshotHead:
-    form = examination.schema()
-    examination.meta_keys(_META_KEYS)
-    head = examination.meta("snapshot", read_snapshot_head)
-    examination.structure()
-    examination.tables(form, Reading())
+def _check_integrity(checker: IntegrityChecker) -> SnapshotHead:
+    form = checker.schema()
+    checker.check_meta_keys(_META_KEYS)
+    head = checker.meta("snapshot", read_snapshot_head)
+    checker.check_structure()
+    checker.tables(form, Reading())
     return head
 
 

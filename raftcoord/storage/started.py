@@ -19,7 +19,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.storage import known_members
 from raftcoord.storage.schema import sync_file
 
-_USE_THE_CLUSTER: Final = (
+_EXISTING_CLUSTER_ADVICE: Final = (
     "If other nodes of the cluster still run, connect the application with RAFTCOORD_URL. To manage them from this "
     "directory, copy the files cluster.yaml* from a node's directory into it, and run `raftcoord status`."
 )
@@ -34,7 +34,7 @@ def record(config: Config, names: Iterable[str]) -> None:
     """Record that the nodes ``names`` have data. Does nothing in a read-only directory."""
     if config.path is None or not config.path.is_file():
         return
-    missing = _lines(config, names) - _listed(config.path)
+    missing = _format_lines(config, names) - _read_list(config.path)
     with suppress(OSError):
         permissions.make_file(list_path(config.path))
         with list_path(config.path).open("a", encoding="utf-8") as file:
@@ -56,7 +56,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
         return
     if config.tls is None:
         check_no_leftovers(path)
-    beside, listed = path.parent / DATA, _listed(path)
+    beside, listed = path.parent / DATA, _read_list(path)
     with suppress(OSError):  # release 0.3 wrote an absolute data_dir, and an edited file is not corrected
         is_moved = path.name == "cluster.yaml" and config.data_dir.name == DATA and not config.data_dir.exists()
         if is_moved and (starts_all or len(config.nodes) == 1) and has_ledger(beside):
@@ -66,7 +66,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
                 "put the data back, or move that folder away"
             )
     has_any_run = any(line.startswith(f"{config.cluster} ") for line in listed)
-    if has_any_run if starts_all else _lines(config, (node.name for node in config.nodes)) <= listed:
+    if has_any_run if starts_all else _format_lines(config, (node.name for node in config.nodes)) <= listed:
         is_generated = generated_config.data_dir(path.read_text(encoding="utf-8", errors="replace")) is not None
         raise missing_data(config, list_path(path), *[path] * is_generated)
 
@@ -94,7 +94,8 @@ def leftovers_error(found: Sequence[Path]) -> ConfigError:
     """Return the error for a new ledger next to the files ``found``."""
     return ConfigError(
         f"{found[0]} belongs to a cluster with nodes on other machines, and a second ledger must not use it. Nothing "
-        f"was changed. {_USE_THE_CLUSTER} To create an unrelated cluster, move {' and '.join(map(str, found))} away"
+        f"was changed. {_EXISTING_CLUSTER_ADVICE} To create an unrelated cluster, move {' and '.join(map(str, found))} "
+        "away"
     )
 
 
@@ -108,8 +109,8 @@ def missing_data(config: Config, *to_delete: Path) -> ConfigError:
     if known_members.is_grown(config):
         return ConfigError(
             f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "
-            f"started. Mount the data or move it back. {_USE_THE_CLUSTER} If all nodes have lost their data, run "
-            "`raftcoord restore FILE`"
+            f"started. Mount the data or move it back. {_EXISTING_CLUSTER_ADVICE} If all nodes have lost their data, "
+            "run `raftcoord restore FILE`"
         )
     return ConfigError(
         f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "
@@ -119,11 +120,11 @@ def missing_data(config: Config, *to_delete: Path) -> ConfigError:
     )
 
 
-def _lines(config: Config, names: Iterable[str]) -> set[str]:
+def _format_lines(config: Config, names: Iterable[str]) -> set[str]:
     return {f"{config.cluster} {name}" for name in names}
 
 
-def _listed(config_path: Path) -> set[str]:
+def _read_list(config_path: Path) -> set[str]:
     try:
         return set(list_path(config_path).read_text(encoding="utf-8", errors="replace").splitlines())
     except OSError:

@@ -33,12 +33,12 @@ from raftcoord.storage.directory import check_room
 from raftcoord.storage.errors import primary_code
 from raftcoord.storage.schema import PAGE_BYTES, connect
 
-PAST_ROWS_MAX: Final = 250
+TRACE_ROWS_MAX: Final = 250
 """Maximum rows read from past.db for one transaction, which takes 0.1 s.
 
 A transaction that runs for days has a few dozen.
 """
-UNSEEN_MAX: Final = 64
+GAPS_MAX: Final = 64
 """Maximum number of history gaps to report; the newest are kept. A node in a restart loop has many."""
 
 
@@ -48,16 +48,16 @@ PAST_FILE: Final = "past.db"
 KEY_BYTES: Final = 16
 
 _FORMAT: Final = 1
-_PAUSE_S: Final = 60.0
+_ERROR_BACKOFF_S: Final = 60.0
 """Backoff after an error (s), because an immediate retry cannot succeed on a full disk."""
 
 _WAL_BYTES: Final = limits.PAST_MIB_MIN << 19
 """Room for the write-ahead log. SQLite empties it at 4 MiB, and one write may add as much again."""
 
-_LOOK_EVERY: Final = 16
+_WRITES_PER_SPACE_CHECK: Final = 16
 """Writes between two checks of the free space."""
 
-_FORGETS_MAX: Final = 4
+_EVICTION_ROUNDS_MAX: Final = 4
 """Maximum rounds of deleting old rows for one write. If that frees too little, the disk itself is full."""
 
 _SCHEMA: Final = (
@@ -69,22 +69,22 @@ _SCHEMA: Final = (
 """The past.db schema. ``before_ms`` is the end time of the previous row."""
 
 _INSERT: Final = "INSERT INTO seen(before_ms, from_ms, until_ms, crc, keys, steps) VALUES(?, ?, ?, ?, ?, ?)"
-_FORGET: Final = "DELETE FROM seen WHERE id <= (SELECT min(id) + (max(id) - min(id)) / 32 FROM seen)"
-_LAST: Final = "SELECT until_ms FROM seen ORDER BY id DESC LIMIT 1"
-_FIRST: Final = "SELECT from_ms FROM seen ORDER BY id LIMIT 1"
-_FIND: Final = "SELECT crc, steps FROM seen WHERE instr(keys, ?) ORDER BY id DESC LIMIT ?"
-_UNSEEN: Final = "SELECT before_ms, from_ms FROM seen WHERE before_ms < from_ms ORDER BY id DESC LIMIT ?"
-_DAMAGED: Final = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
+_DELETE_OLDEST: Final = "DELETE FROM seen WHERE id <= (SELECT min(id) + (max(id) - min(id)) / 32 FROM seen)"
+_SELECT_END: Final = "SELECT until_ms FROM seen ORDER BY id DESC LIMIT 1"
+_SELECT_START: Final = "SELECT from_ms FROM seen ORDER BY id LIMIT 1"
+_SELECT_STEPS: Final = "SELECT crc, steps FROM seen WHERE instr(keys, ?) ORDER BY id DESC LIMIT ?"
+_SELECT_GAPS: Final = "SELECT before_ms, from_ms FROM seen WHERE before_ms < from_ms ORDER BY id DESC LIMIT ?"
+_CORRUPTION_CODES: Final = {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB, sqlite3.SQLITE_ERROR}
 
 
-class UnseenSpan(NamedTuple):
+class HistoryGap(NamedTuple):
     """A period (Unix time, ms) whose events are missing."""
 
     from_ms: int
     until_ms: int
 
 
-class SeenSteps(NamedTuple):
+class StoredSteps(NamedTuple):
     """Events found in past.db, in order.
 
     Events before ``since_ms`` may have been deleted. ``unseen`` lists the most recent gaps.
@@ -92,7 +92,7 @@ class SeenSteps(NamedTuple):
 
     steps: list[Any]
     since_ms: int
-    unseen: list[UnseenSpan]
+    unseen: list[HistoryGap]
 
 
 class TraceStore:
@@ -118,19 +118,19 @@ class TraceStore:
         Keys have KEY_BYTES; values are any that msgpack can encode.
         """
         packed = msgpack.packb(steps)
-        self._do(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
-        self.lose(until_ms)
+        self._run_guarded(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
+        self.skip_until(until_ms)
 
-    def lose(self, until_ms: int) -> None:
+    def skip_until(self, until_ms: int) -> None:
         """Skip the events since the last write."""
         self._from_ms = until_ms
 
-    def find(self, key: bytes) -> SeenSteps | None:
-        """Return the events under ``key``, from the newest PAST_ROWS_MAX rows that have it, or None if the file cannot
+    def find(self, key: bytes) -> StoredSteps | None:
+        """Return the events under ``key``, from the newest TRACE_ROWS_MAX rows that have it, or None if the file cannot
         be read.
         """
-        found: list[SeenSteps] = []
-        self._do(lambda connection: found.append(_read(connection, key, self._before_ms)))
+        found: list[StoredSteps] = []
+        self._run_guarded(lambda connection: found.append(_read(connection, key, self._before_ms)))
         return found[0] if found else None
 
     def close(self) -> None:
@@ -139,23 +139,23 @@ class TraceStore:
                 self._connection.close()
             self._connection = None
 
-    def _do(self, work: Callable[[sqlite3.Connection], object]) -> None:
+    def _run_guarded(self, work: Callable[[sqlite3.Connection], object]) -> None:
         if time.monotonic() < self._paused_until:
             return
         try:
             if self._connection is None:
-                self._connection = _opened(self._path, self._pages_max)
-                self._before_ms = _number(self._connection, _LAST, self._from_ms)
+                self._connection = _open_database(self._path, self._pages_max)
+                self._before_ms = _query_int(self._connection, _SELECT_END, self._from_ms)
             work(self._connection)
         except _DamagedTraceStore as error:
             self._replace_file(str(error))
         except sqlite3.Error as error:
-            if primary_code(error) in _DAMAGED:
+            if primary_code(error) in _CORRUPTION_CODES:
                 self._replace_file(str(error))
             else:
-                self._pause(error)
+                self._back_off(error)
         except (StorageError, OSError) as error:
-            self._pause(error)
+            self._back_off(error)
 
     def _replace_file(self, why: str) -> None:
         log.warning("%s is damaged (%s) and is replaced by an empty one: txn why loses its history", self._path, why)
@@ -164,26 +164,26 @@ class TraceStore:
             for side in ("-wal", "-shm", "-journal", ""):
                 self._path.with_name(f"{PAST_FILE}{side}").unlink(missing_ok=True)
         except OSError as error:
-            self._pause(error)
+            self._back_off(error)
 
-    def _pause(self, error: Exception) -> None:
-        log.warning("the history for txn why is not written for %d s: %s: %s", _PAUSE_S, self._path, error)
+    def _back_off(self, error: Exception) -> None:
+        log.warning("the history for txn why is not written for %d s: %s: %s", _ERROR_BACKOFF_S, self._path, error)
         self.close()
-        self._paused_until = time.monotonic() + _PAUSE_S
+        self._paused_until = time.monotonic() + _ERROR_BACKOFF_S
 
-    def _store(self, connection: sqlite3.Connection, until_ms: int, *said: object) -> None:
-        if self._writes % _LOOK_EVERY == 0:
+    def _store(self, connection: sqlite3.Connection, until_ms: int, *columns: object) -> None:
+        if self._writes % _WRITES_PER_SPACE_CHECK == 0:
             check_room(self._path.parent, 0, PAST_FILE)
         self._writes += 1
-        row = (self._before_ms, self._from_ms, until_ms, *said)
-        for _ in range(_FORGETS_MAX):
+        row = (self._before_ms, self._from_ms, until_ms, *columns)
+        for _ in range(_EVICTION_ROUNDS_MAX):
             try:
                 connection.execute(_INSERT, row)
                 break
             except sqlite3.OperationalError as error:
                 if primary_code(error) != sqlite3.SQLITE_FULL:
                     raise
-                connection.execute(_FORGET)  # most likely the file has reached its maximum size
+                connection.execute(_DELETE_OLDEST)  # most likely the file has reached its maximum size
         else:
             connection.execute(_INSERT, row)
         self._before_ms = until_ms
@@ -193,7 +193,7 @@ class _DamagedTraceStore(Exception):
     """past.db is corrupt."""
 
 
-def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
+def _open_database(path: Path, pages_max: int) -> sqlite3.Connection:
     """Return a connection to the file, which is created if it is missing."""
     permissions.make_file(path)
     connection = connect(path, "mode=rw", wait_s=0)
@@ -202,8 +202,8 @@ def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
         alone = ("locking_mode=EXCLUSIVE", f"page_size={PAGE_BYTES}", "journal_mode=WAL", "synchronous=OFF")
         for pragma in (*alone, f"max_page_count={pages_max}", "secure_delete=OFF"):
             connection.execute(f"PRAGMA {pragma}").fetchall()
-        form = _number(connection, "PRAGMA user_version")
-        if form == 0 and not _number(connection, "SELECT count(*) FROM sqlite_schema"):
+        form = _query_int(connection, "PRAGMA user_version")
+        if form == 0 and not _query_int(connection, "SELECT count(*) FROM sqlite_schema"):
             with connection:
                 connection.execute("BEGIN")
                 for statement in _SCHEMA:
@@ -218,17 +218,17 @@ def _opened(path: Path, pages_max: int) -> sqlite3.Connection:
     return connection
 
 
-def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> SeenSteps:
+def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> StoredSteps:
     """Read the events for ``key``. If the file has no rows, the history is taken to start at ``began_ms``."""
     steps: list[Any] = []
-    for crc, packed in reversed(connection.execute(_FIND, (key, PAST_ROWS_MAX)).fetchall()):
+    for crc, packed in reversed(connection.execute(_SELECT_STEPS, (key, TRACE_ROWS_MAX)).fetchall()):
         if crc32(packed) != crc:
             raise _DamagedTraceStore("a checksum is wrong")
         steps += msgpack.unpackb(packed).get(key, ())
-    unseen = [UnseenSpan(*span) for span in connection.execute(_UNSEEN, (UNSEEN_MAX,))]
-    return SeenSteps(steps, _number(connection, _FIRST, began_ms), unseen[::-1])
+    unseen = [HistoryGap(*span) for span in connection.execute(_SELECT_GAPS, (GAPS_MAX,))]
+    return StoredSteps(steps, _query_int(connection, _SELECT_START, began_ms), unseen[::-1])
 
 
-def _number(connection: sqlite3.Connection, sql: str, default: int = 0) -> int:
+def _query_int(connection: sqlite3.Connection, sql: str, default: int = 0) -> int:
     found = connection.execute(sql).fetchone()
     return default if found is None else int(found[0])

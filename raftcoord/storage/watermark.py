@@ -27,8 +27,8 @@ from raftcoord.storage.schema import sync_file
 MARK_FILE: Final = "node.mark"
 UNFINISHED_MARK: Final = "node.mark.new"
 
-_REACH: Final = struct.Struct(">QQ")
-_SEALED: Final = struct.Struct(">QQI")
+_POSITION: Final = struct.Struct(">QQ")
+_POSITION_WITH_CRC: Final = struct.Struct(">QQI")
 
 
 class Reach(NamedTuple):
@@ -48,16 +48,16 @@ def read_mark(directory: Path) -> Reach | None:
         raw = (directory / MARK_FILE).read_bytes()
     except FileNotFoundError:
         return None
-    if len(raw) != _SEALED.size:
-        raise ValueError(f"{len(raw)} bytes instead of {_SEALED.size}")
-    writes, last, crc = _SEALED.unpack(raw)
-    if crc32(raw[: _REACH.size]) != crc:
+    if len(raw) != _POSITION_WITH_CRC.size:
+        raise ValueError(f"{len(raw)} bytes instead of {_POSITION_WITH_CRC.size}")
+    writes, last, crc = _POSITION_WITH_CRC.unpack(raw)
+    if crc32(raw[: _POSITION.size]) != crc:
         raise ValueError("a wrong checksum")
     return Reach(writes, last)
 
 
-def _sealed(reach: Reach) -> bytes:
-    return _SEALED.pack(*reach, crc32(_REACH.pack(*reach)))
+def _sealed(position: Reach) -> bytes:
+    return _POSITION_WITH_CRC.pack(*position, crc32(_POSITION.pack(*position)))
 
 
 def create_mark(directory: Path) -> None:
@@ -76,9 +76,9 @@ class Watermark:
         """Open the existing file."""
         self._descriptor = os.open(directory / MARK_FILE, os.O_RDWR | os.O_CLOEXEC)
 
-    def set(self, reach: Reach) -> None:
-        """Record that everything up to ``reach`` is synced."""
-        if os.pwrite(self._descriptor, _sealed(reach), 0) != _SEALED.size:
+    def set(self, position: Reach) -> None:
+        """Record that everything up to ``position`` is synced."""
+        if os.pwrite(self._descriptor, _sealed(position), 0) != _POSITION_WITH_CRC.size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), MARK_FILE)
 
     def sync(self) -> None:

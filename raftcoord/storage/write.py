@@ -14,7 +14,7 @@ from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import NO_CHANGES, Changes, TableChange
 from raftcoord.errors import check
 from raftcoord.storage.journal import HardState
-from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeState, epoch_of
+from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeState, get_epoch
 
 
 class Write(NamedTuple):
@@ -96,8 +96,8 @@ def state_after(w: Write, old: NodeState, extent: Extent) -> NodeState:
         if table.name in w.changes:
             table.check_change(old.fields, w.changes[table.name])
     peers = old.peers if w.peers is None else {**old.peers, **w.peers}
-    rows = own_rows_in(w)
-    epochs = {**old.epochs, **{name: epoch_of(name, value) for name, value in rows.items()}} if rows else old.epochs
+    rows = collect_own_rows(w)
+    epochs = {**old.epochs, **{name: get_epoch(name, value) for name, value in rows.items()}} if rows else old.epochs
     fields = fields_after(w.changes, old.fields)
     return old._replace(
         first=extent.first,
@@ -109,19 +109,19 @@ def state_after(w: Write, old: NodeState, extent: Extent) -> NodeState:
     )
 
 
-def own_rows_in(w: Write) -> dict[str, Any]:
+def collect_own_rows(w: Write) -> dict[str, Any]:
     """Return the values that ``w`` stores in their own meta rows, keyed by row name."""
     rows = {JOINED: w.joined} if w.joined is not None else {}
     for change in w.changes.values():
-        rows.update({name: value for name, value in _fields_of(change).items() if name in OWN_ROWS})
+        rows.update({name: value for name, value in _collect_fields(change).items() if name in OWN_ROWS})
     return rows
 
 
 def fields_after(changes: Changes, old: Mapping[str, Any]) -> Mapping[str, Any]:
     """Return the fields ``old`` with ``changes`` applied."""
-    new = {name: value for change in changes.values() for name, value in _fields_of(change).items() if name in old}
+    new = {name: value for change in changes.values() for name, value in _collect_fields(change).items() if name in old}
     return {**old, **new} if new else old
 
 
-def _fields_of(change: TableChange) -> dict[str, Any]:
-    return change.fields if change.before is None else {**_fields_of(change.before), **change.fields}
+def _collect_fields(change: TableChange) -> dict[str, Any]:
+    return change.fields if change.before is None else {**_collect_fields(change.before), **change.fields}

@@ -34,7 +34,7 @@ Plant = Callable[[], AbstractContextManager[Any]]
 SyncObj = library.SyncObj
 
 
-def _check_called_alike(before: Any, instead: Any, name: str) -> None:
+def _check_signature(before: Any, instead: Any, name: str) -> None:
     """Check that a replacement accepts the arguments of ``before``. A mismatch would cause a false failure."""
     if not (inspect.isfunction(before) and inspect.isfunction(instead)):
         return
@@ -57,7 +57,7 @@ def replacing(*replaced: tuple[Any, str, Any]) -> Plant:
         with ExitStack() as stack:
             for where, name, instead in replaced:
                 assert hasattr(where, name), f"{name} is gone from {where}: this plant removes nothing"
-                _check_called_alike(getattr(where, name), instead, name)
+                _check_signature(getattr(where, name), instead, name)
                 stack.enter_context(mock.patch.object(where, name, instead))
             yield
 
@@ -107,7 +107,7 @@ h1_every_append_truncates = replacing(
 
 def _acknowledged_backwards(self: Any, node: Any, message: Any) -> None:
     if message["term"] > self.term:
-        self._newer_term(message["term"])
+        self._adopt_term(message["term"])
     if message["term"] == self.term and self.is_leader:
         pysyncobj_receives(self, node, message)
         self._send_now = True
@@ -142,15 +142,15 @@ h4_commit_up_to_the_last_index = replacing((PatchedRaft, "_verified", _verified_
 def _installed_empty(self: Any, came: Any, error: Any, reply: Callable[[Any], None]) -> None:
     info, _, _ = self._complete
     if not isinstance(came, CorruptionError):
-        _installed(self, came, error, reply)
+        _finish_install(self, came, error, reply)
         return
     self._end()
     self._group().installed(Ledger(), info.index, info.term)
     reply(True)
 
 
-_installed = SnapshotInstaller._installed
-h5_an_unreadable_copy_is_ignored = replacing((SnapshotInstaller, "_installed", _installed_empty))
+_finish_install = SnapshotInstaller._finish_install
+h5_an_unreadable_copy_is_ignored = replacing((SnapshotInstaller, "_finish_install", _installed_empty))
 
 
 # -- H6: no sync ------------------------------------------------------------------------------------------------------
@@ -166,7 +166,7 @@ _write = NodeDb.write
 def _empty_and_add_again(self: Any, w: Write) -> None:
     """PySyncObj's compaction: clear the journal, then add what is to stay."""
     if w.drop_log_before is not None:
-        first, *keep = [row for row in self._log() if row.index >= w.drop_log_before]
+        first, *keep = [row for row in self._load_log() if row.index >= w.drop_log_before]
         self._journal.append(first.index + 1, None, [])
         self._journal.append(None, None, keep)
     _write(self, w)
@@ -175,20 +175,20 @@ def _empty_and_add_again(self: Any, w: Write) -> None:
 h7_compaction_empties_and_adds_again = replacing((NodeDb, "write", _empty_and_add_again))
 
 
-def _whatever_is_there(self: Any, written: bytes, head: Any) -> bytes:
+def _read_body_unchecked(self: Any, written: bytes, head: Any) -> bytes:
     """Return the body of a batch, torn or damaged."""
     content = b"".join(written[at : at + segment.SECTOR - 1] for at in range(0, len(written), segment.SECTOR))
-    return content[segment._SEALED.size :][: head.length]
+    return content[segment._HEAD_WITH_CRC.size :][: head.length]
 
 
-h7_no_checksum = replacing((segment.Segment, "_body", _whatever_is_there))
+h7_no_checksum = replacing((segment.Segment, "_body", _read_body_unchecked))
 
 
 # -- H8: pickle -------------------------------------------------------------------------------------------------------
 
 h8_pickle_in_the_engine = replacing((library._module, "pickle", pickle))
 h8_whatever_comes_over_the_wire = replacing(
-    (wire, "_checked", lambda name, field, value: value), (wire, "_check_sequence", lambda message: None)
+    (wire, "_validate_field", lambda name, field, value: value), (wire, "_check_sequence", lambda message: None)
 )
 
 
@@ -258,7 +258,7 @@ h15_admin_messages_pass = replacing((wire, "decode", lambda row: {"type": row[0]
 # -- H16: a wiped node votes again ------------------------------------------------------------------------------------
 
 
-def _believing(self: Any, said: Any) -> None:
+def _accept_any_identity(self: Any, said: Any) -> None:
     """Record new identities, as founding requires, but reject no peer."""
     with contextlib.suppress(ConfigError, Unavailable):
         _judge(self, said)
@@ -267,7 +267,7 @@ def _believing(self: Any, said: Any) -> None:
 
 
 h16_a_name_alone_is_believed = replacing(
-    (Identities, "check", _believing),
+    (Identities, "check", _accept_any_identity),
     (Identities, "know_each_other", lambda self, said, told: True),
     (Identities, "id_of", lambda self, name, identity: int(name[1:])),
 )
@@ -277,7 +277,7 @@ h16_a_wiped_node_is_taken_for_the_old_one = both(h16_a_name_alone_is_believed, h
 
 def _used_at_once(self: Any, said: Any) -> None:
     _judge(self, said)
-    self.saved(self.unsaved)
+    self.mark_saved(self.unsaved)
 
 
 _judge = Identities.check

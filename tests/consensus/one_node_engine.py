@@ -58,7 +58,7 @@ class OneNodeEngine:
         self.behind: set[int] = set()
         self._in_force = CurrentMembers(None, 1)
 
-    def resign(self, now: float, told: Collection[int]) -> bool:
+    def resign(self, now: float, notified: Collection[int]) -> bool:
         return False
 
     def follow(self, in_force: CurrentMembers) -> None:
@@ -110,7 +110,7 @@ class OneNodeEngine:
 
     def measured(self, node: int, round_trip_s: float) -> None: ...
 
-    def wait_a_while(self) -> None: ...
+    def delay_first_election(self) -> None: ...
 
     def connected(self, node: int, now: float) -> None: ...
 

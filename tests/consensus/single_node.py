@@ -11,7 +11,7 @@ from raftcoord.core.tables.decisions import Decide
 from raftcoord.storage.records import Entry
 from raftcoord.storage.write import Write
 from raftcoord.types import TxId, Verdict
-from tests.consensus.world import ANCHOR, Clocked
+from tests.consensus.world import ANCHOR, ManualClockEngine
 
 
 def settle(one: Group, now: float) -> list[Write]:
@@ -32,13 +32,13 @@ def settle(one: Group, now: float) -> list[Write]:
             return stores
 
 
-def a_decide(number: int = 0, reason: str = "") -> Decide:
+def make_decide(number: int = 0, reason: str = "") -> Decide:
     return Decide(TxId.new(1_700_000_000_000, number.to_bytes(10, "big")), Verdict.COMMIT, (), reason, "", 0)
 
 
-def a_node(*entries: Entry, term: int = 1, peers: int = 2) -> Clocked:
+def make_follower(*entries: Entry, term: int = 1, peers: int = 2) -> ManualClockEngine:
     """Return a follower with these entries behind the anchor, all on disk; peers 2, 3, ... are connected."""
-    raft = Clocked(StoredLog([ANCHOR, *entries], term, None, 1), random.Random(0), 1 + peers)
+    raft = ManualClockEngine(StoredLog([ANCHOR, *entries], term, None, 1), random.Random(0), 1 + peers)
     for peer in raft._nodes:
         raft.connected(peer)
     return raft
@@ -50,7 +50,7 @@ class Node:
     def __init__(self, terms: list[int] | None = None, term: int = 1, vote: int | None = None, size: int = 3) -> None:
         self.now = 100.0
         stored = StoredLog([ANCHOR, *entries(2, *(terms or []))], term, vote, 1)
-        self.raft = Clocked(stored, random.Random(1), size, self.now)
+        self.raft = ManualClockEngine(stored, random.Random(1), size, self.now)
         self.log = self.raft.log
         for peer in range(2, size + 1):
             self.raft.connected(peer)

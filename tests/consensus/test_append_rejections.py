@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from tests.consensus.single_node import a_node
-from tests.consensus.world import TIMING, Clocked
+from tests.consensus.single_node import make_follower
+from tests.consensus.world import TIMING, ManualClockEngine
 
 
-def a_leader(*terms: int, term: int) -> Clocked:
+def make_leader(*terms: int, term: int) -> ManualClockEngine:
     """Return the leader of three in ``term`` whose log has an entry of each of these terms, from index 2 on."""
-    node = a_node(*[(b"\x00x", index, at) for index, at in enumerate(terms, 2)], term=term - 1)
+    node = make_follower(*[(b"\x00x", index, at) for index, at in enumerate(terms, 2)], term=term - 1)
     node.connected(2)
     node._start_election()
     node.receive(2, {"type": "response_vote", "term": term})
@@ -24,7 +24,7 @@ def refusal(following: int, term: int) -> dict[str, Any]:
     return {"type": "next_node_idx", "term": term, "next_node_idx": following, "reset": True, "success": False}
 
 
-def sent_to(node: Clocked, peer: int) -> list[int]:
+def sent_to(node: ManualClockEngine, peer: int) -> list[int]:
     """Return the prevLogIdx of each batch of entries sent to the peer."""
     node.tick()
     return [message["prevLogIdx"] for to, message in node.take_messages() if to == peer]
@@ -32,7 +32,7 @@ def sent_to(node: Clocked, peer: int) -> list[int]:
 
 def test_later_rejection_does_not_undo_backtracking() -> None:
     """Found by the simulator: each round ended where it had begun, and the follower never caught up."""
-    leader = a_leader(1, 1, 1, 1, term=3)
+    leader = make_leader(1, 1, 1, 1, term=3)
     for following in (
         3,
         5,
@@ -45,7 +45,7 @@ def test_later_rejection_does_not_undo_backtracking() -> None:
 
 def test_rejection_never_advances_next_index() -> None:
     """Found by the simulator: nextIndex oscillated indefinitely where a snapshot was needed."""
-    leader = a_leader(1, 1, 1, 1, term=3)
+    leader = make_leader(1, 1, 1, 1, term=3)
     leader.log.deleteEntriesTo(2)
     first = leader.log.first_index
     for following in (first, first + 1, first + 1):
@@ -56,7 +56,7 @@ def test_rejection_never_advances_next_index() -> None:
 
 
 def test_replication_resumes_after_installed_snapshot() -> None:
-    follower = a_node((b"\x00x", 2, 1), term=3)
+    follower = make_follower((b"\x00x", 2, 1), term=3)
     follower.connected(2)
     follower.installed(9, 1)
     before_the_copy = {"prevLogIdx": 4, "prevLogTerm": 1, "commit_index": 9, "entries": []}
@@ -67,7 +67,7 @@ def test_replication_resumes_after_installed_snapshot() -> None:
 
 def test_replaced_entries_are_not_acked_to_old_leader() -> None:
     """Messages from both leaders arrive before the sync that releases the acknowledgements."""
-    follower = a_node((b"\x00x", 2, 1), term=3)
+    follower = make_follower((b"\x00x", 2, 1), term=3)
     after = {"prevLogIdx": 2, "prevLogTerm": 1, "commit_index": 2}
     for leader, term in ((2, 3), (3, 4)):
         follower.connected(leader)

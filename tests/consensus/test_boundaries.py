@@ -32,7 +32,7 @@ MAJORITIES = pytest.mark.parametrize(
 """Replies that leave node 1 one short of a majority. Node 3 completes it."""
 
 
-def overdue(members: CurrentMembers = VOTER, committed: int = 1) -> PatchedRaft:
+def make_timed_out_node(members: CurrentMembers = VOTER, committed: int = 1) -> PatchedRaft:
     """Return node 1 after its election timeout. Its last entry, at index 2, holds ``members``."""
     stored = StoredLog([ANCHOR, Entry(MEMBERS, 2, TERM)], TERM, 2, committed)
     raft = PatchedRaft(identity(1), stored, TIMING, random.Random(1), 0.0, NodeBounds())
@@ -67,9 +67,9 @@ def append(raft: PatchedRaft, term: int) -> None:
     raft.receive(2, {**message, "prevLogIdx": last, "prevLogTerm": raft.log.term_at(last)}, NOW)
 
 
-def elected(members: CurrentMembers) -> PatchedRaft:
+def make_leader(members: CurrentMembers) -> PatchedRaft:
     """Return node 1 as the leader. It has synced the first entry of its term, at index 3."""
-    raft = overdue(members)
+    raft = make_timed_out_node(members)
     grant_pre_votes(raft, 2, 3)
     grant_votes(raft, 2, 3)
     raft.step(NOW, ())
@@ -79,7 +79,7 @@ def elected(members: CurrentMembers) -> PatchedRaft:
 
 @MAJORITIES
 def test_election_needs_majority_of_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
-    raft = overdue(members)
+    raft = make_timed_out_node(members)
     grant_pre_votes(raft, *too_few)
     assert raft.term == TERM
     grant_pre_votes(raft, 3)
@@ -91,7 +91,7 @@ def test_election_needs_majority_of_current_voters(members: CurrentMembers, too_
 
 @MAJORITIES
 def test_commit_needs_majority_of_current_voters(members: CurrentMembers, too_few: list[int]) -> None:
-    raft = elected(members)
+    raft = make_leader(members)
     acknowledge(raft, 3, *too_few)
     assert (raft.commit_index, raft.is_leader) == (1, True)
     acknowledge(raft, 3, 3)
@@ -99,7 +99,7 @@ def test_commit_needs_majority_of_current_voters(members: CurrentMembers, too_fe
 
 
 def test_old_term_entry_commits_only_with_current_one() -> None:
-    raft = elected(VOTER)
+    raft = make_leader(VOTER)
     acknowledge(raft, 2, 2, 3)
     assert raft.commit_index == 1
     acknowledge(raft, 3, 2)
@@ -107,18 +107,18 @@ def test_old_term_entry_commits_only_with_current_one() -> None:
 
 
 def test_removed_node_campaigns_until_removal_commits() -> None:
-    assert overdue(REMOVED, committed=1).take_messages()
-    assert not overdue(REMOVED, committed=2).take_messages()
+    assert make_timed_out_node(REMOVED, committed=1).take_messages()
+    assert not make_timed_out_node(REMOVED, committed=2).take_messages()
 
 
 def test_node_does_not_campaign_on_reported_membership() -> None:
-    assert overdue(VOTER).take_messages()
-    assert not overdue(VOTER._replace(from_peer=True)).take_messages()
+    assert make_timed_out_node(VOTER).take_messages()
+    assert not make_timed_out_node(VOTER._replace(from_peer=True)).take_messages()
 
 
 @pytest.mark.parametrize(("term", "wins"), [(TERM, False), (TERM + 1, True), (TERM + 2, False)])
 def test_late_vote_counts_only_in_its_term(term: int, wins: bool) -> None:
-    raft = overdue()
+    raft = make_timed_out_node()
     grant_pre_votes(raft, 2)
     raft.tick(2 * NOW)
     grant_votes(raft, 2, term=term, now=2 * NOW)
@@ -127,7 +127,7 @@ def test_late_vote_counts_only_in_its_term(term: int, wins: bool) -> None:
 
 @pytest.mark.parametrize(("timeouts", "granted"), [(0.99, False), (1.01, True)])
 def test_heartbeat_blocks_votes_for_election_timeout(timeouts: float, granted: bool) -> None:
-    raft = overdue()
+    raft = make_timed_out_node()
     append(raft, TERM)
     request, now = {"term": TERM + 1, "last_log_term": TERM, "last_log_index": 3}, NOW + timeouts * TIMING.election_min
     raft.receive(3, {"type": "pre_vote", **request}, now)
@@ -138,7 +138,7 @@ def test_heartbeat_blocks_votes_for_election_timeout(timeouts: float, granted: b
 
 @pytest.mark.parametrize(("term", "expected"), [(TERM - 1, (TERM, 2)), (TERM, (TERM, 2)), (TERM + 1, (TERM + 1, None))])
 def test_snapshot_of_newer_term_raises_term(term: int, expected: tuple[int, int | None]) -> None:
-    raft = overdue()
+    raft = make_timed_out_node()
     raft.installed(10, term)
     assert (raft.term, raft.vote) == expected
     append(raft, raft.term - 1)

@@ -19,14 +19,14 @@ ROOM = Path(inspect.getsourcefile(library) or "").parent
 SOURCE = "\n".join(path.read_text(encoding="utf-8") for path in sorted(ROOM.glob("*.py")) if path.name != "library.py")
 
 
-def a_syncobj() -> object:
+def make_syncobj() -> object:
     """Return a bare SyncObj of three nodes, which runs nothing."""
     settings = library.SyncObjConf(autoTick=False)
     settings.journalFile = []
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(library._module, "createJournal", lambda _: Journal())
         return library.SyncObj(
-            library.Node(1), [library.Node(2), library.Node(3)], settings, transport=Ready(None, None, ())
+            library.Node(1), [library.Node(2), library.Node(3)], settings, transport=StubTransport(None, None, ())
         )
 
 
@@ -46,7 +46,7 @@ class Journal(list[tuple[bytes, int, int]]):
         return 1
 
 
-class Ready(library.Transport):  # type: ignore[misc]
+class StubTransport(library.Transport):  # type: ignore[misc]
     """A stub transport."""
 
 
@@ -56,7 +56,7 @@ def test_pysyncobj_version_is_pinned() -> None:
 
 @pytest.mark.parametrize("name", library.INTERNALS)
 def test_private_attribute_exists(name: str) -> None:
-    assert name in vars(a_syncobj())
+    assert name in vars(make_syncobj())
 
 
 @pytest.mark.parametrize("name", library.METHODS)

@@ -29,7 +29,7 @@ from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import State
 from tests.consensus.cluster import HeldRunner
 from tests.consensus.one_node_engine import OneNodeEngine
-from tests.consensus.single_node import a_decide, settle
+from tests.consensus.single_node import make_decide, settle
 from tests.consensus.world import ANCHOR, TIMING, founding, identity
 from tests.support.paths import ROOT
 from tests.support.until import async_until
@@ -37,7 +37,7 @@ from tests.support.until import async_until
 ROOM = ROOT / "raftcoord" / "consensus"
 
 
-def a_group_alone(now: float = 0.0) -> Group:
+def make_single_node_group(now: float = 0.0) -> Group:
     """Return a group that runs on the single-node engine."""
     engine: Engine = OneNodeEngine(identity(1), StoredLog([ANCHOR], 0, None, 1), TIMING, random.Random(1), now)
     return Group(engine, Start(Ledger(), (1, 0), founding(1), from_peer=False), 7, now, NodeBounds())
@@ -68,8 +68,8 @@ def test_stub_engine_implements_engine_protocol() -> None:
 
 
 def test_stub_engine_commits_decision_after_sync() -> None:
-    one, answers = a_group_alone(), []
-    one.propose(a_decide(1), 9.0, answers.append)
+    one, answers = make_single_node_group(), []
+    one.propose(make_decide(1), 9.0, answers.append)
     one.barrier(9.0, answers.append)
     ready = one.step(1.0)
     assert ready.write is not None
@@ -80,11 +80,11 @@ def test_stub_engine_commits_decision_after_sync() -> None:
     result, reached = answers
     assert (result.state, result.first) == (State.COMMITTED, True)
     assert reached == (one.applied_term, one.applied_index) == (1, 2)
-    assert one.ledger.decision(a_decide(1).txid) is not None
+    assert one.ledger.decision(make_decide(1).txid) is not None
 
 
 def test_stub_engine_supports_membership_change() -> None:
-    one, answers = a_group_alone(), []
+    one, answers = make_single_node_group(), []
     confirmed = founding(1).confirmed()
     one.change_members(confirmed, 9.0, answers.append)
     assert one.members == confirmed, "it counts from when it is appended"
@@ -95,8 +95,8 @@ def test_stub_engine_supports_membership_change() -> None:
 
 
 def test_stub_engine_resumes_from_stored_log() -> None:
-    one = a_group_alone()
-    one.propose(a_decide(1), 9.0, lambda _: None)
+    one = make_single_node_group()
+    one.propose(make_decide(1), 9.0, lambda _: None)
     one.change_members(founding(1).confirmed(), 9.0, lambda _: None)
     entries = list(one.log.between(0, 1))
     for store in settle(one, 1.0):
@@ -105,7 +105,7 @@ def test_stub_engine_resumes_from_stored_log() -> None:
     again = Group(engine, Start(Ledger(), (1, 0), founding(1), from_peer=False), 8, 2.0, NodeBounds())
     assert again.members == founding(1).confirmed()
     settle(again, 2.0)
-    assert again.ledger.state(a_decide(1).txid) is State.COMMITTED
+    assert again.ledger.state(make_decide(1).txid) is State.COMMITTED
     kinds = [data[:1] for data, _, _ in again.log.between(1, again.log.last_index)]
     assert kinds == [MEMBERS, REGULAR]
 
@@ -113,7 +113,7 @@ def test_stub_engine_resumes_from_stored_log() -> None:
 # -- host -------------------------------------------------------------------------------------------------------------
 
 
-class Surroundings:
+class FakeHostEnvironment:
     """A fake disk, transport and owner for a Host. It counts commits and records callbacks."""
 
     congested: Collection[int] = ()
@@ -151,10 +151,10 @@ class Surroundings:
         self.error = error
 
 
-def with_a_host(test: Callable[[Host, Surroundings, HeldRunner], Any]) -> None:
+def run_with_host(test: Callable[[Host, FakeHostEnvironment, HeldRunner], Any]) -> None:
     async def run() -> None:
-        around, runner, now = Surroundings(), HeldRunner(), asyncio.get_running_loop().time()
-        host = Host(a_group_alone(now), around.write, around, around, runner, 0.01, Observers(lambda: 0.0))
+        around, runner, now = FakeHostEnvironment(), HeldRunner(), asyncio.get_running_loop().time()
+        host = Host(make_single_node_group(now), around.write, around, around, runner, 0.01, Observers(lambda: 0.0))
         host.start()
         await test(host, around, runner)
         host.stop()
@@ -163,20 +163,22 @@ def with_a_host(test: Callable[[Host, Surroundings, HeldRunner], Any]) -> None:
     asyncio.run(run())
 
 
-def decided(host: Host, number: int) -> list[Any]:
+def propose_decision(host: Host, number: int) -> list[Any]:
     """Propose a decision, and return the list that receives its result."""
     answers: list[Any] = []
-    host.group.propose(a_decide(number), asyncio.get_running_loop().time() + 30, answers.append)
+    host.group.propose(make_decide(number), asyncio.get_running_loop().time() + 30, answers.append)
     host.wake()
     return answers
 
 
 def test_idle_group_ticks_less_often() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
-    around, turns = Surroundings(), [0]
+    around, turns = FakeHostEnvironment(), [0]
     around.before_step = lambda now: turns.append(turns.pop() + 1)  # type: ignore[method-assign]
     loop.call_soon(
-        lambda: Host(a_group_alone(0.0), around.write, around, around, HeldRunner(), 0.01, Observers(loop.time)).start()
+        lambda: Host(
+            make_single_node_group(0.0), around.write, around, around, HeldRunner(), 0.01, Observers(loop.time)
+        ).start()
     )
     loop.run_until(1.0)  # the no-op of the new leader is stored
     begun = turns[0]
@@ -186,10 +188,10 @@ def test_idle_group_ticks_less_often() -> None:
 
 def test_stopped_host_sets_no_timer() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
-    around = Surroundings()
+    around = FakeHostEnvironment()
 
     def run() -> None:
-        host = Host(a_group_alone(0.0), around.write, around, around, HeldRunner(), 0.01, Observers(loop.time))
+        host = Host(make_single_node_group(0.0), around.write, around, around, HeldRunner(), 0.01, Observers(loop.time))
         host.start()
         host.wake()
         host.stop()
@@ -200,22 +202,22 @@ def test_stopped_host_sets_no_timer() -> None:
 
 
 def test_simultaneous_proposals_share_one_sync() -> None:
-    async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
-        answers = [decided(host, 1), decided(host, 2)]
+    async def test(host: Host, around: FakeHostEnvironment, runner: HeldRunner) -> None:
+        answers = [propose_decision(host, 1), propose_decision(host, 2)]
         await async_until(lambda: all(answers), "both answers")
         assert [answer.state for (answer,) in answers] == [State.COMMITTED] * 2
         assert around.commits == 1
         assert host.group.applied_index == 2
 
-    with_a_host(test)
+    run_with_host(test)
 
 
 def test_replies_and_later_proposals_wait_for_sync() -> None:
-    async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
+    async def test(host: Host, around: FakeHostEnvironment, runner: HeldRunner) -> None:
         runner.held = True
-        first = decided(host, 1)
+        first = propose_decision(host, 1)
         await async_until(lambda: runner.waiting, "the sync")
-        others = [decided(host, 2), decided(host, 3)]
+        others = [propose_decision(host, 2), propose_decision(host, 3)]
         await asyncio.sleep(0)
         assert [first, *others] == [[], [], []]
         runner.held = False
@@ -224,16 +226,16 @@ def test_replies_and_later_proposals_wait_for_sync() -> None:
         assert isinstance(first[0], DecideResult)
         assert around.commits == 2
 
-    with_a_host(test)
+    run_with_host(test)
 
 
 def test_failed_sync_halts_host_once() -> None:
-    async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
+    async def test(host: Host, around: FakeHostEnvironment, runner: HeldRunner) -> None:
         def fail(store: Write) -> None:
             raise OSError("the disk is gone")
 
         host._write = fail
-        answers = decided(host, 1)
+        answers = propose_decision(host, 1)
         await async_until(lambda: around.error is not None, "the halt")
         assert isinstance(around.error, OSError)
         assert not host.running
@@ -241,14 +243,14 @@ def test_failed_sync_halts_host_once() -> None:
         await asyncio.sleep(0)
         assert answers == [], "the owner answers them"
 
-    with_a_host(test)
+    run_with_host(test)
 
 
 def test_disk_job_runs_before_step() -> None:
-    async def test(host: Host, around: Surroundings, runner: HeldRunner) -> None:
+    async def test(host: Host, around: FakeHostEnvironment, runner: HeldRunner) -> None:
         done: list[Any] = []
         around.disk_jobs.append(DiskJob(lambda: "stored", lambda result, error: done.append((result, error))))
-        answers = decided(host, 1)
+        answers = propose_decision(host, 1)
         runner.held = True
         await async_until(lambda: runner.waiting, "the disk job")
         assert (answers, around.commits) == ([], 0)
@@ -257,7 +259,7 @@ def test_disk_job_runs_before_step() -> None:
         await async_until(lambda: answers, "the answer")
         assert done == [("stored", None)]
 
-    with_a_host(test)
+    run_with_host(test)
 
 
 # -- the line ---------------------------------------------------------------------------------------------------------

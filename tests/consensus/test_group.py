@@ -11,7 +11,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.consensus import engine, entries, group
-from raftcoord.consensus.engine import StoredLog, check_copy
+from raftcoord.consensus.engine import StoredLog, check_snapshot_position
 from raftcoord.consensus.group import Group, Start
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
@@ -23,25 +23,25 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, LocalProtocolError, NotKnown, Overloaded, RemoteProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.types import State, TxId, Verdict
-from tests.consensus.single_node import a_decide, settle
-from tests.consensus.world import ANCHOR, World, a_group, founding
+from tests.consensus.single_node import make_decide, settle
+from tests.consensus.world import ANCHOR, World, founding, make_group
 
 EMPTY = StoredLog([ANCHOR], 0, None, 1)
 
 
-def alone(bounds: NodeBounds = NodeBounds()) -> Group:
+def make_single_node(bounds: NodeBounds = NodeBounds()) -> Group:
     """Return a single-node group that has elected itself."""
     start = Start(Ledger(), (1, 0), founding(1), from_peer=False)
-    one = a_group(1, EMPTY, start, random.Random(1), 0.0, bounds=bounds)
+    one = make_group(1, EMPTY, start, random.Random(1), 0.0, bounds=bounds)
     settle(one, 1.0)
     assert one.raft.is_leader
     return one
 
 
-def alone_and_stored() -> Group:
+def make_stored_node() -> Group:
     """Return a single-node group that has just stored its ledger."""
-    one = alone()
-    one.propose(a_decide(99), 9.0, lambda _: None)
+    one = make_single_node()
+    one.propose(make_decide(99), 9.0, lambda _: None)
     settle(one, 1.0)
     assert one.ledger.changed_count == 0
     return one
@@ -56,13 +56,13 @@ def entries_of(one: Group) -> list[list[Any]]:
 
 
 def test_proposals_between_two_steps_share_entry() -> None:
-    one = alone()
+    one = make_single_node()
     answers: list[Any] = []
     for i in range(5):
-        one.propose(a_decide(i), 9.0, answers.append)
+        one.propose(make_decide(i), 9.0, answers.append)
     one.barrier(9.0, answers.append)
     settle(one, 1.0)
-    assert entries_of(one) == [[a_decide(i) for i in range(5)]]
+    assert entries_of(one) == [[make_decide(i) for i in range(5)]]
     assert [answer.first for answer in answers[:5]] == [True] * 5
     assert answers[5] == (one.applied_term, one.applied_index)
 
@@ -70,19 +70,19 @@ def test_proposals_between_two_steps_share_entry() -> None:
 @pytest.mark.parametrize(("count", "entries"), [(4, [4]), (5, [4, 1]), (8, [4, 4]), (9, [4, 4, 1])])
 def test_entry_command_limit_is_exact(count: int, entries: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_COMMANDS_MAX", 4)
-    one = alone()
+    one = make_single_node()
     for i in range(count):
-        one.propose(a_decide(i), 9.0, lambda _: None)
+        one.propose(make_decide(i), 9.0, lambda _: None)
     settle(one, 1.0)
     assert [len(entry) for entry in entries_of(one)] == entries
 
 
 @pytest.mark.parametrize(("more", "entries"), [(0, [2]), (-1, [1, 1])])
 def test_entry_size_limit_is_exact(more: int, entries: list[int], monkeypatch: pytest.MonkeyPatch) -> None:
-    first, second = a_decide(0), a_decide(1, reason="of another length")
+    first, second = make_decide(0), make_decide(1, reason="of another length")
     size = len(encode_command(first)) + len(encode_command(second))
     monkeypatch.setattr(limits, "ENTRY_BYTES_MAX", size + more)
-    one = alone()
+    one = make_single_node()
     one.propose(first, 9.0, lambda _: None)
     one.propose(second, 9.0, lambda _: None)
     settle(one, 1.0)
@@ -90,7 +90,7 @@ def test_entry_size_limit_is_exact(more: int, entries: list[int], monkeypatch: p
 
 
 def test_barrier_writes_entry_without_commands() -> None:
-    one = alone()
+    one = make_single_node()
     before = one.applied_index
     answers: list[Any] = []
     for _ in range(3):
@@ -104,16 +104,16 @@ def test_barrier_writes_entry_without_commands() -> None:
 
 
 def test_proposal_over_limit_is_overloaded() -> None:
-    one = alone(NodeBounds(proposals_max=3))
+    one = make_single_node(NodeBounds(proposals_max=3))
     for i in range(2):
-        one.propose(a_decide(i), 9.0, lambda _: None)
+        one.propose(make_decide(i), 9.0, lambda _: None)
     one.barrier(9.0, lambda _: None)
     with pytest.raises(Overloaded, match="3 proposals are open"):
-        one.propose(a_decide(3), 9.0, lambda _: None)
+        one.propose(make_decide(3), 9.0, lambda _: None)
     with pytest.raises(Overloaded):
         one.barrier(9.0, lambda _: None)
     settle(one, 1.0)
-    one.propose(a_decide(3), 9.0, lambda _: None)
+    one.propose(make_decide(3), 9.0, lambda _: None)
 
 
 def test_every_completion_path_frees_proposal_slot() -> None:
@@ -293,9 +293,9 @@ def test_entry_from_earlier_boot_completes_no_proposal() -> None:
 
 def test_entry_with_colliding_id_halts() -> None:
     """If two runs shared a boot number, the wrong commands would be applied."""
-    one = alone()
-    one.raft.propose(engine.REGULAR + encode_entry(one.node, one.boot, 1, [encode_command(a_decide(7))]))
-    one.propose(a_decide(8), 9.0, lambda _: None)
+    one = make_single_node()
+    one.raft.propose(engine.REGULAR + encode_entry(one.node, one.boot, 1, [encode_command(make_decide(7))]))
+    one.propose(make_decide(8), 9.0, lambda _: None)
     with pytest.raises(Halt, match="a different entry with the name"):
         settle(one, 1.0)
 
@@ -311,7 +311,7 @@ def test_follower_proposal_commits_through_leader() -> None:
 
 # -- entries that a peer hands over -----------------------------------------------------------------------------------
 
-READABLE = encode_entry(2, 7, 1, [encode_command(a_decide(1))])
+READABLE = encode_entry(2, 7, 1, [encode_command(make_decide(1))])
 
 
 @pytest.mark.parametrize(
@@ -327,7 +327,7 @@ READABLE = encode_entry(2, 7, 1, [encode_command(a_decide(1))])
     ids=["empty", "not MessagePack", "newer format", "unknown kind", "bad txid", "bad acknowledgement"],
 )
 def test_invalid_entry_never_reaches_log(entry: bytes) -> None:
-    one = alone()
+    one = make_single_node()
     before = one.log.last_index
     with pytest.raises(RemoteProtocolError, match="a peer sent an entry"):
         one.receive(2, {"type": "propose", "entries": [entry]}, 1.0)
@@ -363,7 +363,7 @@ def test_follower_ignores_forwarded_entries() -> None:
 # -- numbers that no node would send ----------------------------------------------------------------------------------
 
 
-def said_by_a_peer(kind: str, term: int) -> dict[str, Any]:
+def make_peer_message(kind: str, term: int) -> dict[str, Any]:
     numbers = {
         "append_entries": {"commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0, "entries": []},
         "next_node_idx": {"next_node_idx": 2, "reset": False, "success": True},
@@ -386,9 +386,9 @@ def test_term_jump_limit_is_exact(kind: str) -> None:
     peer, one = next(n for n in world.running if n not in (leader, node)), world.replica(node)
     before = one.raft.term
     with pytest.raises(RemoteProtocolError, match="Elections cannot cause such a difference"):
-        one.receive(peer, said_by_a_peer(kind, before + limits.TERM_LEAP_MAX + 1), world.now)
+        one.receive(peer, make_peer_message(kind, before + limits.TERM_LEAP_MAX + 1), world.now)
     assert one.raft.term == before
-    one.receive(peer, said_by_a_peer(kind, before + limits.TERM_LEAP_MAX), world.now)
+    one.receive(peer, make_peer_message(kind, before + limits.TERM_LEAP_MAX), world.now)
 
 
 def test_cluster_survives_message_with_maximum_term() -> None:
@@ -397,7 +397,7 @@ def test_cluster_survives_message_with_maximum_term() -> None:
     for node in world.running:
         for kind in KINDS_WITH_A_TERM:
             with pytest.raises(RemoteProtocolError):
-                world.replica(node).receive(1 + node % 3, said_by_a_peer(kind, 1 << 62), world.now)
+                world.replica(node).receive(1 + node % 3, make_peer_message(kind, 1 << 62), world.now)
     txid = world.decide(leader)
     world.until(lambda: world.answer(txid) is not None)
     assert world.verdict(txid) is Verdict.COMMIT
@@ -407,27 +407,27 @@ def test_cluster_survives_message_with_maximum_term() -> None:
 
 def appended(*commands: Command) -> dict[str, Any]:
     entry = engine.REGULAR + encode_entry(2, 7, 1, [encode_command(command) for command in commands])
-    return said_by_a_peer("append_entries", 1) | {"entries": [(entry, 2, 1)]}
+    return make_peer_message("append_entries", 1) | {"entries": [(entry, 2, 1)]}
 
 
 BEYOND = [
     AdvanceHorizon(1_001),
-    a_decide(1, "x" * (limits.REASON_LENGTH_MAX + 1)),
-    a_decide(1)._replace(branches=("b",) * (limits.BRANCHES_MAX + 1)),
-    a_decide(1)._replace(at_ms=limits.TIME_MS_MAX + 1),
-    a_decide(1)._replace(at_ms=-1),
-    Complete(((a_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),)),
-    Heuristic(a_decide(1).txid, "b", "x" * (limits.REASON_LENGTH_MAX + 1), 0),
-    Acknowledge(a_decide(1).txid, "b", "x" * (limits.WHO_LENGTH_MAX + 1), 0),
+    make_decide(1, "x" * (limits.REASON_LENGTH_MAX + 1)),
+    make_decide(1)._replace(branches=("b",) * (limits.BRANCHES_MAX + 1)),
+    make_decide(1)._replace(at_ms=limits.TIME_MS_MAX + 1),
+    make_decide(1)._replace(at_ms=-1),
+    Complete(((make_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),)),
+    Heuristic(make_decide(1).txid, "b", "x" * (limits.REASON_LENGTH_MAX + 1), 0),
+    Acknowledge(make_decide(1).txid, "b", "x" * (limits.WHO_LENGTH_MAX + 1), 0),
     Bind("a", "1a" * 16, "", "", limits.TIME_MS_MAX + 1),
-    Close(((a_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),), "ops", "gone", 0),
+    Close(((make_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),), "ops", "gone", 0),
     Close((), "x" * (limits.WHO_LENGTH_MAX + 1), "gone", 0),
     Close((), "ops", "x" * (limits.REASON_LENGTH_MAX + 1), 0),
-    Settle(((a_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),), "ops", 0),
+    Settle(((make_decide(1).txid, ("b",) * (limits.BRANCHES_MAX + 1)),), "ops", 0),
     Settle((), "x" * (limits.WHO_LENGTH_MAX + 1), 0),
     Settle((), "ops", -1),
-    Settle(((a_decide(1).txid, ("b" * (limits.NAME_LENGTH_MAX + 1),)),), "ops", 0),
-    Close(((a_decide(1).txid, ("b" * (limits.NAME_LENGTH_MAX + 1),)),), "ops", "gone", 0),
+    Settle(((make_decide(1).txid, ("b" * (limits.NAME_LENGTH_MAX + 1),)),), "ops", 0),
+    Close(((make_decide(1).txid, ("b" * (limits.NAME_LENGTH_MAX + 1),)),), "ops", "gone", 0),
     Close((), "ops", "gone", limits.TIME_MS_MAX + 1),
     Bind("a" * (limits.NAME_LENGTH_MAX + 1), "1a" * 16, "", "", 0),
     Bind("a", "1a" * 16, "", "x" * (limits.WHO_LENGTH_MAX + 1), 0),
@@ -439,34 +439,34 @@ BEYOND = [
 ]
 WITHIN = [
     AdvanceHorizon(1_000),
-    a_decide(1, "x" * limits.REASON_LENGTH_MAX),
-    a_decide(1)._replace(branches=("b",) * limits.BRANCHES_MAX, at_ms=limits.TIME_MS_MAX),
-    Complete(((a_decide(1).txid, ("b",) * limits.BRANCHES_MAX),)),
-    Heuristic(a_decide(1).txid, "b", "x" * limits.REASON_LENGTH_MAX, 0),
-    Acknowledge(a_decide(1).txid, "b", "x" * limits.WHO_LENGTH_MAX, 0),
+    make_decide(1, "x" * limits.REASON_LENGTH_MAX),
+    make_decide(1)._replace(branches=("b",) * limits.BRANCHES_MAX, at_ms=limits.TIME_MS_MAX),
+    Complete(((make_decide(1).txid, ("b",) * limits.BRANCHES_MAX),)),
+    Heuristic(make_decide(1).txid, "b", "x" * limits.REASON_LENGTH_MAX, 0),
+    Acknowledge(make_decide(1).txid, "b", "x" * limits.WHO_LENGTH_MAX, 0),
     Bind("a" * limits.NAME_LENGTH_MAX, "1a" * 16, "", "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
     LowerHorizon(limits.TIME_MS_MAX, limits.TIME_MS_MAX - 1, "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
-    Close(((a_decide(1).txid, ("b" * limits.NAME_LENGTH_MAX,)),), "ops", "gone", limits.TIME_MS_MAX),
+    Close(((make_decide(1).txid, ("b" * limits.NAME_LENGTH_MAX,)),), "ops", "gone", limits.TIME_MS_MAX),
     Close(
-        ((a_decide(1).txid, ("b",) * limits.BRANCHES_MAX),),
+        ((make_decide(1).txid, ("b",) * limits.BRANCHES_MAX),),
         "x" * limits.WHO_LENGTH_MAX,
         "x" * limits.REASON_LENGTH_MAX,
         0,
     ),
-    Settle(((a_decide(1).txid, ("b",) * limits.BRANCHES_MAX),), "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
+    Settle(((make_decide(1).txid, ("b",) * limits.BRANCHES_MAX),), "x" * limits.WHO_LENGTH_MAX, limits.TIME_MS_MAX),
 ]
 
 
-def one_of_three(horizon_ms_max: int = 1_000) -> Group:
+def make_follower(horizon_ms_max: int = 1_000) -> Group:
     start = Start(Ledger(), (1, 0), founding(3), from_peer=False)
-    return a_group(1, EMPTY, start, random.Random(1), 0.0, horizon_ms_max)
+    return make_group(1, EMPTY, start, random.Random(1), 0.0, horizon_ms_max)
 
 
 @pytest.mark.parametrize("command", BEYOND, ids=repr)
 def test_out_of_bounds_command_from_peer_is_refused(command: Command) -> None:
-    one = one_of_three()
+    one = make_follower()
     with pytest.raises(RemoteProtocolError, match="the message was ignored"):
-        one.receive(2, appended(a_decide(3), command), 0.0)
+        one.receive(2, appended(make_decide(3), command), 0.0)
     assert one.log.last_index == 1
 
 
@@ -476,7 +476,7 @@ PROPOSED = [each for each in BEYOND if type(each) is not Decide and each.bounds_
 @pytest.mark.parametrize("command", PROPOSED, ids=repr)
 def test_out_of_bounds_command_is_not_proposed(command: Command) -> None:
     """The command would stay in the local log, which no other node could then replicate."""
-    one = one_of_three()
+    one = make_follower()
     with pytest.raises(LocalProtocolError, match="nothing was attempted"):
         one.propose(command, 1.0, lambda _: None)
     assert not one.has_work
@@ -484,26 +484,26 @@ def test_out_of_bounds_command_is_not_proposed(command: Command) -> None:
 
 @pytest.mark.parametrize("command", WITHIN, ids=repr)
 def test_command_at_its_limits_is_accepted(command: Command) -> None:
-    one = one_of_three()
+    one = make_follower()
     one.receive(2, appended(command), 0.0)
     assert one.log.last_index == 2
 
 
 def test_received_entry_command_limit_is_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_COMMANDS_MAX", 2)
-    one = one_of_three()
+    one = make_follower()
     with pytest.raises(RemoteProtocolError, match="3 commands"):
-        one.receive(2, appended(*[a_decide(n) for n in range(3)]), 0.0)
-    one.receive(2, appended(*[a_decide(n) for n in range(2)]), 0.0)
+        one.receive(2, appended(*[make_decide(n) for n in range(3)]), 0.0)
+    one.receive(2, appended(*[make_decide(n) for n in range(2)]), 0.0)
     assert one.log.last_index == 2
 
 
 def test_received_entry_item_limit_is_exact(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "ENTRY_ITEMS_MAX", 7)  # a decision has as many
-    one = one_of_three()
+    one = make_follower()
     with pytest.raises(RemoteProtocolError, match="cannot be applied"):
-        one.receive(2, appended(a_decide(1)._replace(branches=tuple("abcdefgh"))), 0.0)
-    one.receive(2, appended(a_decide(1)._replace(branches=tuple("abcdefg"))), 0.0)
+        one.receive(2, appended(make_decide(1)._replace(branches=tuple("abcdefgh"))), 0.0)
+    one.receive(2, appended(make_decide(1)._replace(branches=tuple("abcdefg"))), 0.0)
     assert one.log.last_index == 2
 
 
@@ -520,7 +520,7 @@ def test_received_entries_are_decoded_once(monkeypatch: pytest.MonkeyPatch) -> N
 
 
 def test_entries_beyond_cache_limit_are_decoded_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(entries, "KEPT_MAX", 0)
+    monkeypatch.setattr(entries, "DECODED_CACHE_MAX", 0)
     world = World(3)
     txids = [world.decide(world.elect()) for _ in range(3)]
     world.until(lambda: all(world.answer(txid) is not None for txid in txids))
@@ -531,28 +531,28 @@ def test_entries_beyond_cache_limit_are_decoded_again(monkeypatch: pytest.Monkey
 )
 def test_snapshot_with_impossible_index_is_refused(index: int, index_term: int) -> None:
     with pytest.raises(RemoteProtocolError, match="which no log reaches"):
-        check_copy(1, index, index_term, our_term=0, applied_index=1)
-    check_copy(1, limits.INDEX_LEAP_MAX + 1, 1, our_term=0, applied_index=1)
+        check_snapshot_position(1, index, index_term, our_term=0, applied_index=1)
+    check_snapshot_position(1, limits.INDEX_LEAP_MAX + 1, 1, our_term=0, applied_index=1)
     with pytest.raises(RemoteProtocolError, match="Elections cannot"):
-        check_copy(limits.TERM_LEAP_MAX + 1, 5, 1, our_term=0, applied_index=1)
+        check_snapshot_position(limits.TERM_LEAP_MAX + 1, 5, 1, our_term=0, applied_index=1)
 
 
 def test_entry_of_unknown_kind_halts() -> None:
-    one = alone()
+    one = make_single_node()
     one.raft.propose(b"\x03version")
     with pytest.raises(Halt, match="of a kind this version does not know"):
         settle(one, 1.0)
 
 
 def test_unreadable_membership_is_refused_or_halts() -> None:
-    one, unreadable = one_of_three(), (engine.MEMBERS + b"membership", 2, 1)
+    one, unreadable = make_follower(), (engine.MEMBERS + b"membership", 2, 1)
     fields = {"term": 1, "commit_index": 1, "prevLogIdx": 1, "prevLogTerm": 0, "entries": [unreadable]}
     with pytest.raises(RemoteProtocolError, match="a set of members that this version cannot read"):
         one.receive(2, {"type": "append_entries", **fields}, 0.0)
     assert one.log.last_index == 1
     stored = StoredLog([ANCHOR, unreadable], 1, None, 1)
     with pytest.raises(Halt, match="a set of members that this version cannot read"):
-        a_group(1, stored, Start(Ledger(), (1, 0), founding(3), from_peer=False), random.Random(1), 0.0)
+        make_group(1, stored, Start(Ledger(), (1, 0), founding(3), from_peer=False), random.Random(1), 0.0)
 
 
 # -- what is stored, and when -----------------------------------------------------------------------------------------
@@ -560,8 +560,8 @@ def test_unreadable_membership_is_refused_or_halts() -> None:
 
 def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
     """The log already has the decisions, and storing each one immediately would cost a second sync."""
-    one = alone_and_stored()
-    one.propose(a_decide(), 9.0, lambda _: None)
+    one = make_stored_node()
+    one.propose(make_decide(), 9.0, lambda _: None)
     stores = settle(one, 1.0)
     assert [len(store.append) for store in stores] == [1]
     assert [bool(store.changes) for store in stores] == [False]
@@ -570,7 +570,7 @@ def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
     store = one.ledger_write(1.0 + group.STORE_DELAY)
     assert store is not None
     assert not store.append
-    assert list(store.changes["decisions"].puts) == [a_decide().txid]
+    assert list(store.changes["decisions"].puts) == [make_decide().txid]
     assert store.applied == (one.applied_index, one.applied_term)
 
 
@@ -578,19 +578,19 @@ def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
 def test_full_batch_of_decisions_is_stored_immediately(
     count: int, stored: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(group, "STORE_DECISIONS", 5)
-    one = alone_and_stored()
+    monkeypatch.setattr(group, "UNSTORED_DECISIONS_MAX", 5)
+    one = make_stored_node()
     for i in range(count):
-        one.propose(a_decide(i), 9.0, lambda _: None)
+        one.propose(make_decide(i), 9.0, lambda _: None)
     assert any(store.changes for store in settle(one, 1.0)) is stored
 
 
 def test_compaction_never_passes_stored_ledger() -> None:
     bounds = NodeBounds(log_tail_entries=4, log_compact_slack=2)
-    one = alone(bounds)
+    one = make_single_node(bounds)
     cuts = 0
     for i in range(40):
-        one.propose(a_decide(i), 99.0, lambda _: None)
+        one.propose(make_decide(i), 99.0, lambda _: None)
         for store in settle(one, 1.0 + i / 100):
             if store.drop_log_before is not None:
                 cuts += 1
@@ -603,16 +603,16 @@ def test_compaction_never_passes_stored_ledger() -> None:
 
 @pytest.mark.parametrize("slack", [5, 1000])
 def test_log_is_also_compacted_by_size(slack: int) -> None:
-    one = alone(NodeBounds(log_tail_bytes=2_000, log_compact_slack=slack))
+    one = make_single_node(NodeBounds(log_tail_bytes=2_000, log_compact_slack=slack))
     for i in range(60):
-        one.propose(a_decide(i, reason="x" * 400), 99.0, lambda _: None)
+        one.propose(make_decide(i, reason="x" * 400), 99.0, lambda _: None)
         settle(one, 1.0 + i / 10)
     assert len(one.log) < 20
 
 
 def test_ledger_write_becomes_overdue_under_load() -> None:
-    one = alone_and_stored()
-    one.propose(a_decide(), 99.0, lambda _: None)
+    one = make_stored_node()
+    one.propose(make_decide(), 99.0, lambda _: None)
     ready = one.step(1.0)
     assert ready.write is not None
     one.stored(ready.write, 1.0)
@@ -627,9 +627,9 @@ def test_new_entries_are_acked_before_old_ones_apply() -> None:
     """A follower syncs and acknowledges new entries without applying the old ones first; but it applies
     before it goes on.
     """
-    one = alone()
+    one = make_single_node()
     answers: list[Any] = []
-    one.propose(a_decide(), 9.0, answers.append)
+    one.propose(make_decide(), 9.0, answers.append)
     ready = one.step(1.0)
     assert ready.write is not None
     one.stored(ready.write, 1.0)
@@ -646,7 +646,7 @@ def test_new_entries_are_acked_before_old_ones_apply() -> None:
 
 
 def test_snapshot_is_installed_only_if_newer() -> None:
-    one = alone()
+    one = make_single_node()
     index, term = one.applied_index, one.applied_term
     assert not one.needs_copy(index, term)
     assert not one.needs_copy(index - 1, term)
@@ -778,9 +778,9 @@ def test_proposal_covered_by_snapshot_completes() -> None:
 
 
 def test_decisions_are_stored_early_for_listing() -> None:
-    one = alone_and_stored()
+    one = make_stored_node()
     assert one.store_soon() == one.stored_index
-    one.propose(a_decide(), 9.0, lambda _: None)
+    one.propose(make_decide(), 9.0, lambda _: None)
     settle(one, 1.0)
     assert one.ledger_write(1.1) is None
     assert one.store_soon() == one.applied_index

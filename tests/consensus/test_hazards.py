@@ -34,8 +34,8 @@ from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import State, TxId, Verdict
 from tests.consensus import injected_bugs
 from tests.consensus.cluster import Cluster, HeldRunner, config_in
-from tests.consensus.single_node import a_node
-from tests.consensus.world import ANCHOR, TIMING, Clocked, World
+from tests.consensus.single_node import make_follower
+from tests.consensus.world import ANCHOR, TIMING, ManualClockEngine, World
 from tests.support.until import async_until
 
 
@@ -70,7 +70,7 @@ def refused(error: type[Exception], what: str) -> Iterator[None]:
 
 
 @contextmanager
-def surviving(what: str) -> Iterator[None]:
+def assert_no_error(what: str) -> Iterator[None]:
     """Assert that the block does not raise."""
     try:
         yield
@@ -81,9 +81,9 @@ def surviving(what: str) -> Iterator[None]:
 # -- one node, alone with its messages --------------------------------------------------------------------------------
 
 
-def a_leader(*entries: Entry, peers: int = 2) -> Clocked:
+def make_leader(*entries: Entry, peers: int = 2) -> ManualClockEngine:
     """Return the leader of term 2 with these entries, its own first one, and nothing in flight."""
-    raft = a_node(*entries, peers=peers)
+    raft = make_follower(*entries, peers=peers)
     raft._start_election()
     for peer in sorted(raft.voters - {1})[: raft.majority - 1]:
         raft.receive(peer, {"type": "response_vote", "term": 2})
@@ -108,7 +108,7 @@ def acknowledgement(term: int, following: int) -> dict[str, Any]:
     return {"type": "next_node_idx", "term": term, "next_node_idx": following, "reset": False, "success": True}
 
 
-def entries_sent(raft: Clocked, to: int) -> list[int]:
+def entries_sent(raft: ManualClockEngine, to: int) -> list[int]:
     """Return the indexes of the entries sent to the peer since the last call."""
     sent = [message for peer, message in raft.take_messages() if peer == to and message["type"] == "append_entries"]
     return [index for message in sent for _, index, _ in message["entries"]]
@@ -123,7 +123,7 @@ A, B, C = (b"\x01a", 2, 1), (b"\x01b", 3, 1), (b"\x01c", 4, 1)
 @claim("H1", without=injected_bugs.h1_every_append_truncates)
 def a_message_without_a_conflict_deletes_nothing() -> None:
     """A reordered or duplicate message contains known entries, and later ones may already be acknowledged."""
-    raft = a_node(A, B, C)
+    raft = make_follower(A, B, C)
     raft.receive(2, append(1, (1, 0), A))
     raft.receive(2, append(1, (2, 1)))
     assert raft.log[0:] == [ANCHOR, A, B, C]
@@ -133,8 +133,8 @@ def a_message_without_a_conflict_deletes_nothing() -> None:
 
 
 @claim("H2", without=injected_bugs.h2_an_acknowledgement_moves_next_index_back)
-def what_is_in_flight_is_not_sent_again() -> None:
-    raft = a_leader()
+def in_flight_entries_are_not_resent() -> None:
+    raft = make_leader()
     for _ in range(3):
         raft.propose(b"\x01p")
     raft.tick()
@@ -148,7 +148,7 @@ def what_is_in_flight_is_not_sent_again() -> None:
 @claim("H3", without=injected_bugs.h3_acknowledgements_of_any_term_count)
 def an_acknowledgement_of_an_earlier_term_does_not_count() -> None:
     """Between then and now the follower may have truncated what it acknowledged."""
-    raft = a_leader(A, B)
+    raft = make_leader(A, B)
     raft.log.synced(raft.log.last_index)
     raft.receive(2, acknowledgement(1, following=5))
     raft.tick()
@@ -158,13 +158,13 @@ def an_acknowledgement_of_an_earlier_term_does_not_count() -> None:
 
 @claim("H4", without=injected_bugs.h4_commit_up_to_the_last_index)
 def nothing_is_committed_that_the_message_did_not_verify() -> None:
-    raft = a_node(A, B, C)
+    raft = make_follower(A, B, C)
     raft.receive(2, append(2, (1, 0), A, commit=4))
     assert raft.commit_index == 2
 
 
 @claim("H4", without=injected_bugs.h4_commit_up_to_the_last_index)
-def a_leader_that_was_cut_off_does_not_acknowledge_what_it_alone_had() -> None:
+def partitioned_leader_does_not_ack_unreplicated_entry() -> None:
     """Unpatched PySyncObj reports an unreplicated COMMIT as successful, and it later becomes an ABORT."""
     world = World(3, seed=11, bounds=NodeBounds(append_entries_max=1, appends_per_pass_max=1))
     cut_off = world.elect()
@@ -192,7 +192,7 @@ def write_of(append: list[Entry], applied: int | None = None, drop_before: int |
 
 
 @contextmanager
-def a_data_directory() -> Iterator[Path]:
+def make_data_directory() -> Iterator[Path]:
     with tempfile.TemporaryDirectory() as directory:
         yield Path(directory)
 
@@ -202,7 +202,7 @@ def open_db(directory: Path) -> NodeDb:
 
 
 @claim("H5", without=injected_bugs.h5_an_unreadable_copy_is_ignored)
-def a_damaged_copy_of_the_ledger_is_refused_and_the_old_state_stands() -> None:
+def damaged_snapshot_is_refused() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory), NodeBounds(log_tail_entries=1, log_compact_slack=1)) as cluster:
             await cluster.start()
@@ -238,12 +238,12 @@ def a_damaged_copy_of_the_ledger_is_refused_and_the_old_state_stands() -> None:
             await cluster.agreed()
             assert cluster.halted == []
 
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         asyncio.run(run(directory))
 
 
 @claim("H6", without=injected_bugs.h6_flush_before_sync)
-def nothing_is_acknowledged_that_a_power_cut_could_take_back() -> None:
+def acknowledgements_wait_for_sync() -> None:
     world = World(3, seed=6)
     world.check_is_on_disk = lambda *_: None  # type: ignore[method-assign] - it would see the cause; this is the effect
     leader = world.elect()
@@ -282,7 +282,7 @@ class PhotographingDisk(JournalDisk):
 def a_kill_at_any_moment_of_compaction_loses_no_entry() -> None:
     rows = [Entry(b"\x01x" * 500, index, 1) for index in range(2, 12)]
     bounds, disk = NodeBounds(segment_bytes=1 << 12), PhotographingDisk()
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         images: list[Path] = []
 
         def photograph(*_: object) -> None:
@@ -302,7 +302,7 @@ def a_kill_at_any_moment_of_compaction_loses_no_entry() -> None:
         assert len(images) > 3
         assert not (images[-1] / "journal-1").exists()
         for image in images:
-            with surviving("after a kill the node cannot start"), closing(open_db(image)) as db:
+            with assert_no_error("after a kill the node cannot start"), closing(open_db(image)) as db:
                 kept = [row.index for row in db.load().log]
             assert kept[-1] == 11, f"after a kill the log has {kept}"
             assert set(range(7, 12)) <= set(kept)
@@ -310,7 +310,7 @@ def a_kill_at_any_moment_of_compaction_loses_no_entry() -> None:
 
 @claim("H7", without=injected_bugs.h7_no_checksum)
 def a_flipped_byte_in_the_log_is_not_applied() -> None:
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         with closing(open_db(directory)) as db:
             db.write(write_of([Entry(b"\x00COMMIT", 2, 1)]))
         journal = directory / "journal-1"
@@ -335,7 +335,7 @@ class Evil:
 def nothing_that_arrives_is_unpickled() -> None:
     """PySyncObj would unpickle a log entry, a long entry in pieces, and a snapshot."""
     Evil.ran.clear()
-    raft, bomb = a_node(), pickle.dumps(Evil())
+    raft, bomb = make_follower(), pickle.dumps(Evil())
     with refused(Halt, "a pickled command"):
         raft._SyncObj__doApplyCommand(engine.REGULAR + bomb)
     in_pieces = {**append(1, (1, 0)), "transmission": "finish", "data": bomb}
@@ -367,10 +367,10 @@ def only_numbers_flags_and_bytes_come_in() -> None:
 
 
 @claim("H9", without=injected_bugs.h9_a_bad_command_raises)
-def a_bad_command_gets_an_answer_and_the_next_one_too() -> None:
+def bad_command_does_not_block_later_ones() -> None:
     ledger, unknown = Ledger(), TxId.new(5, bytes(10))
     ledger.apply(AdvanceHorizon(10), 1, 2)
-    with surviving("the node is wedged"):
+    with assert_no_error("the node is wedged"):
         assert ledger.apply(Complete(((unknown, ("nobody",)),)), 1, 3) == Done(False)
     assert ledger.apply(Decide(unknown, Verdict.COMMIT, (), "", "", 0), 1, 4) == DecideResult(
         State.FORGOTTEN, None, False
@@ -426,7 +426,7 @@ def an_unreadable_entry_of_a_leader_never_reaches_a_follower_s_log() -> None:
 
 @claim("H10", without=injected_bugs.h10_every_vote_counts)
 def a_voter_counts_once() -> None:
-    raft = a_node(peers=4)
+    raft = make_follower(peers=4)
     raft._start_election()
     for _ in range(4):
         raft.receive(2, {"type": "response_vote", "term": raft.term})
@@ -445,7 +445,7 @@ def a_leader_that_is_cut_off_steps_down_within_an_election_timeout() -> None:
 
 
 @claim("H11", without=injected_bugs.h11_reconnecting_waits_5_s)
-def a_link_that_broke_is_dialed_again_within_a_second_or_so() -> None:
+def broken_link_is_redialed_promptly() -> None:
     async def run() -> None:
         loop = asyncio.get_running_loop()
         with pytest.MonkeyPatch.context() as patch:
@@ -484,7 +484,7 @@ def a_link_that_broke_is_dialed_again_within_a_second_or_so() -> None:
 
 
 @claim("H12", without=injected_bugs.h12_no_pre_vote)
-def a_node_that_comes_back_deposes_nobody() -> None:
+def rejoining_node_does_not_depose_leader() -> None:
     world = World(5, seed=4)
     leader = world.elect()
     term = world.replica(leader).raft.term
@@ -501,8 +501,8 @@ def a_node_that_comes_back_deposes_nobody() -> None:
 
 
 @claim("H12", without=injected_bugs.h12_a_vote_for_all_who_ask)
-def who_hears_a_leader_helps_nobody_to_depose_it() -> None:
-    raft = a_node(A)
+def follower_with_live_leader_refuses_votes() -> None:
+    raft = make_follower(A)
     raft.receive(2, append(1, (2, 1)))
     raft.take_messages()
     raft.receive(3, {"type": "request_vote", "term": 2, "last_log_index": 9, "last_log_term": 1})
@@ -540,7 +540,7 @@ def every_proposal_is_answered_by_its_deadline() -> None:
 
 @claim("H15", without=injected_bugs.h15_admin_commands_are_wired)
 def no_administrative_command_is_wired() -> None:
-    assert a_node()._outbox._onUtilityMessageCallbacks == {}
+    assert make_follower()._outbox._onUtilityMessageCallbacks == {}
 
 
 @claim("H15", without=injected_bugs.h15_admin_messages_pass)
@@ -567,7 +567,7 @@ def no_administrative_message_comes_in() -> None:
 
 
 @claim("H16", without=injected_bugs.h16_a_wiped_node_is_taken_for_the_old_one)
-def a_wiped_node_elects_nobody_who_lacks_a_committed_decision() -> None:
+def wiped_node_cannot_elect_stale_leader() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
             await cluster.start()
@@ -592,12 +592,12 @@ def a_wiped_node_elects_nobody_who_lacks_a_committed_decision() -> None:
             assert node.ledger.state(txid) is State.COMMITTED
             assert cluster.nodes[wiped].position().role == "waiting"
 
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         asyncio.run(run(directory))
 
 
 @claim("H16", without=injected_bugs.h16_a_name_alone_is_believed)
-def a_wiped_node_is_refused_by_all_and_whoever_dials() -> None:
+def wiped_node_is_refused_in_both_directions() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
             await cluster.start()
@@ -617,12 +617,12 @@ def a_wiped_node_is_refused_by_all_and_whoever_dials() -> None:
             assert all(f"`raftcoord node replace {wiped}`" in cluster.link(*link)["why"] for link in links)
             assert cluster.nodes[wiped].position().log_last == 1, "it heard something"
 
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         asyncio.run(run(directory))
 
 
 @claim("H16", without=injected_bugs.h16_an_identity_is_used_before_it_is_on_disk)
-def a_peer_is_heard_only_when_its_identity_is_on_disk() -> None:
+def peer_is_ignored_until_identity_is_stored() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
             runner = HeldRunner()
@@ -645,43 +645,43 @@ def a_peer_is_heard_only_when_its_identity_is_on_disk() -> None:
             await cluster.leader()
             assert set(cluster.dbs["n1"].load().peers) == {"n2", "n3"}
 
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         asyncio.run(run(directory))
 
 
-def not_admitted() -> Clocked:
+def make_unadmitted_node() -> ManualClockEngine:
     """Return a node that has a log, so that only its missing membership keeps it silent."""
-    raft = a_node(A)
+    raft = make_follower(A)
     raft.admitted = False
     return raft
 
 
 @claim("H16", without=injected_bugs.h16_every_node_takes_part)
-def who_is_not_admitted_gives_no_vote() -> None:
-    raft = not_admitted()
+def unadmitted_node_grants_no_vote() -> None:
+    raft = make_unadmitted_node()
     raft.receive(3, {"type": "request_vote", "term": 2, "last_log_index": 9, "last_log_term": 1})
     assert raft.take_messages() == []
     assert (raft.term, raft.log.dirty) == (1, False)
 
 
 @claim("H16", without=injected_bugs.h16_every_node_takes_part)
-def who_is_not_admitted_gives_no_pre_vote() -> None:
-    raft = not_admitted()
+def unadmitted_node_grants_no_pre_vote() -> None:
+    raft = make_unadmitted_node()
     raft.receive(3, {"type": "pre_vote", "term": 2, "last_log_index": 9, "last_log_term": 1})
     assert raft.take_messages() == []
 
 
 @claim("H16", without=injected_bugs.h16_every_node_takes_part)
-def who_is_not_admitted_acknowledges_nothing() -> None:
-    raft = not_admitted()
+def unadmitted_node_acknowledges_nothing() -> None:
+    raft = make_unadmitted_node()
     raft.receive(3, append(1, (2, 1), B))
     assert raft.take_messages() == []
     assert raft.log.last_index == 2
 
 
 @claim("H16", without=injected_bugs.h16_every_node_takes_part)
-def who_is_not_admitted_stands_for_nothing() -> None:
-    raft = not_admitted()
+def unadmitted_node_does_not_campaign() -> None:
+    raft = make_unadmitted_node()
     raft.now = 100.0 + 10 * TIMING.election_max
     raft.tick()
     assert raft.take_messages() == []
@@ -689,7 +689,7 @@ def who_is_not_admitted_stands_for_nothing() -> None:
 
 
 @claim("H16", without=injected_bugs.h16_every_node_takes_part)
-def who_is_not_admitted_takes_no_copy() -> None:
+def unadmitted_node_refuses_snapshot() -> None:
     async def run(directory: Path) -> None:
         async with Cluster(config_in(directory)) as cluster:
             await cluster.start("n1")
@@ -697,7 +697,7 @@ def who_is_not_admitted_takes_no_copy() -> None:
                 cluster.nodes["n1"].on_copy(2, "copy_begin", [1, 9, 1, 10, 0], lambda _: None)
             assert list((directory / "n1").glob("*.tmp")) == []
 
-    with a_data_directory() as directory:
+    with make_data_directory() as directory:
         asyncio.run(run(directory))
 
 

@@ -17,7 +17,7 @@ from raftcoord import limits
 from raftcoord.consensus import snapshot_transfer
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.pysyncobj import raft
-from raftcoord.consensus.sync_thread import QUICK_S, SyncThread
+from raftcoord.consensus.sync_thread import FAST_SYNC_S_MAX, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import encode_command
 from raftcoord.core.tables.cluster_id import ClusterIdTable, SetClusterId
@@ -64,10 +64,10 @@ def test_slow_ledger_write_keeps_syncs_inline() -> None:
         thread = SyncThread("test")
         thread.timed(lambda: None)
         stored = asyncio.Event()
-        thread.run(lambda: time.sleep(2 * QUICK_S), lambda result, error: stored.set())
+        thread.run(lambda: time.sleep(2 * FAST_SYNC_S_MAX), lambda result, error: stored.set())
         await stored.wait()
         assert thread.is_quick
-        thread.timed(lambda: time.sleep(2 * QUICK_S))
+        thread.timed(lambda: time.sleep(2 * FAST_SYNC_S_MAX))
         assert not thread.is_quick
         thread.close()
 
@@ -530,7 +530,7 @@ def test_error_after_storing_members_halts_node(tmp_path: Path, monkeypatch: pyt
     def broken(_: Consensus) -> None:
         raise ZeroDivisionError("a bug")
 
-    monkeypatch.setattr(Consensus, "_founded", broken)
+    monkeypatch.setattr(Consensus, "_on_founded", broken)
 
     async def test(cluster: Cluster) -> None:
         await async_until(lambda: cluster.halted, "the halt")
@@ -555,7 +555,7 @@ def test_stop_fails_all_pending_proposals(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def asked_to_remove(cluster: Cluster, node: str, name: str, within_s: float) -> asyncio.Future[Any]:
+def request_removal(cluster: Cluster, node: str, name: str, within_s: float) -> asyncio.Future[Any]:
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[Any] = loop.create_future()
     cluster.nodes[node].change_members("remove", NodeName(name), loop.time() + within_s, answer.set_result)
@@ -567,7 +567,7 @@ def test_stop_fails_queued_membership_change(end: str, tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
         node = cluster.nodes[leader]
-        answer = asked_to_remove(cluster, leader, follower, PATIENCE_S)
+        answer = request_removal(cluster, leader, follower, PATIENCE_S)
         if end == "halt":
             node._host.halt(Halt("something cannot be handled"))
         else:
@@ -587,7 +587,7 @@ def test_membership_change_times_out_during_disk_stall(tmp_path: Path) -> None:
         runner.held = True
         cluster.decide("n2")
         await async_until(lambda: runner.waiting, "a sync that hangs")
-        answer = await asyncio.wait_for(asked_to_remove(cluster, "n1", "n2", 0.05), PATIENCE_S)
+        answer = await asyncio.wait_for(request_removal(cluster, "n1", "n2", 0.05), PATIENCE_S)
         assert isinstance(answer, Unavailable)
         assert "were not changed" in str(answer)
 
@@ -724,7 +724,7 @@ def test_snapshot_from_stale_leader_is_refused(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def hand_over_a_copy(cluster: Cluster, receiver: str, sender: str, index: int, answers: list[Any]) -> None:
+def send_fake_snapshot(cluster: Cluster, receiver: str, sender: str, index: int, answers: list[Any]) -> None:
     """Send a three-byte fake snapshot that claims to end at ``index``."""
     node = cluster.nodes[receiver]
     steps: list[tuple[str, list[Any]]] = [
@@ -742,7 +742,7 @@ def test_redundant_snapshot_is_dropped(tmp_path: Path) -> None:
         await cluster.agreed()
         before = cluster.nodes[follower].applied_index
         answers: list[Any] = []
-        hand_over_a_copy(cluster, follower, leader, before, answers)
+        send_fake_snapshot(cluster, follower, leader, before, answers)
         await async_until(lambda: len(answers) == 3, "the answer")
         assert answers == [True, True, True]
         assert list((tmp_path / follower).glob("*.tmp")) == []
@@ -760,7 +760,7 @@ def test_disk_error_during_snapshot_install_halts(tmp_path: Path) -> None:
 
         cluster.dbs[follower].install = full  # type: ignore[method-assign]
         answers: list[Any] = []
-        hand_over_a_copy(cluster, follower, leader, 1000, answers)
+        send_fake_snapshot(cluster, follower, leader, 1000, answers)
         await async_until(lambda: cluster.halted, "the halt")
         assert [(name, type(error)) for name, error in cluster.halted] == [(follower, StorageError)]
         assert answers == [True, True]
@@ -785,7 +785,7 @@ def test_corrupt_node_db_during_snapshot_install_halts(when: str, tmp_path: Path
                     damaged()
 
         db.install, db.load = written, damaged  # type: ignore[method-assign]
-        hand_over_a_copy(cluster, follower, leader, 1000, [])
+        send_fake_snapshot(cluster, follower, leader, 1000, [])
         await async_until(lambda: cluster.halted, "the halt")
         assert [(name, type(error)) for name, error in cluster.halted] == [(follower, CorruptionError)]
 
@@ -842,7 +842,7 @@ def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[A
 # -- what comes over the peer port ------------------------------------------------------------------------------------
 
 
-async def say_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) -> bytes:
+async def send_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) -> bytes:
     """Send data to ``receiver`` with the identity of ``sender``, and return its output until it disconnects."""
     details = cluster.nodes[sender]._peers.introduce(NodeName(receiver))
     address = cluster.config.node(receiver).peer
@@ -872,7 +872,7 @@ def test_malformed_message_closes_only_its_connection(
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
-        await say_as(cluster, leader, follower, said)
+        await send_as(cluster, leader, follower, said)
         await async_until(lambda: why in caplog.text, "the line in the log")
         assert isinstance(await cluster.decide(follower), DecideResult)
         assert cluster.nodes[follower].peers_status()[leader]["up"]
@@ -892,7 +892,7 @@ def test_clock_in_invalid_message_is_ignored(tmp_path: Path) -> None:
         cluster.nodes[follower]._peers._clocks.record = believe  # type: ignore[method-assign]
         lie_ms = time.time_ns() // 1_000_000 + 172_800_000
         of_no_election = [2, 1 << 60, 1, False, True]  # in the right form, of a term that no election can have reached
-        await say_as(cluster, leader, follower, [2, "raft", [[of_no_election], lie_ms]])
+        await send_as(cluster, leader, follower, [2, "raft", [[of_no_election], lie_ms]])
         await async_until(lambda: believed, "the clock of the leader to be heard")
         assert lie_ms not in believed
         assert cluster.halted == []
@@ -904,7 +904,7 @@ def test_clock_in_invalid_message_is_ignored(tmp_path: Path) -> None:
 def test_invalid_timestamp_closes_connection(wall_ms: int, tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     async def test(cluster: Cluster) -> None:
         leader, follower = await cluster.leader(), (await cluster.followers())[0]
-        await say_as(cluster, leader, follower, [2, "raft", [[], wall_ms]])
+        await send_as(cluster, leader, follower, [2, "raft", [[], wall_ms]])
         await async_until(lambda: "a malformed notification" in caplog.text, "the line in the log")
 
     run(tmp_path, test)
@@ -954,7 +954,7 @@ def test_member_reported_by_peer_is_dialed(tmp_path: Path) -> None:
         node._identities.reported = node.members.added(
             NodeName("n9"), "9" * 32, f"127.0.0.1:{CLOSED_PORT}", "127.0.0.1:1"
         )
-        node._identities_changed()
+        node._on_identities_changed()
         await async_until(lambda: "n9" in node._peers.links(), "the new connection")
 
     run(tmp_path, test)

@@ -15,11 +15,11 @@ import pytest
 from raftcoord import limits
 from raftcoord.config import Address
 from raftcoord.consensus.identity import (
-    NON_MEMBER_S,
+    NON_MEMBER_TTL_S,
+    ConfiguredNode,
     Identities,
     Introduction,
     NonMember,
-    PlaceInFile,
     parse_introduction,
 )
 from raftcoord.consensus.peers import Peers
@@ -34,13 +34,13 @@ from tests.support.until import async_until
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
 OWN, ONE, OTHER, FOURTH = "00" * 16, "01" * 16, "02" * 16, "03" * 16
-FILE = {name: PlaceInFile(number, f"h{number}:1", f"h{number}:2") for number, name in enumerate((N1, N2, N3), 1)}
+FILE = {name: ConfiguredNode(number, f"h{number}:1", f"h{number}:2") for number, name in enumerate((N1, N2, N3), 1)}
 FOUNDING = founded({N1: (1, OWN, "h1:1", "h1:2"), N2: (2, ONE, "h2:1", "h2:2"), N3: (3, OTHER, "h3:1", "h3:2")})
 CONFIRMED = FOUNDING.confirmed()
 FOUR = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
 
 
-class Known(Identities):
+class TrackedIdentities(Identities):
     """The identities of n1 in a three-node cluster. ``changes`` counts the ``on_change`` calls."""
 
     def __init__(self, members: Members | None = None, joined: Members | None = None, **known: str) -> None:
@@ -51,7 +51,7 @@ class Known(Identities):
         self.changes += 1
 
 
-def says(
+def make_hello(
     name: NodeName,
     identity: str,
     knows: str = OWN,
@@ -66,52 +66,52 @@ def says(
 
 
 def test_new_identity_is_confirmed_only_after_storing() -> None:
-    one = Known()
-    one.check(says(N2, ONE))
+    one = TrackedIdentities()
+    one.check(make_hello(N2, ONE))
     assert (one.unsaved, one.known(N2), one.changes) == ({N2: ONE}, "", 1)
-    assert not one.know_each_other(says(N2, ONE), told="")
-    one.saved(one.unsaved)
+    assert not one.know_each_other(make_hello(N2, ONE), told="")
+    one.mark_saved(one.unsaved)
     assert (one.unsaved, one.known(N2)) == ({}, ONE)
-    assert one.know_each_other(says(N2, ONE), told=ONE)
-    one.check(says(N2, ONE))
+    assert one.know_each_other(make_hello(N2, ONE), told=ONE)
+    one.check(make_hello(N2, ONE))
     assert one.changes == 1, "nothing new is to be stored"
 
 
 def test_both_ends_must_confirm_identities() -> None:
-    one = Known(n2=ONE)
-    assert not one.know_each_other(says(N2, ONE, knows=""), told=ONE)
-    assert not one.know_each_other(says(N2, ONE, knows=OTHER), told=ONE)
-    assert not one.know_each_other(says(N2, ONE), told=""), "the other end could not know that we know it"
-    assert one.know_each_other(says(N2, ONE), told=ONE)
+    one = TrackedIdentities(n2=ONE)
+    assert not one.know_each_other(make_hello(N2, ONE, knows=""), told=ONE)
+    assert not one.know_each_other(make_hello(N2, ONE, knows=OTHER), told=ONE)
+    assert not one.know_each_other(make_hello(N2, ONE), told=""), "the other end could not know that we know it"
+    assert one.know_each_other(make_hello(N2, ONE), told=ONE)
 
 
 @pytest.mark.parametrize("stored", [False, True])
 def test_second_identity_for_name_is_refused(stored: bool) -> None:
-    one = Known()
-    one.check(says(N2, ONE))
+    one = TrackedIdentities()
+    one.check(make_hello(N2, ONE))
     if stored:
-        one.saved(one.unsaved)
+        one.mark_saved(one.unsaved)
     with pytest.raises(
         ConfigError, match="node n2 was wiped or replaced: its identity is 02020202, and 01010101 was expected"
     ):
-        one.check(says(N2, OTHER))
-    one.check(says(N2, ONE))
+        one.check(make_hello(N2, OTHER))
+    one.check(make_hello(N2, ONE))
 
 
 @pytest.mark.parametrize("names", [("n1", "n2"), ("n1", "n2", "n3", "n4"), ("n1", "n2", "n4"), ()])
 def test_peer_with_different_node_list_is_refused(names: tuple[str, ...]) -> None:
-    one = Known()
+    one = TrackedIdentities()
     with pytest.raises(
         ConfigError, match=r"node n2 was started for the nodes .*, and node n1 for n1, n2, n3; use the same"
     ):
-        one.check(says(N2, ONE, names=names))
+        one.check(make_hello(N2, ONE, names=names))
     assert one.unsaved == {}
 
 
 def test_peer_with_own_identity_is_refused() -> None:
-    for one in (Known(), Known(CONFIRMED)):
+    for one in (TrackedIdentities(), TrackedIdentities(CONFIRMED)):
         with pytest.raises(ConfigError, match="another process uses a copy of the data of node n1"):
-            one.check(says(N1, OWN))
+            one.check(make_hello(N1, OWN))
 
 
 HELLO = {
@@ -127,7 +127,7 @@ HELLO = {
 def test_hello_carries_all_required_fields() -> None:
     assert parse_introduction(HELLO) == Introduction(N2, ONE, "", ("n1", "n2", "n3"), None, "h2:1", "h2:2")
     assert parse_introduction(HELLO | {"members": to_list(FOUR)}).members == FOUR
-    assert parse_introduction(Known(FOUR).introduction(N2)).members == FOUR
+    assert parse_introduction(TrackedIdentities(FOUR).introduction(N2)).members == FOUR
 
 
 @pytest.mark.parametrize(
@@ -159,7 +159,7 @@ def test_invalid_peer_address_is_refused(address: str) -> None:
 
 
 def test_founding_requires_meeting_all_peers() -> None:
-    one = Known(n2=ONE, n3=OTHER)
+    one = TrackedIdentities(n2=ONE, n3=OTHER)
     assert (one.founding, one.waiting_for) == (None, [N2, N3])
     one.meet(N3)
     assert (one.founding, one.waiting_for) == (None, [N2])
@@ -183,14 +183,14 @@ def test_single_node_founds_its_cluster_at_once() -> None:
 
 def test_founding_membership_from_peer_is_ignored() -> None:
     """Nodes may disagree about identities until the first leader confirms the membership."""
-    one = Known()
-    one.check(says(N2, ONE, members=FOUNDING))
+    one = TrackedIdentities()
+    one.check(make_hello(N2, ONE, members=FOUNDING))
     assert (one.reported, one.invitation, one.unsaved) == (None, None, {N2: ONE})
 
 
 def test_node_joins_membership_that_lists_its_identity() -> None:
-    one = Known()
-    one.check(says(N2, ONE, members=FOUR))
+    one = TrackedIdentities()
+    one.check(make_hello(N2, ONE, members=FOUR))
     assert (one.invitation, one.changes) == (FOUR, 1)
     one.follow(FOUR)
     assert one.invitation is None
@@ -198,24 +198,24 @@ def test_node_joins_membership_that_lists_its_identity() -> None:
 
 def test_confirmed_voter_must_meet_all_members() -> None:
     """That membership may never commit, and another one may list a different identity for this node."""
-    one = Known()
-    one.check(says(N2, ONE, members=CONFIRMED))
+    one = TrackedIdentities()
+    one.check(make_hello(N2, ONE, members=CONFIRMED))
     assert (one.invitation, one.unsaved) == (None, {N2: ONE})
     as_learner = CONFIRMED._replace(members=tuple(m._replace(voter=m.id != 1) for m in CONFIRMED.members))
-    one.check(says(N2, ONE, members=as_learner))
+    one.check(make_hello(N2, ONE, members=as_learner))
     assert one.invitation == as_learner
 
 
 def test_node_does_not_join_membership_that_omits_it() -> None:
-    one = Known()
+    one = TrackedIdentities()
     with pytest.raises(
         ConfigError, match="node n1 was wiped or replaced: its identity is 00000000, and 0a0a0a0a was expected"
     ):
-        one.check(says(N2, ONE, members=_with(OWN, "0a" * 16)))
+        one.check(make_hello(N2, ONE, members=_with(OWN, "0a" * 16)))
     with pytest.raises(
         ConfigError, match=r"node n1 is no longer a member .*n2, n3; to add it, run `raftcoord node add n1`"
     ):
-        one.check(says(N2, ONE, members=CONFIRMED.removed(N1)))
+        one.check(make_hello(N2, ONE, members=CONFIRMED.removed(N1)))
     assert (one.reported, one.unsaved) == (None, {})
 
 
@@ -228,30 +228,30 @@ def _with(old: str, new: str) -> Members:
 
 
 def test_members_are_matched_by_identity() -> None:
-    one = Known(CONFIRMED)
-    one.check(says(N2, ONE))
+    one = TrackedIdentities(CONFIRMED)
+    one.check(make_hello(N2, ONE))
     assert (one.id_of(N2, ONE), one.id_of(N3, ONE), one.id_of(N2, FOURTH)) == (2, None, None)
     with pytest.raises(ConfigError, match="uses the data of another node"):
-        one.check(says(N3, ONE))
+        one.check(make_hello(N3, ONE))
     with pytest.raises(ConfigError) as refusal:
-        one.check(says(N2, FOURTH))
+        one.check(make_hello(N2, FOURTH))
     assert str(refusal.value) == (
         "node n2 was wiped or replaced: its identity is 03030303, and 01010101 was expected; if its data is lost, run "
         "`raftcoord node replace n2`; otherwise restore its data directory"
     )
     assert one.refused(N2) == NonMember(FOURTH, "h9:1", "h9:2")
     with pytest.raises(ConfigError, match=r"node n4 is no member of this cluster, .* run `raftcoord node add n4`"):
-        one.check(says(N4, "0a" * 16))
+        one.check(make_hello(N4, "0a" * 16))
     assert set(one.non_members()) == {N2, N4}
     one.follow(CONFIRMED.added(N4, "0a" * 16, "", ""))
     assert (set(one.non_members()), one.id_of(N4, "0a" * 16)) == ({N2}, 4)
 
 
 def test_tracked_non_members_are_bounded() -> None:
-    one = Known(CONFIRMED)
+    one = TrackedIdentities(CONFIRMED)
     for number in range(4, 4 + limits.MEMBERS_MAX + 1):
         with pytest.raises(ConfigError):
-            one.check(says(NodeName(f"n{number}"), f"{number:032x}"))
+            one.check(make_hello(NodeName(f"n{number}"), f"{number:032x}"))
     assert len(one.non_members()) == limits.MEMBERS_MAX
     assert N4 not in one.non_members()
 
@@ -261,8 +261,8 @@ def test_disconnected_non_member_expires() -> None:
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
     with pytest.raises(ConfigError):
-        one.check(says(N4, FOURTH))
-    now[0] += NON_MEMBER_S
+        one.check(make_hello(N4, FOURTH))
+    now[0] += NON_MEMBER_TTL_S
     assert set(one.non_members()) == {N4}
     now[0] += 0.001
     assert (one.non_members(), one.refused(N4)) == ({}, None)
@@ -272,63 +272,65 @@ def test_node_from_uncommitted_membership_can_be_added() -> None:
     """The leader must not treat the node as a member, because the change that listed it never committed."""
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
-    one.check(says(N2, ONE, members=CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2")))
-    one.check(says(N3, FOURTH))
+    one.check(make_hello(N2, ONE, members=CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2")))
+    one.check(make_hello(N3, FOURTH))
     assert (one.non_members(), one.refused(N3)) == ({N3: NonMember(FOURTH, "h9:1", "h9:2")}, None)
-    now[0] += NON_MEMBER_S + 1
+    now[0] += NON_MEMBER_TTL_S + 1
     assert (set(one.non_members()), set(one.non_members(linked={FOURTH}))) == (set(), {N3})
     one.follow(CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2"))
     assert one.non_members(linked={FOURTH}) == {}
 
 
 def test_newer_membership_is_accepted_from_old_or_new_member() -> None:
-    one = Known(CONFIRMED)
-    one.check(says(N2, ONE, members=FOUR))
+    one = TrackedIdentities(CONFIRMED)
+    one.check(make_hello(N2, ONE, members=FOUR))
     assert (one.reported, one.id_of(N4, FOURTH), one.changes) == (FOUR, 4, 1)
-    behind = Known(CONFIRMED)
-    behind.check(says(N4, FOURTH, members=FOUR))
-    assert (behind.reported, behind.to_dial[N4]) == (FOUR, "h4:1")
+    behind = TrackedIdentities(CONFIRMED)
+    behind.check(make_hello(N4, FOURTH, members=FOUR))
+    assert (behind.reported, behind.peer_addresses[N4]) == (FOUR, "h4:1")
 
 
 def test_non_member_cannot_report_membership_without_us() -> None:
-    one = Known(CONFIRMED)
+    one = TrackedIdentities(CONFIRMED)
     with pytest.raises(ConfigError, match="no member"):
-        one.check(says(N4, FOURTH, members=FOUR.removed(N1)))
+        one.check(make_hello(N4, FOURTH, members=FOUR.removed(N1)))
     assert one.reported is None
 
 
 def test_reported_membership_survives_log_changes() -> None:
-    one = Known(FOUR)
+    one = TrackedIdentities(FOUR)
     one.follow(CONFIRMED)
     assert (one.members, one.reported, one.id_of(N4, FOURTH)) == (CONFIRMED, FOUR, 4)
     one.follow(FOUR.promoted())
     assert one.reported is None
-    learner = Identities(FOURTH, N4, {**FILE, N4: PlaceInFile(4, "", "")}, {}, CONFIRMED, FOUR, on_change=lambda: None)
+    learner = Identities(
+        FOURTH, N4, {**FILE, N4: ConfiguredNode(4, "", "")}, {}, CONFIRMED, FOUR, on_change=lambda: None
+    )
     assert learner.id_of(N4, FOURTH) == 4
 
 
 def test_config_with_other_nodes_is_reported_as_conflict() -> None:
-    assert Known(CONFIRMED).contradiction == ""
-    assert Known().contradiction == ""
-    one = Known(founded({N1: (1, OWN, "", "")}).confirmed())
-    assert one.contradiction.startswith(
+    assert TrackedIdentities(CONFIRMED).config_conflict == ""
+    assert TrackedIdentities().config_conflict == ""
+    one = TrackedIdentities(founded({N1: (1, OWN, "", "")}).confirmed())
+    assert one.config_conflict.startswith(
         "cluster.yaml names the nodes n1, n2, n3, and the members of this cluster are n1 (epoch 2"
     )
 
 
 def test_outdated_config_is_not_a_conflict() -> None:
-    one = Known(FOUR.promoted())
-    assert (one.contradiction, one.file_is_old) == ("", True)
-    assert (Known(CONFIRMED).file_is_old, Known().file_is_old) == (False, False)
+    one = TrackedIdentities(FOUR.promoted())
+    assert (one.config_conflict, one.file_is_old) == ("", True)
+    assert (TrackedIdentities(CONFIRMED).file_is_old, TrackedIdentities().file_is_old) == (False, False)
 
 
 def test_reported_membership_resolves_config_conflict() -> None:
     before = founded({N1: (1, OWN, "", ""), N2: (2, ONE, "", ""), N4: (3, FOURTH, "", "")}).confirmed()
     after = before.removed(N4).added(N3, OTHER, "", "")
-    one = Known(before)
-    assert one.contradiction
-    one.check(says(N2, ONE, members=after))
-    assert one.contradiction == ""
+    one = TrackedIdentities(before)
+    assert one.config_conflict
+    one.check(make_hello(N2, ONE, members=after))
+    assert one.config_conflict == ""
 
 
 # -- real nodes -------------------------------------------------------------------------------------------------------
@@ -563,8 +565,8 @@ def test_id_from_newer_membership_takes_precedence() -> None:
     fifth = "04" * 16
     phantom = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
     later = CONFIRMED.added(NodeName("n5"), fifth, "h5:1", "h5:2").promoted().added(N4, FOURTH, "h4:1", "h4:2")
-    one = Known(phantom)
-    one.check(says(N2, ONE, members=later))
+    one = TrackedIdentities(phantom)
+    one.check(make_hello(N2, ONE, members=later))
     assert (one.id_of(N4, FOURTH), one.id_of(NodeName("n5"), fifth)) == (5, 4)
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftcoord.types import Verdict
-from tests.consensus.single_node import a_node
+from tests.consensus.single_node import make_follower
 from tests.consensus.world import World
 
 
@@ -54,7 +54,7 @@ def test_forwarded_decisions_commit_after_failed_transfer() -> None:
 
 def test_only_current_leader_can_resign() -> None:
     resignation = {"type": "resignation", "term": 3, "successor": 1}
-    node = a_node((b"\x00x", 2, 1), term=3)
+    node = make_follower((b"\x00x", 2, 1), term=3)
     node.connected(2)
     node.connected(3)
     heartbeat = {

@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from raftcoord import limits
-from raftcoord.consensus.entries import _COLUMNS_FROM, acceptable
+from raftcoord.consensus.entries import _COLUMNAR_COMMANDS_MIN, acceptable
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.errors import RemoteProtocolError
@@ -32,7 +32,7 @@ def accepted(rows: list[Any]) -> list[Any] | None:
 
 @pytest.mark.parametrize("field", range(len(USUAL) + 1))
 def test_batch_validation_matches_single_validation(field: int) -> None:
-    assert 1 < _COLUMNS_FROM <= 20
+    assert 1 < _COLUMNAR_COMMANDS_MIN <= 20
     usual = accepted([USUAL])
     assert usual is not None
     for odd in (USUAL[:field], *([*USUAL[:field], value, *USUAL[field + 1 :]] for value in VALUES)):

@@ -19,7 +19,13 @@ from raftcoord.client.transport.link import of_no_cluster
 from raftcoord.config import Config
 from raftcoord.consensus import engine
 from raftcoord.consensus.identity import NonMember
-from raftcoord.consensus.membership import LeaderView, LearnerProgress, MembershipChanges, MembershipRequest, planned
+from raftcoord.consensus.membership import (
+    LeaderView,
+    LearnerProgress,
+    MembershipChanges,
+    MembershipRequest,
+    plan_change,
+)
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.members import Member, founded
 from raftcoord.errors import ConfigError, CorruptionError, LocalProtocolError, NotYet, RaftcoordError, Unavailable
@@ -42,7 +48,7 @@ NEW = NonMember("0a" * 16, "h:1", "h:2")
 # -- which step -------------------------------------------------------------------------------------------------------
 
 
-def seen(*linked: int, hung: int = 0, non_members: dict[NodeName, NonMember] | None = None) -> LeaderView:
+def make_view(*linked: int, hung: int = 0, non_members: dict[NodeName, NonMember] | None = None) -> LeaderView:
     """Return a LeaderView. ``hung`` marks a suspended process whose connection is still up."""
     return LeaderView(1, frozenset(linked), frozenset(linked) - {hung}, non_members or {})
 
@@ -51,51 +57,54 @@ def test_add_requires_connected_node() -> None:
     with pytest.raises(
         NotYet, match=r"is not connected to a new node n4.*raftcoord node start n4.*raftcoord node add n4` again"
     ):
-        planned("add", N4, THREE, seen(2, 3))
-    four = planned("add", N4, THREE, seen(2, 3, non_members={N4: NEW}))
+        plan_change("add", N4, THREE, make_view(2, 3))
+    four = plan_change("add", N4, THREE, make_view(2, 3, non_members={N4: NEW}))
     assert four.named("n4") == Member(4, N4, NEW.identity, False, "h:1", "h:2")
-    assert planned("add", N4, four, seen(2, 3)) is four, "again"
-    assert planned("add", N4, four, seen(2, 3, non_members={N4: NEW})) is four, "again, before it has linked"
+    assert plan_change("add", N4, four, make_view(2, 3)) is four, "again"
+    assert plan_change("add", N4, four, make_view(2, 3, non_members={N4: NEW})) is four, "again, before it has linked"
     with pytest.raises(LocalProtocolError, match="n3 is a member with other data than the node that was started"):
-        planned("add", N3, THREE, seen(2, non_members={N3: NEW}))
+        plan_change("add", N3, THREE, make_view(2, non_members={N3: NEW}))
 
 
 def test_wiped_learner_is_added_with_new_identity() -> None:
     four, newer = THREE.added(N4, *NEW), NonMember("0b" * 16, "h:1", "h:2")
-    again = planned("add", N4, four, seen(2, 3, non_members={N4: newer}))
+    again = plan_change("add", N4, four, make_view(2, 3, non_members={N4: newer}))
     assert again.named("n4") == Member(5, N4, newer.identity, False, "h:1", "h:2")
     assert again.voters == THREE.voters
-    for linked, members in ((seen(2, 3, 4, non_members={N4: newer}), four), (seen(2, non_members={N3: NEW}), THREE)):
+    for linked, members in (
+        (make_view(2, 3, 4, non_members={N4: newer}), four),
+        (make_view(2, non_members={N3: NEW}), THREE),
+    ):
         with pytest.raises(LocalProtocolError, match="is a member with other data"):
-            planned("add", N3 if members is THREE else N4, members, linked)
+            plan_change("add", N3 if members is THREE else N4, members, linked)
 
 
 def test_change_must_leave_live_majority() -> None:
-    assert planned("remove", N3, THREE, seen(2, 3)).voters == {1, 2}
+    assert plan_change("remove", N3, THREE, make_view(2, 3)).voters == {1, 2}
     with pytest.raises(
         NotYet, match=r"only 1 of 2 voters would be up.*bring these back first: n2.*node remove n3` again"
     ):
-        planned("remove", N3, THREE, seen(3))
+        plan_change("remove", N3, THREE, make_view(3))
     with pytest.raises(NotYet, match="only 1 of 2 voters would be up"):
-        planned("replace", N3, THREE, seen(non_members={N3: NEW}))
+        plan_change("replace", N3, THREE, make_view(non_members={N3: NEW}))
     with pytest.raises(NotYet, match="bring these back first: n2"):
-        planned("remove", N3, THREE, seen(2, 3, hung=2))
-    removed = planned("remove", N3, THREE, seen(2))
-    assert planned("remove", N3, removed, seen(2)) is removed, "again"
+        plan_change("remove", N3, THREE, make_view(2, 3, hung=2))
+    removed = plan_change("remove", N3, THREE, make_view(2))
+    assert plan_change("remove", N3, removed, make_view(2)) is removed, "again"
 
 
 def test_only_disconnected_node_can_be_replaced() -> None:
     for name in (N1, N2):
         with pytest.raises(LocalProtocolError, match=f"node {name} is connected and has its data"):
-            planned("replace", name, THREE, seen(2, 3, non_members={name: NEW}))
+            plan_change("replace", name, THREE, make_view(2, 3, non_members={name: NEW}))
     with pytest.raises(NotYet, match=r"is not connected to a new node n3.*node replace n3` again"):
-        planned("replace", N3, THREE, seen(2))
-    replaced = planned("replace", N3, THREE, seen(2, non_members={N3: NEW}))
-    assert planned("replace", N3, replaced, seen(2, 4)) is replaced, "again, while the new one catches up"
+        plan_change("replace", N3, THREE, make_view(2))
+    replaced = plan_change("replace", N3, THREE, make_view(2, non_members={N3: NEW}))
+    assert plan_change("replace", N3, replaced, make_view(2, 4)) is replaced, "again, while the new one catches up"
     with pytest.raises(LocalProtocolError, match="it was replaced already"):
-        planned("replace", N3, replaced.promoted(), seen(2, 4))
+        plan_change("replace", N3, replaced.promoted(), make_view(2, 4))
     with pytest.raises(LocalProtocolError, match="n4 is not a member"):
-        planned("replace", N4, THREE, seen(2))
+        plan_change("replace", N4, THREE, make_view(2))
 
 
 @pytest.mark.parametrize("committed", [False, True])
@@ -166,7 +175,7 @@ def test_uncommitted_id_does_not_make_node_leader() -> None:
     replica.raft._id = replica.raft.leader or 0  # as the set said that it was told
     assert not replica.raft.is_leader
     world.propose(n, SetClusterId("0" * 16))
-    assert replica._place()[0][0] == replica.raft.leader, "handed over, and not appended here"
+    assert replica._dispatch_batches()[0][0] == replica.raft.leader, "handed over, and not appended here"
 
 
 # -- real nodes -------------------------------------------------------------------------------------------------------
@@ -188,13 +197,13 @@ def run(directory: Path, test: Test, nodes: int = 5, bounds: NodeBounds = NodeBo
     asyncio.run(within())
 
 
-def only(config: Config, *names: str) -> Config:
+def config_with_nodes(config: Config, *names: str) -> Config:
     """Return the file that names these nodes."""
     return replace(config, nodes=tuple(node for node in config.nodes if node.name in names))
 
 
 async def found(cluster: Cluster, *names: str) -> None:
-    await cluster.start(*names, config=only(cluster.config, *names))
+    await cluster.start(*names, config=config_with_nodes(cluster.config, *names))
     await cluster.leader()
 
 
@@ -204,7 +213,7 @@ def test_cluster_grows_to_five_and_shrinks_under_load(tmp_path: Path) -> None:
         txids = [await cluster.decided("n1")]
         for number in (4, 5):
             names = [f"n{n}" for n in range(1, number + 1)]
-            await cluster.start(names[-1], config=only(cluster.config, *names))
+            await cluster.start(names[-1], config=config_with_nodes(cluster.config, *names))
             added = await cluster.change("add", names[-1])
             assert [m["voter"] for m in added["members"]] == [True] * (number - 1) + [False]
             txids.append(await cluster.decided("n2"))
@@ -292,7 +301,7 @@ def test_removed_follower_reports_removed_role(running: bool, tmp_path: Path) ->
 def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
-        await cluster.start("n4", config=only(cluster.config, "n1", "n2", "n3", "n4"))
+        await cluster.start("n4", config=config_with_nodes(cluster.config, "n1", "n2", "n3", "n4"))
         await async_until(lambda: cluster.link("n4", "n1")["expelled"], "the refusal")
         assert cluster.nodes["n4"].position().role == "waiting"
         why = of_no_cluster({"peers": cluster.nodes["n4"].peers_status()})
@@ -305,7 +314,7 @@ def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
 
 def test_unfounded_cluster_names_awaited_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        await cluster.start("n1", "n2", config=only(cluster.config, "n1", "n2", "n3"))
+        await cluster.start("n1", "n2", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
         why = of_no_cluster({"peers": cluster.nodes["n1"].peers_status()})
         assert why.startswith("the cluster has not formed yet: this node is waiting for n3, because")
@@ -327,7 +336,7 @@ def test_edited_node_list_is_refused(file: tuple[str, ...], tmp_path: Path) -> N
             with pytest.raises(
                 ConfigError, match=r"cluster\.yaml names the nodes n1, n2, n3.*, and the members of this"
             ):
-                await cluster.start(name, config=only(cluster.config, *file))
+                await cluster.start(name, config=config_with_nodes(cluster.config, *file))
             cluster.nodes.pop(name)
             cluster.dbs.pop(name).close()
         await cluster.start("n3", "n4", "n5")
@@ -342,13 +351,13 @@ def test_stale_node_starts_with_old_or_new_config(tmp_path: Path) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.agreed()
         await cluster.stop("n3")
-        await cluster.start("n4", config=only(cluster.config, "n1", "n2", "n3", "n4"))
+        await cluster.start("n4", config=config_with_nodes(cluster.config, "n1", "n2", "n3", "n4"))
         await cluster.change("add", "n4")
         await async_until(lambda: cluster.nodes["n4"].position().role == "follower", "it to vote")
-        await cluster.start("n3", config=only(cluster.config, "n1", "n2", "n3", "n4"))
+        await cluster.start("n3", config=config_with_nodes(cluster.config, "n1", "n2", "n3", "n4"))
         await cluster.agreed()
         await cluster.stop("n3")
-        await cluster.start("n3", config=only(cluster.config, "n1", "n2", "n3"))
+        await cluster.start("n3", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await cluster.voting("n1", "n2", "n3", "n4")
 
     run(tmp_path, test)
@@ -356,7 +365,7 @@ def test_stale_node_starts_with_old_or_new_config(tmp_path: Path) -> None:
 
 def test_nodes_with_different_files_do_not_found_cluster(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
-        three = only(cluster.config, "n1", "n2", "n3")
+        three = config_with_nodes(cluster.config, "n1", "n2", "n3")
         await cluster.start("n1", "n2", config=three)
         await cluster.start("n3", "n4", "n5")
         await async_until(lambda: "was started for the nodes" in cluster.link("n1", "n3")["why"], "the refusal")
@@ -373,7 +382,7 @@ def test_legacy_data_is_upgraded_when_all_nodes_connect(tmp_path: Path) -> None:
         before = {name: node.term for name, node in cluster.nodes.items()}
         await cluster.stop()
         for name in cluster.names:
-            as_before(cluster.config.node(name).data_dir, cluster.config.cluster, name)
+            downgrade_to_format_2(cluster.config.node(name).data_dir, cluster.config.cluster, name)
         await cluster.start("n1", "n2")
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
         assert {node.position().role for node in cluster.nodes.values()} == {"waiting"}, "the third has not agreed"
@@ -397,9 +406,9 @@ def test_legacy_data_with_other_node_list_is_refused(file: tuple[str, ...], tmp_
         await found(cluster, "n1", "n2", "n3")
         await cluster.decided("n1")
         await cluster.stop()
-        as_before(cluster.config.node(N1).data_dir, cluster.config.cluster, "n1")
+        downgrade_to_format_2(cluster.config.node(N1).data_dir, cluster.config.cluster, "n1")
         with pytest.raises(ConfigError, match="in which the nodes were n1, n2, n3; nothing was changed"):
-            await cluster.start("n1", config=only(cluster.config, *file))
+            await cluster.start("n1", config=config_with_nodes(cluster.config, *file))
         cluster.nodes.pop("n1")
         cluster.dbs.pop("n1").close()
 
@@ -420,7 +429,7 @@ def test_lost_members_row_does_not_refound_cluster(tmp_path: Path) -> None:
     run(tmp_path, test, nodes=3)
 
 
-def as_before(directory: Path, cluster: str, name: str) -> None:
+def downgrade_to_format_2(directory: Path, cluster: str, name: str) -> None:
     """Downgrade a node's data to format 2: no stored members, and the log, term and vote in node.db."""
     with closing(NodeDb.open(directory, cluster_name=cluster, node=name)) as db:
         stored, now = db.load(), db._state
@@ -452,15 +461,15 @@ def test_empty_node_does_not_restore_majority(tmp_path: Path) -> None:
         await cluster.stop()
         shutil.rmtree(tmp_path / "n2")
         with pytest.raises(ConfigError):
-            await cluster.start("n1", config=only(cluster.config, "n1", "n2", "n4"))
+            await cluster.start("n1", config=config_with_nodes(cluster.config, "n1", "n2", "n4"))
         cluster.nodes.pop("n1")
         cluster.dbs.pop("n1").close()
-        await cluster.start("n4", "n2", config=only(cluster.config, "n1", "n2", "n4"))
+        await cluster.start("n4", "n2", config=config_with_nodes(cluster.config, "n1", "n2", "n4"))
         await asyncio.sleep(0)
-        await cluster.start("n3", config=only(cluster.config, "n1", "n2", "n3"))
+        await cluster.start("n3", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: "was wiped or replaced" in cluster.link("n3", "n2")["why"], "the refusal")
         assert {cluster.nodes[name].position().role for name in ("n2", "n4")} == {"waiting"}
-        await cluster.start("n1", config=only(cluster.config, "n1", "n2", "n3"))
+        await cluster.start("n1", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.nodes["n1"].leader is not None, "a majority of those that have the data")
         result = await cluster.decide("n3", Verdict.ABORT, txid)
         assert (result.state, result.first) == (State.COMMITTED, False)

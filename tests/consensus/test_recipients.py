@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from raftcoord.consensus.pysyncobj.recipients import LACK_MAX, SILENCE_S, Recipients
+from raftcoord.consensus.pysyncobj.recipients import FOLLOWER_WAIT_S_MIN, LAG_ENTRIES_MAX, Recipients
 from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
 
 HEARTBEAT = TIMING.heartbeat
 
 
-def leading(size: int = 3) -> Node:
+def make_leader(size: int = 3) -> Node:
     """Return a leader whose first entry is replicated to all followers."""
     node = Node(size=size).lead()
     for peer in range(2, size + 1):
@@ -21,23 +21,23 @@ def leading(size: int = 3) -> Node:
     return node
 
 
-def told(lines: list[str]) -> list[int]:
+def get_recipients(lines: list[str]) -> list[int]:
     """Return the ids of the peers that were sent entries."""
     return [int(line[3]) for line in lines if not line.endswith(":")]
 
 
 @pytest.mark.parametrize(("size", "first"), [(3, [2]), (5, [2, 3])])
 def test_new_entries_go_to_minimal_majority(size: int, first: list[int]) -> None:
-    node = leading(size)
+    node = make_leader(size)
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == first
+    assert get_recipients(node.tick()) == first
 
 
 def test_other_followers_get_entries_with_heartbeat() -> None:
-    node = leading()
+    node = make_leader()
     for index in (3, 4):
         node.raft.propose(b"\x01x")
-        assert told(node.tick()) == [2]
+        assert get_recipients(node.tick()) == [2]
         node.sync()
         node.acknowledged(2, index)
     assert node.tick(HEARTBEAT) == [
@@ -47,60 +47,60 @@ def test_other_followers_get_entries_with_heartbeat() -> None:
 
 
 def test_unresponsive_follower_is_deprioritized() -> None:
-    node = leading()
+    node = make_leader()
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == [2]
+    assert get_recipients(node.tick()) == [2]
     node.sync()
-    assert node.raft.due_at == pytest.approx(node.now + SILENCE_S)
-    assert told(node.tick(SILENCE_S / 2)) == []
-    assert told(node.tick(SILENCE_S)) == [3]
+    assert node.raft.due_at == pytest.approx(node.now + FOLLOWER_WAIT_S_MIN)
+    assert get_recipients(node.tick(FOLLOWER_WAIT_S_MIN / 2)) == []
+    assert get_recipients(node.tick(FOLLOWER_WAIT_S_MIN)) == [3]
     node.acknowledged(3, 3)
     assert node.raft.commit_index == 3
-    assert node.raft.due_at > node.now + SILENCE_S, "only a heartbeat is due"
+    assert node.raft.due_at > node.now + FOLLOWER_WAIT_S_MIN, "only a heartbeat is due"
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == [3]
+    assert get_recipients(node.tick()) == [3]
 
 
 def test_slow_follower_completing_majority_keeps_priority() -> None:
     """Otherwise one that hangs would be chosen again, and hold up every second entry."""
-    node = leading()
+    node = make_leader()
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == [2]
+    assert get_recipients(node.tick()) == [2]
     node.sync()
-    node.tick(SILENCE_S)
+    node.tick(FOLLOWER_WAIT_S_MIN)
     node.acknowledged(3, 3)
     for index in range(4, 9):
         node.raft.propose(b"\x01x")
-        assert told(node.tick()) == [3]
+        assert get_recipients(node.tick()) == [3]
         node.sync()
         node.tick(HEARTBEAT * 0.6)
         node.acknowledged(3, index)
 
 
 def test_lagging_follower_does_not_wait_for_heartbeat() -> None:
-    node = leading()
+    node = make_leader()
     first = []
-    for index in range(3, 2 * LACK_MAX):
+    for index in range(3, 2 * LAG_ENTRIES_MAX):
         node.raft.propose(b"\x01x")
-        if 3 in told(node.tick()):
+        if 3 in get_recipients(node.tick()):
             first.append(index)
         node.sync()
         node.acknowledged(2, index)
     assert len(first) == 1
-    assert first[0] - 2 == pytest.approx(LACK_MAX, abs=2)
+    assert first[0] - 2 == pytest.approx(LAG_ENTRIES_MAX, abs=2)
 
 
 def test_forwarding_follower_gets_its_entry_first() -> None:
-    node = leading()
+    node = make_leader()
     node.raft.propose(b"\x01x", forwarded_by=3)
-    assert told(node.tick()) == [3]
+    assert get_recipients(node.tick()) == [3]
 
 
 def test_disconnected_or_congested_follower_is_skipped() -> None:
-    node = leading()
+    node = make_leader()
     node.raft.disconnected(2)
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == [3]
+    assert get_recipients(node.tick()) == [3]
     node.raft.connected(2)
     node.tick()
     node.raft.propose(b"\x01x")
@@ -109,37 +109,37 @@ def test_disconnected_or_congested_follower_is_skipped() -> None:
 
 
 def test_mid_round_heartbeat_deprioritizes_no_follower() -> None:
-    node = leading()
+    node = make_leader()
     node.raft.propose(b"\x01x")
     node.tick(HEARTBEAT - 0.0001)
     node.raft.propose(b"\x01x")
-    assert told(node.tick(0.0002)) == [2, 3]
+    assert get_recipients(node.tick(0.0002)) == [2, 3]
     node.raft.propose(b"\x01x")
-    assert told(node.tick()) == [2]
+    assert get_recipients(node.tick()) == [2]
 
 
 def test_unresponsive_forwarder_does_not_delay_commit() -> None:
-    node = leading()
+    node = make_leader()
     node.raft.propose(b"\x01x")
     node.tick()
     node.sync()
-    node.tick(SILENCE_S)
+    node.tick(FOLLOWER_WAIT_S_MIN)
     node.acknowledged(3, 3)
     node.raft.propose(b"\x01x", forwarded_by=2)
-    assert told(node.tick()) == [2, 3]
+    assert get_recipients(node.tick()) == [2, 3]
 
 
 def test_follower_timeout_adapts_to_round_time() -> None:
     recipients = Recipients(silence_s_max=0.025)
     for index in range(2, 60):
-        recipients.look(index * 0.005, index - 1, index, {})
+        recipients.update_round(index * 0.005, index - 1, index, {})
     assert recipients.due_at - 59 * 0.005 == pytest.approx(0.015, rel=0.05)
     for index in range(60, 90):
-        recipients.look(index * 0.1, index - 1, index, {})
+        recipients.update_round(index * 0.1, index - 1, index, {})
     assert recipients.due_at - 89 * 0.1 == pytest.approx(0.025)
 
 
-def hung_up() -> Node:
+def make_disconnected_follower() -> Node:
     """Return a follower whose leader, node 2, disconnected right after a heartbeat."""
     node = Node()
     node.append(2, 1, 1, 0)
@@ -152,13 +152,13 @@ ASKED = {"term": 2, "last_log_index": 9, "last_log_term": 1}
 
 def test_leader_disconnect_triggers_early_election() -> None:
     """A process that was killed closes its links. The shortest election timeout is six heartbeats here."""
-    node = hung_up()
+    node = make_disconnected_follower()
     assert node.tick(1.5 * HEARTBEAT) == []
     assert "to 3: pre_vote for term 2" in node.tick(3.6 * HEARTBEAT)
 
 
 def test_pre_vote_is_granted_after_reconnect_delay() -> None:
-    node = hung_up()
+    node = make_disconnected_follower()
     assert node.hear(3, "pre_vote", **ASKED) == ["to 3: would not vote, my term is 1"]
     node.now += 2 * HEARTBEAT + 0.001
     assert "to 3: would vote, my term is 1" in node.hear(3, "pre_vote", **ASKED)
@@ -166,7 +166,7 @@ def test_pre_vote_is_granted_after_reconnect_delay() -> None:
 
 def test_live_leader_survives_broken_link() -> None:
     """Its next heartbeat arrives over the other connection before any node campaigns."""
-    node = hung_up()
+    node = make_disconnected_follower()
     node.now += HEARTBEAT
     node.append(2, 1, 1, 0)
     assert node.tick(5 * HEARTBEAT) == []

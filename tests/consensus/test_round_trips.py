@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftcoord.consensus.round_trips import LAST, RoundTrips
+from raftcoord.consensus.round_trips import SAMPLE_COUNT, RoundTrips
 from raftcoord.tools.sim.loop import SimLoop
 from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
@@ -95,7 +95,7 @@ def test_round_trip_estimate_ignores_outliers() -> None:
     loop.call_soon(lambda: RoundTrips(cast("Any", conn), measured.append))
     loop.run_until(15.0)
     assert [round(each, 2) for each in measured] == [1.0, 0.1, 0.1, 0.1, 0.1, 0.1, 0.0, 0.0]
-    assert conn.pings >= LAST
+    assert conn.pings >= SAMPLE_COUNT
     conn.closed = True
     loop.run_until(30.0)
     before = conn.pings
@@ -106,7 +106,7 @@ def test_round_trip_estimate_ignores_outliers() -> None:
 def test_latency_increase_is_detected_within_seconds() -> None:
     """Until then, the leader steps down because the answers take too long."""
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
-    conn, measured = FarNode(loop, *[0.01] * LAST, *[0.8] * LAST), list[float]()
+    conn, measured = FarNode(loop, *[0.01] * SAMPLE_COUNT, *[0.8] * SAMPLE_COUNT), list[float]()
     loop.call_soon(lambda: RoundTrips(cast("Any", conn), measured.append))
     loop.run_until(12.0)
     assert 0.8 in [round(each, 2) for each in measured]

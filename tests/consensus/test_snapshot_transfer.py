@@ -94,7 +94,7 @@ class Receiver:
         return True
 
 
-def sending(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Receiver]], Any]) -> None:
+def run_with_sender(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict[int, Receiver]], Any]) -> None:
     """Run ``test`` with a leader whose peers 3 and 4 are both named n3."""
 
     async def within() -> None:
@@ -119,7 +119,7 @@ def test_peers_with_same_name_use_separate_snapshots(tmp_path: Path) -> None:
             await async_until(lambda receiver=receiver: receiver.installed, "the copy to arrive")  # type: ignore[misc]
         await async_until(lambda: not list(db.directory.glob("*.tmp")), "the files to be deleted")
 
-    sending(tmp_path, test)
+    run_with_sender(tmp_path, test)
 
 
 def test_snapshots_are_created_one_at_a_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -143,4 +143,4 @@ def test_snapshots_are_created_one_at_a_time(tmp_path: Path, monkeypatch: pytest
         await outgoing.stop()
 
     monkeypatch.setattr(NodeDb, "snapshot_to", alone)
-    sending(tmp_path, test)
+    run_with_sender(tmp_path, test)

@@ -52,7 +52,7 @@ def identity(n: int) -> str:
     return f"{n:032x}"
 
 
-def a_group(
+def make_group(
     n: int,
     stored: StoredLog,
     start: Start,
@@ -67,7 +67,7 @@ def a_group(
     return Group(engine, start, boot, now, bounds, horizon_ms_max=lambda: horizon_ms_max)
 
 
-class Clocked(PatchedRaft):
+class ManualClockEngine(PatchedRaft):
     """An engine whose time the test sets (``now``), with the first ``nodes`` for its members."""
 
     def __init__(self, stored: StoredLog, rng: random.Random, nodes: int, now: float = 100.0) -> None:
@@ -196,7 +196,7 @@ class World:
             from_peer=disk.tables.fields["members"] is None,
         )
         others = [o for o in self.hosts if o != n]
-        host.replica = a_group(n, disk.stored, start, self.rng, self.now, bounds=self.bounds)
+        host.replica = make_group(n, disk.stored, start, self.rng, self.now, bounds=self.bounds)
         host.unsynced = None
         for o in others:
             self.link(n, o)

@@ -11,7 +11,7 @@ import pytest
 
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Address
-from raftcoord.node.http.app import NodeGate
+from raftcoord.node.http.app import NodeLoopBridge
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.node.http.port import HttpPort
 from tests.node.local_consensus import Log
@@ -21,7 +21,7 @@ PATIENCE_S = 60
 """A timeout that must not expire, even on a busy machine."""
 
 
-class PatientGate(NodeGate):
+class PatientGate(NodeLoopBridge):
     async def ask(self, query: Callable[[Any], None], patience_s: float) -> Any:
         return await super().ask(query, patience_s + PATIENCE_S)
 
@@ -49,9 +49,9 @@ async def served_over_http(*, short_timeouts: bool = False) -> AsyncIterator[Wor
         nodes = ClusterNodes("test", endpoints, {"n2": "127.0.0.1:7602"})
         patch = pytest.MonkeyPatch()
         if not short_timeouts:
-            patch.setattr("raftcoord.node.http.port.NodeGate", PatientGate)
-            patch.setattr("raftcoord.node.http.cluster._LOOK_S", PATIENCE_S)
-            patch.setattr("raftcoord.node.http.cluster._WHY_S", PATIENCE_S)
+            patch.setattr("raftcoord.node.http.port.NodeLoopBridge", PatientGate)
+            patch.setattr("raftcoord.node.http.cluster._STATUS_TIMEOUT_S", PATIENCE_S)
+            patch.setattr("raftcoord.node.http.cluster._WHY_TIMEOUT_S", PATIENCE_S)
         port = HttpPort(Address("127.0.0.1", 0), served.node, nodes)
         port.start()
         try:

@@ -32,7 +32,7 @@ BarrierDone = Callable[[tuple[int, int] | RaftcoordError], None]
 CLUSTER = "00000000000000aa"
 
 
-def through_the_codec(command: Command) -> Command:
+def round_trip(command: Command) -> Command:
     """Return the command as other nodes would decode it."""
     (read,) = open_entry(encode_entry(1, 1, 1, [encode_command(command)])).commands()
     return read
@@ -160,7 +160,7 @@ class LocalConsensus:
     def propose(self, command: Command, deadline: float, done: Done) -> None:
         if self.refusing is not None:
             raise self.refusing
-        self.proposed.append(through_the_codec(command))
+        self.proposed.append(round_trip(command))
         self._hand_over(command, deadline, done, done)
 
     def propose_together(

@@ -14,12 +14,12 @@ from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command, Part
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
-from raftcoord.node.audit_log import audit_text_of
+from raftcoord.node.audit_log import get_audit_formatter
 from raftcoord.types import State, TicketState, TxnStatus, Verdict
 from tests.node.world import Caller, Served, decided, new_txid, serving_one
 
 
-async def did(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:
+async def perform_action(served: Served, client: Caller, method: str, *params: Any) -> list[tuple[str, str, str]]:
     """Send the request, and return the newest audit log entry."""
     served.clock.ms += 1
     await client.ask(method, *params)
@@ -29,11 +29,11 @@ async def did(served: Served, client: Caller, method: str, *params: Any) -> list
 async def test_repeated_acknowledge_is_not_recorded() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a")
-        assert await did(served, client, "report_damage", txid, "a", "gone") == []
+        assert await perform_action(served, client, "report_damage", txid, "a", "gone") == []
         first = [("ann", f"damage of branch a of {txid} acknowledged", "")]
-        assert await did(served, client, "acknowledge", txid, "a", "ann") == first
-        assert await did(served, client, "acknowledge", txid, "a", "bob") == first
-        assert await did(served, client, "acknowledge_all", None, served.clock.ms, "bob") == first
+        assert await perform_action(served, client, "acknowledge", txid, "a", "ann") == first
+        assert await perform_action(served, client, "acknowledge", txid, "a", "bob") == first
+        assert await perform_action(served, client, "acknowledge_all", None, served.clock.ms, "bob") == first
 
 
 async def test_repeated_close_is_not_recorded() -> None:
@@ -41,15 +41,15 @@ async def test_repeated_close_is_not_recorded() -> None:
         client, txid = await Caller.of(served), decided(served, "a", "b", "c")
         await client.ask("complete", txid, ["a"])
         first = [("ann", f"closed: b of {txid}", "it was sold")]
-        assert await did(served, client, "close", [[txid, ["a", "b"]]], "ann", "it was sold") == first
-        assert await did(served, client, "close", [[txid, ["b"]]], "bob", "again") == first
-        assert await did(served, client, "close", [[txid, ["b", "c"]]], "bob", "it burnt") == [
+        assert await perform_action(served, client, "close", [[txid, ["a", "b"]]], "ann", "it was sold") == first
+        assert await perform_action(served, client, "close", [[txid, ["b"]]], "bob", "again") == first
+        assert await perform_action(served, client, "close", [[txid, ["b", "c"]]], "bob", "it burnt") == [
             ("bob", f"closed: c of {txid}", "it burnt")
         ]
 
 
 def test_conflicting_outcome_is_not_recorded() -> None:
-    text = audit_text_of(RECORD_OUTCOME)
+    text = get_audit_formatter(RECORD_OUTCOME)
     txid = new_txid()
     ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
     bob = RECORD_OUTCOME.given(txid, Verdict.ABORT, [], "bob", "nobody has it")
@@ -61,7 +61,7 @@ def test_conflicting_outcome_is_not_recorded() -> None:
 
 def test_retried_membership_change_is_recorded_once() -> None:
     """An operator who removes the leader gets the reply from the next leader, which finds the change already made."""
-    text, ledger = audit_text_of(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
+    text, ledger = get_audit_formatter(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
     assert text is not None
     asked, done = CHANGE_MEMBERS.given("remove", "n1", "it burnt"), {"epoch": 3}
     what = text(asked, done, ledger)

@@ -33,7 +33,7 @@ LONG = NodeBounds(pause_ms_max=2_000)
 """Longer than any operation in these tests that is not paused."""
 
 
-async def paused(caller: Caller, reader: str = READER, names: list[str] = NAMES) -> int:
+async def request_pause(caller: Caller, reader: str = READER, names: list[str] = NAMES) -> int:
     """Request a pause, and return its remaining time (ms)."""
     return int((await caller.ask("pause_commits", reader, names))["paused_ms"])
 
@@ -43,7 +43,7 @@ async def test_pause_delays_only_commits() -> None:
         caller, other = await Caller.of(served), await Caller.of(served)
         before = new_txid()
         await other.decide(before, Verdict.COMMIT, *NAMES)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         waiting = new_txid()
         commit = other.begin("decide", waiting, int(Verdict.COMMIT), [*NAMES, "audit"], "", 10_000)
         assert (await other.decide(new_txid(), Verdict.ABORT, *NAMES))[0] == State.ABORTED
@@ -53,14 +53,14 @@ async def test_pause_delays_only_commits() -> None:
         assert (await other.ask("resolve", new_txid(), 5_000))[0] == State.ABORTED
         assert await other.outcome(waiting) == State.UNDECIDED
         assert not commit.done()
-        assert await paused(caller, names=[]) == 0
+        assert await request_pause(caller, names=[]) == 0
         assert (await commit)[0] == State.COMMITTED
 
 
 async def test_pause_expires_after_reader_is_killed() -> None:
     async with serving_one() as served:
         caller, other = await Caller.of(served), await Caller.of(served)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         caller.conn.close("killed")
         txid = new_txid()
         commit = other.begin("decide", txid, int(Verdict.COMMIT), NAMES, "", 5_000)
@@ -71,23 +71,23 @@ async def test_pause_expires_after_reader_is_killed() -> None:
 async def test_resolve_during_pause_wins_over_paused_commit() -> None:
     async with serving_one(bounds=LONG) as served:
         caller, other = await Caller.of(served), await Caller.of(served)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         txid = new_txid()
         commit = other.begin("decide", txid, int(Verdict.COMMIT), NAMES, "", 10_000)
         assert (await other.ask("resolve", txid, 5_000))[0] == State.ABORTED
-        await paused(caller, names=[])
+        await request_pause(caller, names=[])
         assert (await commit)[0] == State.ABORTED
 
 
 async def test_commit_rejected_after_pause_is_unavailable() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         txid = new_txid()
         commit = caller.begin("decide", txid, int(Verdict.COMMIT), NAMES, "", 10_000)
         assert await caller.outcome(txid) == State.UNDECIDED
         served.consensus.refusing = Unavailable("this node has halted")
-        await paused(caller, names=[])
+        await request_pause(caller, names=[])
         with pytest.raises(RpcError, match="this node has halted") as refused:
             await commit
         assert refused.value.code == codes.UNAVAILABLE
@@ -96,7 +96,7 @@ async def test_commit_rejected_after_pause_is_unavailable() -> None:
 async def test_commit_near_deadline_skips_pause() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         answer = await caller.ask("decide", new_txid(), int(Verdict.COMMIT), NAMES, "", 3_900)
         assert answer[0] == State.COMMITTED
 
@@ -104,7 +104,7 @@ async def test_commit_near_deadline_skips_pause() -> None:
 async def test_stopping_node_proposes_paused_commits() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
-        assert await paused(caller) > 0
+        assert await request_pause(caller) > 0
         txid = new_txid()
         commit = caller.begin("decide", txid, int(Verdict.COMMIT), NAMES, "", 10_000)
         assert await caller.outcome(txid) == State.UNDECIDED
@@ -116,7 +116,7 @@ async def test_stopping_node_proposes_paused_commits() -> None:
 # -- who gets one -------------------------------------------------------------------------------------------------
 
 
-class _HandClock:
+class _ManualClock:
     """A TimerQueue and a clock that the test moves."""
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class _HandClock:
                 ring()
 
 
-class _Taking:
+class _ProposalRecorder:
     """A ReplicatedLedger that only takes proposals."""
 
     def __init__(self) -> None:
@@ -152,9 +152,11 @@ class _Taking:
         self.proposed.append(command)
 
 
-def pauses(bounds: NodeBounds = NodeBounds()) -> tuple[_HandClock, _Taking, Callable[..., int], CommitPauses]:
+def pauses(
+    bounds: NodeBounds = NodeBounds(),
+) -> tuple[_ManualClock, _ProposalRecorder, Callable[..., int], CommitPauses]:
     """Return a clock, the proposal recorder, an ``ask(reader, *databases)`` function and the CommitPauses."""
-    clock, taking = _HandClock(), _Taking()
+    clock, taking = _ManualClock(), _ProposalRecorder()
     made = CommitPauses(cast("ReplicatedLedger", taking), cast("TimerQueue", clock), bounds)
 
     def ask(reader: str, *databases: str) -> int:
@@ -166,7 +168,7 @@ def pauses(bounds: NodeBounds = NodeBounds()) -> tuple[_HandClock, _Taking, Call
     return clock, taking, ask, made
 
 
-def commit(clock: _HandClock) -> tuple[Decide, float, Any]:
+def commit(clock: _ManualClock) -> tuple[Decide, float, Any]:
     return Decide(TxId.new(), COMMIT, tuple(NAMES), "", "", 0), clock.now + 5, None
 
 

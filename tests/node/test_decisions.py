@@ -23,7 +23,7 @@ from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_on
 Request = list[Any]
 
 
-def made(rng: random.Random, known: list[TxId], plain: bool) -> Request:
+def make_request(rng: random.Random, known: list[TxId], plain: bool) -> Request:
     """Return a request as programs send it. If not all are ``plain``, some repeat a txid, and a few are wrong."""
     known.append(new_txid(NOW_MS - rng.randrange(1000)))
     txid: Any = known[-1] if plain or rng.random() < 0.9 else rng.choice(known)
@@ -54,7 +54,7 @@ def made(rng: random.Random, known: list[TxId], plain: bool) -> Request:
     return request[:4] if not plain and rng.random() < 0.01 else request
 
 
-def shown(answer: Any) -> tuple[Any, ...]:
+def summarize(answer: Any) -> tuple[Any, ...]:
     """Return the client-visible part of a response, without the log position."""
     return (answer.code,) if isinstance(answer, RpcError) else tuple(answer[:3])
 
@@ -63,21 +63,21 @@ def shown(answer: Any) -> tuple[Any, ...]:
 async def test_batched_and_single_decisions_give_same_results(seed: int) -> None:
     rng = random.Random(seed)
     known: list[TxId] = []
-    rounds = [[made(rng, known, number % 2 > 0) for _ in range(rng.randrange(1, 40))] for number in range(12)]
+    rounds = [[make_request(rng, known, number % 2 > 0) for _ in range(rng.randrange(1, 40))] for number in range(12)]
     together, alone = [], []
     async with serving_one() as served:
         caller, consensus = await Caller.of(served), served.consensus
         with mock.patch.object(consensus, "propose_together", wraps=consensus.propose_together) as proposed:
             for requests in rounds:
                 sent = [caller.begin("decide", *request) for request in requests]
-                together += [shown(answer) for answer in await asyncio.gather(*sent, return_exceptions=True)]
+                together += [summarize(answer) for answer in await asyncio.gather(*sent, return_exceptions=True)]
         assert any(len(call.args[0]) > 5 for call in proposed.call_args_list)
-    with mock.patch.object(DecideHandler, "decide_together", return_value=False):
+    with mock.patch.object(DecideHandler, "decide_batch", return_value=False):
         async with serving_one() as served:
             caller = await Caller.of(served)
             for request in (request for requests in rounds for request in requests):
                 (answer,) = await asyncio.gather(caller.begin("decide", *request), return_exceptions=True)
-                alone.append(shown(answer))
+                alone.append(summarize(answer))
     assert together == alone
     assert {State.COMMITTED, State.ABORTED} <= {answer[0] for answer in alone}
 
@@ -99,7 +99,7 @@ async def test_observer_does_not_disable_batching() -> None:
 async def test_single_request_skips_batch_path() -> None:
     async with serving_one() as served:
         caller = await Caller.of(served)
-        with mock.patch.object(DecideHandler, "decide_together", return_value=False) as together:
+        with mock.patch.object(DecideHandler, "decide_batch", return_value=False) as together:
             for _ in range(5):
                 assert (await caller.begin("decide", new_txid(), 1, [], "", 5000))[0] == State.COMMITTED
     assert not together.called
@@ -146,7 +146,7 @@ async def test_batch_refuses_non_list_branches(branches: Any) -> None:
             caller.begin("decide", txid, 1, branches, "", 5000),
         ]
         good, refused = await asyncio.gather(*sent, return_exceptions=True)
-        assert (good[0], shown(refused)) == (State.COMMITTED, ("bad_request",))
+        assert (good[0], summarize(refused)) == (State.COMMITTED, ("bad_request",))
         assert served.decision(txid) is None
 
 

@@ -8,16 +8,16 @@ from typing import Any
 import pytest
 
 from raftcoord.limits import NodeBounds
-from raftcoord.node.sessions import NotDone, OnFinished, OnVote
+from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote
 from raftcoord.types import State, TxId, Verdict, Vote
 from tests.node.world import Caller, new_txid, serving_one
 from tests.support.until import async_until
 
 
-class Here:
+class InProcessEndpoint:
     """An in-process endpoint."""
 
-    def __init__(self, vote: Vote, *told: NotDone | None) -> None:
+    def __init__(self, vote: Vote, *told: DeliveryFailure | None) -> None:
         self.vote = vote
         self.answers = [*told, None]
         self.heard: list[tuple[TxId, Any]] = []
@@ -40,7 +40,10 @@ class Here:
 @pytest.mark.parametrize(("vote", "outcome"), [(Vote.yes(), Verdict.COMMIT), (Vote.no("sold out"), Verdict.ABORT)])
 async def test_in_process_endpoint_votes_and_gets_outcome(vote: Vote, outcome: Verdict) -> None:
     async with serving_one(bounds=NodeBounds(delivery_retry_ms_min=1)) as served:
-        here, other = Here(vote, NotDone("internal", "not now")), Here(Vote.yes(), NotDone("internal", "not now"))
+        here, other = (
+            InProcessEndpoint(vote, DeliveryFailure("internal", "not now")),
+            InProcessEndpoint(Vote.yes(), DeliveryFailure("internal", "not now")),
+        )
         for name, endpoint in (("a", here), ("b", other)):
             served.node.sessions.add(name, "1", endpoint)
         client, txid = await Caller.of(served), new_txid()
@@ -52,7 +55,7 @@ async def test_in_process_endpoint_votes_and_gets_outcome(vote: Vote, outcome: V
 
 async def test_closed_or_busy_endpoint_gets_no_prepare() -> None:
     async with serving_one() as served:
-        here, client = Here(Vote.yes()), await Caller.of(served)
+        here, client = InProcessEndpoint(Vote.yes()), await Caller.of(served)
         served.node.sessions.add("a", "1", here)
         here.busy = True
         assert (await client.refused("submit", new_txid(), {"a": 1}, 50, "decided")).code == "overloaded"

@@ -24,23 +24,23 @@ BOUNDS = NodeBounds(tenant_share=SHARE, tenant_pace=0, tenant_active_ms=3_600_00
 """With these limits, a tenant stays active for the whole test after one request."""
 
 
-def known(served: Served) -> list[Tenant]:
+def list_tenants(served: Served) -> list[Tenant]:
     """Return the tenants in order of arrival."""
     return list(served.node._port._fair_queue._tenants.values())
 
 
-async def sharing(served: Served, greedy: Caller, *others: Caller) -> None:
+async def activate_tenants(served: Served, greedy: Caller, *others: Caller) -> None:
     """Make both tenants active, and wait until the node has detected it."""
     for each in (greedy, *others):
         await each.decide(new_txid())
-    await async_until(lambda: known(served)[0].share == SHARE)
+    await async_until(lambda: list_tenants(served)[0].share == SHARE)
 
 
 async def test_busy_client_is_limited_only_under_contention() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(10)]
         await async_until(lambda: len(bank.heard) == SHARE)
         mine = new_txid()
@@ -59,7 +59,7 @@ async def test_clients_with_equal_load_are_not_queued() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         one, other = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, one, other)
+        await activate_tenants(served, one, other)
         asked = [
             each.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(4 * SHARE) for each in (one, other)
         ]
@@ -72,13 +72,13 @@ async def test_queued_requests_start_in_order() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         txids = [new_txid() for _ in range(10)]
         asked = [greedy.submit(txid, "bank", timeout_ms=PATIENT_MS) for txid in txids]
         while not all(one.done() for one in asked):
             bank.speak(YES)
             await polite.decide(new_txid())
-            assert known(served)[0].in_progress <= SHARE
+            assert list_tenants(served)[0].in_progress <= SHARE
         assert [txid for method, txid in bank.heard if method == "prepare"] == txids
 
 
@@ -86,10 +86,10 @@ async def test_status_resolve_and_complete_bypass_queue() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         txids = [new_txid() for _ in range(10)]
         asked = [greedy.submit(txid, "bank", timeout_ms=PATIENT_MS) for txid in txids]
-        await async_until(lambda: known(served)[0].waiting)
+        await async_until(lambda: list_tenants(served)[0].waiting)
         last = txids[-1]
         assert State((await greedy.ask("status", last))[0]) is State.UNDECIDED
         assert State((await greedy.ask("resolve", last, 5000))[0]) is State.ABORTED
@@ -103,13 +103,13 @@ async def test_status_resolve_and_complete_bypass_queue() -> None:
 async def test_decisions_of_greedy_tenant_are_counted_too(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         held: list[Any] = []
         monkeypatch.setattr(served.consensus, "propose", lambda *given: held.append(given))
         first = [greedy.begin("decide", new_txid(), 1, [], "", 5000) for _ in range(SHARE + 1)]
-        await async_until(lambda: known(served)[0].is_greedy)
+        await async_until(lambda: list_tenants(served)[0].is_greedy)
         more = [greedy.begin("decide", new_txid(), 1, [], "", 5000) for _ in range(SHARE + 1)]
-        await async_until(lambda: known(served)[0].waiting)
+        await async_until(lambda: list_tenants(served)[0].waiting)
         assert len(held) == SHARE + 1 + SHARE
         greedy.conn.close("enough")
         await asyncio.gather(*first, *more, return_exceptions=True)
@@ -125,7 +125,7 @@ async def test_request_queued_for_half_its_timeout_is_refused() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(SHARE)]
         late = new_txid()
         refused = greedy.submit(late, "bank", timeout_ms=400)
@@ -173,23 +173,23 @@ async def test_connections_of_one_identity_share_tenant(tmp_path: Path) -> None:
     shop = authority.issue(Principal.parse("client:shop"))
     async with serving(Log("n1"), certificates=tmp_path, bounds=NodeBounds(tenant_open_max=2)) as (served,):
         callers = [Caller(await open_as(served, shop)) for _ in range(3)]
-        [tenant] = known(served)
+        [tenant] = list_tenants(served)
         assert tenant.name == "client:shop"
         asked = [each.submit(new_txid(), "nobody") for each in callers]
         assert "client:shop has 2 open transactions" in (await refusal_of(asked[2])).message
         await asyncio.gather(*asked[:2])
         for each in callers:
             each.conn.close("done")
-        await async_until(lambda: not known(served))
+        await async_until(lambda: not list_tenants(served))
 
 
 async def test_stopping_node_refuses_queued_requests() -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)
-        await sharing(served, greedy, polite)
+        await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(SHARE + 1)]
-        await async_until(lambda: known(served)[0].waiting)
+        await async_until(lambda: list_tenants(served)[0].waiting)
         served.node._port.leave()
         assert (await refusal_of(asked[-1])).code == codes.UNAVAILABLE
         bank.speak(YES)
@@ -204,7 +204,7 @@ async def test_overloaded_node_still_reports_outcomes() -> None:
         await client.decide(known_txid)
         asked = [client.submit(new_txid(), "bank") for _ in range(5)]
         await async_until(lambda: served.node._port._fair_queue._is_full)
-        await async_until(lambda: known(served)[0].is_greedy)
+        await async_until(lambda: list_tenants(served)[0].is_greedy)
         submitted = await refusal_of(client.submit(new_txid(), "bank"))
         for refused in (submitted, await client.refused("decide", new_txid(), 1, [], "", 5000)):
             assert refused.code == codes.OVERLOADED
@@ -221,7 +221,7 @@ async def test_lock_waiters_do_not_fill_queue() -> None:
         asked = [client.begin("lock", "a1" * 16, n, ["job"], False, "test", n, 60_000, 20_000) for n in range(1, 8)]
         await async_until(lambda: len(served.node.consensus.ledger[LockTable]) == len(asked))
         await client.decide(new_txid())
-        await async_until(lambda: known(served)[0].demand >= len(asked) - 1)
+        await async_until(lambda: list_tenants(served)[0].demand >= len(asked) - 1)
         assert not served.node._port._fair_queue._is_full
         for one in asked:
             one.add_done_callback(lambda future: future.exception())

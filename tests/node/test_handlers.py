@@ -31,7 +31,7 @@ async def test_operations_are_restricted_by_role() -> None:
 # -- another operation: an entry and a function ------------------------------------------------------------------------
 
 
-class Shouted(NamedTuple):
+class ShoutRequest(NamedTuple):
     """The request of the test operation."""
 
     text: Annotated[str, fields.WHY]
@@ -44,10 +44,10 @@ def _loud(result: Any) -> str:
     return result
 
 
-SHOUT = Operation("shout", Shouted, Codec(_loud, lambda text: text), {Role.CLIENT: "shout"})
+SHOUT = Operation("shout", ShoutRequest, Codec(_loud, lambda text: text), {Role.CLIENT: "shout"})
 
 
-def shout(request: Shouted, caller: callers.Caller, answer: callers.OnAnswer) -> None:
+def shout(request: ShoutRequest, caller: callers.Caller, answer: callers.OnAnswer) -> None:
     answer(request.text.upper() * request.times)
 
 

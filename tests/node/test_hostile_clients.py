@@ -37,7 +37,7 @@ def framed(message: object) -> bytes:
     return len(body).to_bytes(4, "big") + bytes(body)
 
 
-def bodied(body: bytes) -> bytes:
+def frame_body(body: bytes) -> bytes:
     return len(body).to_bytes(4, "big") + body
 
 
@@ -84,7 +84,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     assert node.process.wait(PATIENCE_S) == 0
 
 
-def sent(node: Node, port: int, hello: bool, data: bytes) -> None:
+def send_until_closed(node: Node, port: int, hello: bool, data: bytes) -> None:
     """Send the data, and wait until the connection closes."""
     with node.dial(port, hello) as stranger, contextlib.suppress(OSError):
         stranger.sendall(data)
@@ -94,9 +94,9 @@ def sent(node: Node, port: int, hello: bool, data: bytes) -> None:
 
 def small_frames_that_ask_for_much(node: Node) -> None:
     for _ in range(20):
-        sent(node, node.client, True, bodied(b"\x93\x02\xa1m\x91" + EMPTY_MAPS * 31))
-        sent(node, node.peer, False, bodied(b"\x93\x02\xa1m\x91" + EMPTY_MAPS * 120))
-        sent(node, node.client, False, bodied(b"\xdc\xff\xff" * 5_000))
+        send_until_closed(node, node.client, True, frame_body(b"\x93\x02\xa1m\x91" + EMPTY_MAPS * 31))
+        send_until_closed(node, node.peer, False, frame_body(b"\x93\x02\xa1m\x91" + EMPTY_MAPS * 120))
+        send_until_closed(node, node.client, False, frame_body(b"\xdc\xff\xff" * 5_000))
 
 
 def many_listings_at_once(node: Node) -> None:
@@ -135,7 +135,7 @@ def half_frames(node: Node) -> None:
 
 def bad_frames(node: Node) -> None:
     for _ in range(1_000):
-        sent(node, node.client, False, bodied(b"\xc1" * 5))
+        send_until_closed(node, node.client, False, frame_body(b"\xc1" * 5))
 
 
 INPUTS = [

@@ -162,14 +162,14 @@ async def test_non_idempotent_timeout_returns_not_known(monkeypatch: pytest.Monk
     """The first request may have broken the lock, and a retry would take it from the next holder."""
     async with served_over_http(short_timeouts=True) as world:
         world.served.consensus.held = True
-        monkeypatch.setattr(app, "_ASK_S", 1)  # the node must start the operation within this time
+        monkeypatch.setattr(app, "_DEFAULT_TIMEOUT_S", 1)  # the node must start the operation within this time
         silent = await world.post("break_lock", name="job", who="ann", why="its host is gone")
         assert (silent.status_code, silent.json()["error"], "Retry-After" in silent.headers) == (
             504,
             "not_known",
             False,
         )
-        monkeypatch.setattr(app, "_ASK_S", 20)
+        monkeypatch.setattr(app, "_DEFAULT_TIMEOUT_S", 20)
         breaking = asyncio.create_task(world.post("break_lock", name="job", who="ann", why="its host is gone"))
         await async_until(lambda: len(world.served.consensus.waiting) == 2)
         await world.port.stop()
@@ -518,7 +518,7 @@ async def test_participants_over_limit_share_one_label(monkeypatch: pytest.Monke
 
 def test_start_times_drop_oldest_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction that is not confirmed in time never produces a Decided event."""
-    monkeypatch.setattr(metrics, "BEGUN_MAX", 2)
+    monkeypatch.setattr(metrics, "START_TIMES_MAX", 2)
     begun, now = metrics.StartTimes(lambda: now), 1.0
     for what in "abc":
         begun.begin(what)

@@ -22,7 +22,7 @@ from raftcoord import limits
 from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
 from raftcoord.node.http import app
-from raftcoord.node.http.stream import _events, written
+from raftcoord.node.http.stream import _events, format_events
 from raftcoord.types import State, TxId, Verdict
 from tests.node.decisions import decided
 from tests.node.http_port import World, served_over_http
@@ -52,7 +52,7 @@ async def events(response: httpx.Response) -> AsyncIterator[Event]:
         fields[name] = value
 
 
-async def followed(world: World, count: int, last_id: str = "", **query: Any) -> tuple[list[Event], str]:
+async def read_events(world: World, count: int, last_id: str = "", **query: Any) -> tuple[list[Event], str]:
     """Return the first ``count`` events with data, and the id that a browser would remember."""
     headers = {**STREAM, **({"Last-Event-ID": last_id} if last_id else {})}
     found: list[Event] = []
@@ -73,12 +73,12 @@ async def test_stream_resumes_from_last_event_id() -> None:
         txids = [new_txid() for _ in range(6)]
         for txid in txids:
             world.log.append(decided(txid))
-        first, last_id = await followed(world, 2, after=0)
-        rest, _ = await followed(world, 4, last_id)
+        first, last_id = await read_events(world, 2, after=0)
+        rest, _ = await read_events(world, 4, last_id)
         assert [event["event"] for event in first] == ["outcome"] * 2
         assert [TxId.parse(event.told["txid"]) for event in (*first, *rest)] == txids
         world.log.first = len(world.log.entries) - 1
-        (missed, last), _ = await followed(world, 2, last_id)
+        (missed, last), _ = await read_events(world, 2, last_id)
         assert (missed["event"], missed.told) == ("missed", {"after": _index(last_id), "upto": world.log.first})
         assert last.told["txid"] == str(txids[5])
 
@@ -91,7 +91,7 @@ async def test_event_id_from_other_cluster_is_refused() -> None:
     """Another cluster may have taken over the address, and its outcomes would be mistaken for the missed ones."""
     async with served_over_http() as world:
         world.log.append(decided(new_txid()))
-        _, last_id = await followed(world, 1, after=0)
+        _, last_id = await read_events(world, 1, after=0)
         elsewhere = f"00000000000000bb-{_index(last_id)}"
         answer = await world.http.get("/v1/watch", headers={**STREAM, "Last-Event-ID": elsewhere})
         assert (answer.status_code, answer.json()["error"]) == (409, "wrong_cluster")
@@ -103,7 +103,7 @@ async def test_event_id_from_other_cluster_is_refused() -> None:
 def test_only_last_outcome_per_index_has_event_id() -> None:
     """A reader that is cut off between them gets both again."""
     outcomes = [WatchedOutcome(new_txid(), State.COMMITTED, (), "", "", 1, 1, index) for index in (3, 3, 4)]
-    told = written(WatchPosition(2), WatchPage(2, 5, outcomes), "c").split("\n\n")
+    told = format_events(WatchPosition(2), WatchPage(2, 5, outcomes), "c").split("\n\n")
     assert [event.partition("\n")[0] for event in told] == ["event: outcome", "id: c-3", "id: c-4", "id: c-5", ""]
 
 
@@ -155,7 +155,7 @@ async def test_streams_are_limited_and_close_on_shutdown(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "HTTP_OPERATIONS_MAX", 2)
-    monkeypatch.setattr(app, "_ROUND_MS", 120_000)  # the stream must end in the middle of a round
+    monkeypatch.setattr(app, "_STREAM_KEEPALIVE_MS", 120_000)  # the stream must end in the middle of a round
     async with served_over_http() as world:
         world.port._server.config.timeout_graceful_shutdown = 60
         for _ in range(2):  # the places are free again

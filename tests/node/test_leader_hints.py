@@ -7,14 +7,14 @@ import pytest
 
 from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader, read_hint
 from raftcoord.limits import NodeBounds
-from raftcoord.node.leader_hints import LEADER_FULL, OverloadDetector
+from raftcoord.node.leader_hints import OVERLOAD_THRESHOLD, OverloadDetector
 from raftcoord.rpc.connection import Connection
 from tests.node.local_consensus import Log
 from tests.node.world import End, Served, dial, serving
 from tests.support.until import async_until
 
 
-class Reader(End):
+class HintRecorder(End):
     """A client that records its notifications."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ def test_only_subscribers_are_notified_of_new_leader() -> None:
     async def main() -> None:
         log = Log("n1", "n2")
         async with serving(log) as (n1, n2):
-            follower, older = Reader(), Reader()
+            follower, older = HintRecorder(), HintRecorder()
             assert await follower.greeted(n2, **{FOLLOWS: True}) == ["n1", 1, False]
             assert await older.greeted(n2) == ["n1", 1, False]
             log.lead(None)
@@ -57,9 +57,9 @@ def test_only_leader_reports_overload(leader: str) -> None:
     async def main() -> None:
         log = Log("n1", "n2")
         log.leader = next(node for node in log.nodes if node.name == leader)
-        busy = Busy()
+        busy = FakeCpuClock()
         async with serving(log, bounds=NodeBounds(load_ms=5, load_quiet=2), busy_s=busy) as (n1, _):
-            reader = Reader()
+            reader = HintRecorder()
             assert await reader.greeted(n1, **{FOLLOWS: True}) == [leader, 1, False]
             busy.share = 1.0
             await busy.looked_at(3)
@@ -70,7 +70,7 @@ def test_only_leader_reports_overload(leader: str) -> None:
     asyncio.run(main())
 
 
-class Busy:
+class FakeCpuClock:
     """The CPU time of an event loop that computes for ``share`` of its time."""
 
     def __init__(self) -> None:
@@ -95,7 +95,7 @@ class Busy:
 # -- room: a leader of three nodes -------------------------------------------------------------------------------------
 
 
-def after(loads: list[float], nodes: int = 3, quiet: int = 3) -> list[bool]:
+def overload_states(loads: list[float], nodes: int = 3, quiet: int = 3) -> list[bool]:
     """Return the overload state after each of these loads."""
     detector, seen = OverloadDetector(quiet), []
     for load in loads:
@@ -105,16 +105,16 @@ def after(loads: list[float], nodes: int = 3, quiet: int = 3) -> list[bool]:
 
 
 def test_overload_starts_at_threshold() -> None:
-    assert after([LEADER_FULL - 0.001, LEADER_FULL]) == [False, True]
+    assert overload_states([OVERLOAD_THRESHOLD - 0.001, OVERLOAD_THRESHOLD]) == [False, True]
 
 
 def test_overload_ends_after_consecutive_quiet_intervals() -> None:
-    quiet = LEADER_FULL / 6 - 0.001
-    assert after([1.0, quiet, quiet, 0.5, quiet, quiet, quiet]) == [True] * 6 + [False]
+    quiet = OVERLOAD_THRESHOLD / 6 - 0.001
+    assert overload_states([1.0, quiet, quiet, 0.5, quiet, quiet, quiet]) == [True] * 6 + [False]
 
 
 @pytest.mark.parametrize("nodes", [2, 3, 5, 7])
-@pytest.mark.parametrize("demand", [LEADER_FULL, 1.0, 3.0])
+@pytest.mark.parametrize("demand", [OVERLOAD_THRESHOLD, 1.0, 3.0])
 def test_overload_does_not_flap_under_constant_demand(nodes: int, demand: float) -> None:
     """After clients spread out, the leader sees only part of the demand, which must not count as quiet."""
     detector, changes = OverloadDetector(3), 0

@@ -22,7 +22,7 @@ from tests.node.world import NOW_MS, Caller, Served, new_txid, serving, serving_
 from tests.support.until import async_until
 
 
-async def filled(served: Served, count: int) -> Caller:
+async def fill_ledger(served: Served, count: int) -> Caller:
     """Return a client, after ``count`` decisions."""
     client = await Caller.of(served)
     for _ in range(count):
@@ -46,7 +46,7 @@ def pages_read(served: Served, monkeypatch: pytest.MonkeyPatch) -> list[int]:
 
 async def test_multi_page_listing_is_complete_and_ordered(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=3)) as served:
-        client = await filled(served, 10)
+        client = await fill_ledger(served, 10)
         pages = pages_read(served, monkeypatch)
         rows = await client.ask("txns", {"limit": 8})
         assert pages == [3, 3, 2]
@@ -61,7 +61,7 @@ async def test_long_listings_do_not_block_other_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
-        greedy = await filled(served, 40)
+        greedy = await fill_ledger(served, 40)
         modest = await Caller.of(served)
         pages = pages_read(served, monkeypatch)
         long = [greedy.begin("txns", {"limit": 40}) for _ in range(10)]
@@ -75,7 +75,7 @@ async def test_long_listings_do_not_block_other_requests(
 
 async def test_listing_over_connection_limit_is_overloaded() -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
-        client = await filled(served, 5)
+        client = await fill_ledger(served, 5)
         asked = [client.begin("txns", {"limit": 5}) for _ in range(limits.LISTINGS_WAITING_MAX + 1)]
         answers = await asyncio.gather(*asked, return_exceptions=True)
         refused = [answer for answer in answers if isinstance(answer, RpcError)]
@@ -86,7 +86,7 @@ async def test_listing_over_connection_limit_is_overloaded() -> None:
 
 async def test_listing_stops_when_client_disconnects(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
-        client = await filled(served, 100)
+        client = await fill_ledger(served, 100)
         other = await Caller.of(served)
         pages = pages_read(served, monkeypatch)
         client.begin("txns", {"limit": 100}).add_done_callback(lambda future: future.exception())
@@ -103,7 +103,7 @@ async def test_listing_stops_when_client_disconnects(monkeypatch: pytest.MonkeyP
 async def test_finished_range_excludes_unfinished_txids(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(listings, "_SEARCHED_PER_TURN", 2)
+    monkeypatch.setattr(listings, "_SCAN_BATCH_SIZE", 2)
     async with serving_one() as served:
         client, log = await Caller.of(served), served.consensus.log
         damaged, *still_open = (new_txid(NOW_MS - ago) for ago in (9_000, 8_000, 7_000, 6_000, 5_000))

@@ -14,7 +14,7 @@ from raftcoord.telemetry.events import Observers
 from raftcoord.types import TicketState
 
 
-class Slow:
+class ManualLedger:
     """A fake ReplicatedLedger and TimerQueue. The test advances the clock and applies the proposals."""
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ def wanted(lease: str) -> Acquire:
 
 def test_election_time_counts_towards_lock_timeout() -> None:
     """The client waits only half a second beyond the timeout before it treats the node as hung."""
-    node = Slow()
+    node = ManualLedger()
     node.ledger.apply(wanted("0" * 32), 1, 5)
     answers: list[Any] = []
     LockQueue(node, node).take(wanted("a" * 32), 3250, 3000, answers.append)  # type: ignore[arg-type]

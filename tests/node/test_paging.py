@@ -12,7 +12,7 @@ from raftcoord.core.tables.damages import Damage
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.limits import NodeBounds
-from raftcoord.node.listings import Portion, row
+from raftcoord.node.listings import PageBuilder, row
 from raftcoord.rpc import frames
 from raftcoord.types import Verdict
 from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving_one
@@ -42,7 +42,7 @@ async def test_listing_larger_than_frame_is_paged() -> None:
 def test_page_size_limit_is_exact() -> None:
     each = row(LARGEST)
     fitting = NodeBounds.listing_bytes_max // len(frames.packer()(each))
-    page: Portion[Any] = Portion(lambda made: made, NodeBounds.listing_bytes_max)
+    page: PageBuilder[Any] = PageBuilder(lambda made: made, NodeBounds.listing_bytes_max)
     for _ in range(fitting):
         assert page.add(each)
     assert answers.ROWS.write(page.page) == [each] * fitting
@@ -58,7 +58,7 @@ def test_page_with_largest_row_fits_in_frame() -> None:
 
 
 def test_page_always_accepts_first_row() -> None:
-    page: Portion[Any] = Portion(lambda made: made, 1)
+    page: PageBuilder[Any] = PageBuilder(lambda made: made, 1)
     assert page.add({"reason": "x" * 100})
     assert not page.add({"reason": ""})
     assert len(page.page.rows) == 1

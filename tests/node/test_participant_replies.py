@@ -34,7 +34,7 @@ _BEFORE = [NO, READ_ONLY, _FAILED, _OVERLOADED, ["nonsense"], _HANG_UP]
 _AFTER = [_FAILED, _HANG_UP, _SILENT, ["nonsense"]]
 
 
-class Books:
+class ParticipantHistory:
     """Records the participants' actions. ``locks`` has the lock of each transaction that was submitted once."""
 
     def __init__(self) -> None:
@@ -48,10 +48,10 @@ class Books:
         self.branches[name, txid] = "prepared"
 
 
-class Moody(Bank):
+class ErraticParticipant(Bank):
     """One instance of a participant."""
 
-    def __init__(self, name: str, number: int, books: Books, rng: random.Random) -> None:
+    def __init__(self, name: str, number: int, books: ParticipantHistory, rng: random.Random) -> None:
         super().__init__(name)
         self.instance = f"{name}-{number}"
         self._books = books
@@ -86,7 +86,7 @@ class Moody(Bank):
         return True
 
 
-async def _stay(bank: Bank, served: list[Served]) -> None:
+async def _keep_connected(bank: Bank, served: list[Served]) -> None:
     """Dial again whenever a connection has ended."""
     while True:
         await asyncio.sleep(0.01)
@@ -98,7 +98,7 @@ async def _stay(bank: Bank, served: list[Served]) -> None:
 class Programs:
     """The clients' requests and the responses that they received."""
 
-    def __init__(self, books: Books, clients: list[Caller], rng: random.Random) -> None:
+    def __init__(self, books: ParticipantHistory, clients: list[Caller], rng: random.Random) -> None:
         self.told: dict[TxId, set[int]] = defaultdict(set)
         self._books = books
         self._clients = clients
@@ -124,7 +124,7 @@ class Programs:
         self.told[txid].add(answer[0])
 
 
-async def _trouble(log: Log, rng: random.Random) -> None:
+async def _inject_faults(log: Log, rng: random.Random) -> None:
     """Change leaders and briefly stall nodes."""
     for _ in range(6):
         await asyncio.sleep(rng.random() / 10)
@@ -144,14 +144,16 @@ async def _trouble(log: Log, rng: random.Random) -> None:
     "seed", [*range(3), *(pytest.param(seed, marks=pytest.mark.nightly) for seed in range(3, 100))]
 )
 async def test_outcomes_and_locks_survive_erratic_participants(seed: int) -> None:
-    rng, log, books = random.Random(seed), Log("n1", "n2"), Books()
+    rng, log, books = random.Random(seed), Log("n1", "n2"), ParticipantHistory()
     async with serving(log, bounds=_HASTE) as served:
-        banks = [Moody(name, number, books, rng) for name in "abcd" for number in range(rng.choice([1, 2]))]
+        banks = [
+            ErraticParticipant(name, number, books, rng) for name in "abcd" for number in range(rng.choice([1, 2]))
+        ]
         for bank in banks:
             await bank.join(*served)
-        staying = [asyncio.create_task(_stay(bank, served)) for bank in banks]
+        staying = [asyncio.create_task(_keep_connected(bank, served)) for bank in banks]
         programs = Programs(books, [await Caller.of(one) for one in served], rng)
-        await asyncio.gather(_trouble(log, rng), *(programs.ask() for _ in range(50)))
+        await asyncio.gather(_inject_faults(log, rng), *(programs.ask() for _ in range(50)))
 
         client, ledger = await Caller.of(served[0]), served[0].consensus.ledger
         for txid, told in programs.told.items():

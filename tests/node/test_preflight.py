@@ -25,7 +25,7 @@ nodes:
 """
 
 
-def written(directory: Path, text: str = NAMES) -> Path:
+def write_config(directory: Path, text: str = NAMES) -> Path:
     path = directory / "cluster.yaml"
     path.write_text(text)
     return path
@@ -46,7 +46,7 @@ def test_host_name_resolving_to_loopback_is_refused(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2", n3="10.0.0.3")
-    assert main([str(written(tmp_path)), "n1"]) == 2
+    assert main([str(write_config(tmp_path)), "n1"]) == 2
     said = capsys.readouterr().err
     assert "the name n1 leads to 127.0.1.1" in said
     assert "Add 'listen: 0.0.0.0' to node n1 in cluster.yaml" in said
@@ -55,7 +55,7 @@ def test_host_name_resolving_to_loopback_is_refused(
 
 def test_doctor_reports_loopback_host_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2")
-    (row,) = asyncio.run(runner.listening(Config.load(written(tmp_path))))
+    (row,) = asyncio.run(runner.listening(Config.load(write_config(tmp_path))))
     assert (row.subject, row.fix) == ("node n1", "add 'listen: 0.0.0.0' to node n1 in cluster.yaml")
 
 
@@ -78,7 +78,7 @@ def test_other_addresses_are_accepted(
     text: str, addresses: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts(monkeypatch, **addresses)
-    config = Config.load(written(tmp_path, text))
+    config = Config.load(write_config(tmp_path, text))
     check_machine(config, config.node("n1"))
 
 
@@ -87,12 +87,12 @@ def test_network_file_system_requires_opt_in(
 ) -> None:
     monkeypatch.setattr(preflight, "kind_of", lambda _: "nfs4")
     local = NAMES.replace("n1:", "127.0.0.1:").replace("n2:", "127.0.0.2:").replace("n3:", "127.0.0.3:")
-    assert main([str(written(tmp_path, local)), "n1"]) == 2
+    assert main([str(write_config(tmp_path, local)), "n1"]) == 2
     assert "is on a network file system (nfs4)" in capsys.readouterr().err
     assert not (tmp_path / "data").exists()
-    allowed = Config.load(written(tmp_path, f"{local}allow_network_disk: true\n"))
+    allowed = Config.load(write_config(tmp_path, f"{local}allow_network_disk: true\n"))
     check_machine(allowed, allowed.node("n1"))
     assert Config.parse(allowed.to_yaml()).allow_network_disk
     monkeypatch.setattr(preflight, "kind_of", lambda _: "ext4")
-    config = Config.load(written(tmp_path, local))
+    config = Config.load(write_config(tmp_path, local))
     check_machine(config, config.node("n1"))

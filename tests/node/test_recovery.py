@@ -115,10 +115,10 @@ async def test_recent_decision_is_left_to_its_coordinator() -> None:
         await async_until(lambda: n1.node.recovery.leads)
         assert (await client.submit(txid, "a"))[0] == State.COMMITTED
         await bank.hears("commit", txid)
-        n1.node.recovery._periodic()
+        n1.node.recovery._run_periodic_sweep()
         await (await Caller.of(n1)).ask("node")
         assert bank.told(txid) == ["commit"]
-        n1.node.recovery._periodic()  # the second sweep since: now it is the leader's
+        n1.node.recovery._run_periodic_sweep()  # the second sweep since: now it is the leader's
         await bank.hears("commit", txid, times=2)
 
 
@@ -128,7 +128,7 @@ async def test_sweep_skips_delivery_in_progress() -> None:
         await client.submit(txid, "a")
         await bank.hears("commit", txid)
         for _ in range(3):
-            served.node.recovery._periodic()
+            served.node.recovery._run_periodic_sweep()
         await client.ask("node")
         assert bank.told(txid) == ["commit"]
 
@@ -192,7 +192,7 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
         for _ in range(300):
             log.append(committed("gone-1", "gone-2"))
         for _ in range(2):
-            n1.node.recovery._periodic()
+            n1.node.recovery._run_periodic_sweep()
         await async_until(lambda: n1.node.recovery._sweep is None)
         looked: list[object] = []
         outstanding = n1.node.recovery._outstanding
@@ -200,13 +200,13 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
         monkeypatch.setattr(n1.node.recovery, "_park", looked.append)
         bank = await Bank("a").join(n1)
         for _ in range(3):
-            n1.node.recovery._periodic()
+            n1.node.recovery._run_periodic_sweep()
         made = committed("a")
         assert looked == []
         monkeypatch.undo()
         log.append(made)
         for _ in range(2):
-            n1.node.recovery._periodic()
+            n1.node.recovery._run_periodic_sweep()
         await bank.hears("commit", made.txid)
         back = await Bank("gone-1").join(n1)
         await async_until(lambda: len(back.heard) == 300)
@@ -250,7 +250,7 @@ async def test_completed_decisions_are_purged(monkeypatch: pytest.MonkeyPatch) -
             made = committed("db")
             log.append(made)
             for _ in range(2):
-                n1.node.recovery._periodic()
+                n1.node.recovery._run_periodic_sweep()
             log.append(Complete(((made.txid, ("db",)),)))
         parked = n1.node.recovery._parked["db"]
         assert len(parked) <= 14

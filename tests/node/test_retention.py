@@ -53,7 +53,7 @@ async def test_horizon_moves_only_if_most_clocks_agree(peers: list[int | None], 
             latest_ms = NOW_MS + ahead_ms - limits.RETENTION_MS_DEFAULT
             await async_until(lambda: served.consensus.ledger.horizon_ms == latest_ms)
         else:
-            served.node.retirement._periodic()
+            served.node.retirement._update_target()
             assert served.proposed(AdvanceHorizon) == []
 
 
@@ -61,7 +61,7 @@ async def test_follower_does_not_move_horizon() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         for one in (n1, n2):
             one.consensus.offsets = offsets(0)
-            one.node.retirement._periodic()
+            one.node.retirement._update_target()
         assert len(n1.proposed(AdvanceHorizon)) == 1
         assert n2.proposed(AdvanceHorizon) == []
 
@@ -70,11 +70,11 @@ async def test_unchanged_horizon_is_not_proposed() -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         for _ in range(3):
-            served.node.retirement._periodic()
+            served.node.retirement._update_target()
             await async_until(lambda: served.consensus.ledger.horizon_ms)
         assert len(served.proposed(AdvanceHorizon)) == 1
         clock.ms += 1
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         assert len(served.proposed(AdvanceHorizon)) == 2
 
 
@@ -82,11 +82,11 @@ async def test_unchanged_horizon_is_not_proposed() -> None:
 async def test_horizon_moves_by_one_step_at_time(late_ms: int, moved_ms: int) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: served.consensus.ledger.horizon_ms)
         before_ms = served.consensus.ledger.horizon_ms
         clock.ms += late_ms
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: served.consensus.ledger.horizon_ms == before_ms + moved_ms)
 
 
@@ -99,10 +99,10 @@ async def test_recovery_freezes_horizon_for_one_retention() -> None:
         served.consensus.ledger = Ledger(fields(cluster=CLUSTER, version=NEWEST, horizon_ms=began_ms, gap=lost))
         for passed_ms in (0, retention_ms - 1):
             clock.ms = recovered_ms + passed_ms
-            served.node.retirement._periodic()
+            served.node.retirement._update_target()
             assert served.proposed(AdvanceHorizon) == []
         clock.ms = recovered_ms + retention_ms
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: served.consensus.ledger.horizon_ms == began_ms + STEP)
 
 
@@ -115,10 +115,10 @@ async def test_decisions_are_forgotten_in_small_batches() -> None:
         made = [NOW_MS - limits.RETENTION_MS_DEFAULT + number for number in range(35)]
         for ms in made:
             await client.decide(TxId.new(ms, bytes(10)), Verdict.COMMIT)
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: ledger.horizon_ms)
         clock.ms += 35
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: not ledger.memory_count)
         moves = [command.before_ms for command in served.proposed(AdvanceHorizon)]
         assert max(sum(low <= ms < high for ms in made) for low, high in itertools.pairwise(moves)) == 10
@@ -131,7 +131,7 @@ async def test_retention_keeps_open_decisions() -> None:
         await client.decide(finished, Verdict.COMMIT)
         await client.decide(open_, Verdict.COMMIT, "a")
         clock.ms += limits.RETENTION_MS_DEFAULT + 1
-        served.node.retirement._periodic()
+        served.node.retirement._update_target()
         await async_until(lambda: served.consensus.ledger.horizon_ms)
         assert await client.outcome(finished) is State.FORGOTTEN
         assert await client.outcome(open_) is State.COMMITTED
@@ -171,7 +171,7 @@ async def found_late(served: Served) -> str:
 
 @pytest.mark.parametrize("how", ["refused", "lost"])
 async def test_founding_is_retried_until_it_succeeds(how: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.node.retention._FOUND_RETRY_MS", 2)
+    monkeypatch.setattr("raftcoord.node.retention._CLUSTER_ID_RETRY_MS", 2)
     monkeypatch.setattr("raftcoord.node.retention._DEADLINE_MS", 10)
     log = Log("n1", founded=False)
     log.nodes[0].refusing = Unavailable("full") if how == "refused" else None

@@ -19,7 +19,7 @@ def saga(client: Caller, txid: TxId, steps: dict[str, Any], wait: str = "decided
     return client.begin("saga", txid, steps, timeout_ms, wait)
 
 
-class Stepper(Bank):
+class SagaParticipant(Bank):
     """A scripted participant that also records its payload."""
 
     payload: Any = None
@@ -30,8 +30,8 @@ class Stepper(Bank):
         super().on_request(conn, request_id, method, params)
 
 
-async def banks(served: Served, **prepares: Any) -> list[Stepper]:
-    made = [Stepper(name, prepare=answer) for name, answer in prepares.items()]
+async def banks(served: Served, **prepares: Any) -> list[SagaParticipant]:
+    made = [SagaParticipant(name, prepare=answer) for name, answer in prepares.items()]
     for bank in made:
         await bank.join(served)
     return made

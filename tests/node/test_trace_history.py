@@ -15,7 +15,7 @@ from raftcoord.api.tracing import StepKind, Trace, TraceStep
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.node.timers import TimerQueue
-from raftcoord.node.traces import RememberedTrace, TraceHistory
+from raftcoord.node.traces import RecordedTrace, TraceHistory
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.types import State, TxId
@@ -82,7 +82,7 @@ def test_why_has_full_history_after_all_nodes_are_killed(
     assert re.match(said_of_it, why.unknown[0])
 
 
-async def found(past: TraceHistory, txid: TxId) -> RememberedTrace:
+async def found(past: TraceHistory, txid: TxId) -> RecordedTrace:
     answer = asyncio.get_running_loop().create_future()
     past.find(txid, answer.set_result)
     told = await answer
@@ -95,12 +95,12 @@ async def test_repeated_steps_are_written_at_powers_of_two(
 ) -> None:
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, NOW_MS), TimerQueue(), lambda: NOW_MS)
     for times in range(1, 1_001):
-        past.saw(TXID, StepKind.SENT, "a", NOW_MS + times, times, "COMMIT")
+        past.record_step(TXID, StepKind.SENT, "a", NOW_MS + times, times, "COMMIT")
     assert len(past._gathered[TXID]) == 10
     told = await found(past, TXID)
     assert told.steps == [TraceStep(StepKind.SENT, "a", NOW_MS + 1, NOW_MS + 512, 512, "COMMIT")]
     latest = TraceStep(StepKind.SENT, "a", NOW_MS + 600, NOW_MS + 1_000, 401, "COMMIT")
-    both = told.and_then(RememberedTrace([latest], [], NOW_MS, []))
+    both = told.merge_with(RecordedTrace([latest], [], NOW_MS, []))
     assert both.steps == [TraceStep(StepKind.SENT, "a", NOW_MS + 1, NOW_MS + 1_000, 512, "COMMIT")]
     past.close()
 
@@ -109,10 +109,10 @@ async def test_slow_disk_drops_steps_and_records_gap(tmp_path: Path, monkeypatch
     clock = itertools.count(NOW_MS)
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, next(clock)), TimerQueue(), lambda: next(clock))
     assert not (await found(past, TXID)).steps
-    monkeypatch.setattr("raftcoord.node.traces.PAST_GATHERED_BYTES_MAX", 1_000)
+    monkeypatch.setattr("raftcoord.node.traces.BUFFER_BYTES_MAX", 1_000)
     for _ in range(20):
-        past.saw(TXID, StepKind.SENT, "a", NOW_MS, 1, "COMMIT")
-    past.saw(other := new_txid(), StepKind.SENT, "a", NOW_MS, 1, "COMMIT")
+        past.record_step(TXID, StepKind.SENT, "a", NOW_MS, 1, "COMMIT")
+    past.record_step(other := new_txid(), StepKind.SENT, "a", NOW_MS, 1, "COMMIT")
     told = await found(past, other)
     assert (len(told.steps), len(told.unseen)) == (1, 1)
     past.close()

@@ -110,7 +110,7 @@ def connected(bounds: ConnectionBounds = ConnectionBounds(), **given: Any) -> It
             sock = secured(sock, over[0].dial("n1"), monotonic() + FAR_S)
         peer = came.result(FAR_S)
     conn = SharedConnection(sock, bounds, max_frame_bytes=1 << 22, label="node", **given)
-    conn.introduced()
+    conn.complete_hello()
     try:
         yield conn, peer
     finally:
@@ -147,7 +147,7 @@ def test_queued_requests_go_out_in_one_write() -> None:
         assert [conn.wait(each, monotonic() + FAR_S) for each in (first, second)] == [[0], [1]]
 
 
-def reading(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
+def start_reader(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
     """Start the reader thread, and return it with its request."""
     first = pool.submit(ask, conn, "first")
     request = peer.next()
@@ -156,7 +156,7 @@ def reading(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tup
     return first, request
 
 
-def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
+def start_waiter(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> tuple[Future[Any], frames.Message]:
     """Start a thread that waits to be woken."""
     second = pool.submit(ask, conn, "second")
     request = peer.next()
@@ -166,10 +166,10 @@ def following(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -> t
 
 
 def test_reading_thread_wakes_next_when_it_leaves(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
+    monkeypatch.setattr(blocking, "_POLL_INTERVAL_S", FAR_S)
     with connected() as (conn, peer):
-        first, its_request = reading(conn, pool, peer)
-        second, other_request = following(conn, pool, peer)
+        first, its_request = start_reader(conn, pool, peer)
+        second, other_request = start_waiter(conn, pool, peer)
         peer.answer(its_request)
         assert first.result(FAR_S) == ["first"]
         peer.answer(other_request)
@@ -179,8 +179,8 @@ def test_reading_thread_wakes_next_when_it_leaves(pool: ThreadPoolExecutor, monk
 def test_interrupted_reader_is_replaced(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ctrl-C can interrupt the reader before it wakes another thread."""
     with connected() as (conn, peer):
-        first, its_request = reading(conn, pool, peer)
-        second, other_request = following(conn, pool, peer)
+        first, its_request = start_reader(conn, pool, peer)
+        second, other_request = start_waiter(conn, pool, peer)
         monkeypatch.setattr(conn, "_leave", lambda mine: None)
         peer.answer(its_request)
         assert first.result(FAR_S) == ["first"]
@@ -249,23 +249,23 @@ def test_unsent_request_is_unavailable() -> None:
 
 def test_sent_request_fails_with_connection_lost(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
-        first, _ = reading(conn, pool, peer)
-        second, _ = following(conn, pool, peer)
+        first, _ = start_reader(conn, pool, peer)
+        second, _ = start_waiter(conn, pool, peer)
         peer.sock.close()
         assert [each.result(FAR_S).code for each in (first, second)] == [codes.CONNECTION_LOST] * 2
 
 
 def test_close_wakes_all_waiting_threads(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking, "_LOOK_S", FAR_S)
+    monkeypatch.setattr(blocking, "_POLL_INTERVAL_S", FAR_S)
     with connected() as (conn, peer):
-        waiting = [reading(conn, pool, peer)[0], following(conn, pool, peer)[0]]
+        waiting = [start_reader(conn, pool, peer)[0], start_waiter(conn, pool, peer)[0]]
         conn.close("enough")
         assert [each.result(FAR_S / 3).code for each in waiting] == [codes.CONNECTION_LOST] * 2
 
 
 def test_long_wait_sends_pings(pool: ThreadPoolExecutor) -> None:
     with connected(ConnectionBounds(ping_ms=1)) as (conn, peer):
-        first, request = reading(conn, pool, peer)
+        first, request = start_reader(conn, pool, peer)
         assert peer.next() == [frames.NOTIFICATION, "ping", []]
         assert peer.next() == [frames.NOTIFICATION, "ping", []]
         peer.answer(request)
@@ -321,7 +321,7 @@ def test_protocol_violation_closes_connection(
     pool: ThreadPoolExecutor, frame: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     with connected() as (conn, peer):
-        first, _ = reading(conn, pool, peer)
+        first, _ = start_reader(conn, pool, peer)
         peer.sock.sendall(frame if isinstance(frame, bytes) else frames.encode(frame, frames.packer(), 1 << 20))
         assert first.result(FAR_S).code == codes.CONNECTION_LOST
         assert [record.getMessage().startswith("node: closed the connection") for record in caplog.records] == [True]
@@ -490,7 +490,7 @@ def test_peer_that_does_not_answer_hello_is_refused(
 
 def test_error_reply_keeps_its_code(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
-        first, request = reading(conn, pool, peer)
+        first, request = start_reader(conn, pool, peer)
         said = (frames.RESPONSE, request[1], ["overloaded", "later", {}], None)
         peer.sock.sendall(frames.encode(said, frames.packer(), 1 << 20))
         reply = first.result(FAR_S)

@@ -61,7 +61,7 @@ def test_batched_requests_keep_their_own_cost() -> None:
             for request in requests:
                 conn.reply(request[1], None)
 
-        recorder.in_hello = lambda conn: conn.take_together("small", together)
+        recorder.in_hello = lambda conn: conn.set_batch_handler("small", together)
         echo = recorder.on_request
 
         def on_request(conn: Connection, *request: Any) -> None:

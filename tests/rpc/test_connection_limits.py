@@ -18,7 +18,7 @@ from tests.rpc.endpoints import FRAME_BYTES_MAX, RawEnd, Recorder, dialed, frame
 from tests.support.until import async_until
 
 
-class Polite(Recorder):
+class EvictableRecorder(Recorder):
     """A handler whose idle clients may be evicted."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
@@ -37,7 +37,7 @@ async def participant(port: int) -> RawEnd:
     return raw
 
 
-async def served(port: int) -> None:
+async def assert_served(port: int) -> None:
     """Connect, make one request and disconnect."""
     conn = await dialed(port)
     assert await conn.request("echo", [1]) == [1]
@@ -49,11 +49,11 @@ async def served(port: int) -> None:
 
 def test_connections_without_hello_are_evicted_first() -> None:
     async def main() -> None:
-        async with listening(Polite(), connections_max=20) as port:
+        async with listening(EvictableRecorder(), connections_max=20) as port:
             first = await participant(port.port)
             idle = [await RawEnd.open(port.port) for _ in range(60)]
             await async_until(lambda: len(port.connections) >= 20)
-            await served(port.port)
+            await assert_served(port.port)
             await first.send(framed((0, 2, "echo", ["still"])))
             assert await first.message() == [1, 2, None, ["still"]]
             for raw in (first, *idle):
@@ -64,7 +64,7 @@ def test_connections_without_hello_are_evicted_first() -> None:
 
 def test_only_longest_idle_client_is_evicted() -> None:
     async def main() -> None:
-        recorder = Polite()
+        recorder = EvictableRecorder()
         async with listening(recorder, connections_max=4) as port:
             bank = await participant(port.port)
             waiting = await dialed(port.port)
@@ -91,7 +91,7 @@ def test_only_longest_idle_client_is_evicted() -> None:
 
 def test_full_port_rejects_when_nothing_is_evictable() -> None:
     async def main() -> None:
-        async with listening(Polite(), connections_max=2) as port:
+        async with listening(EvictableRecorder(), connections_max=2) as port:
             banks = [await participant(port.port) for _ in range(2)]
             extra = await RawEnd.open(port.port)
             assert await extra.rest() == b""
@@ -118,8 +118,8 @@ def test_partial_frame_limit_closes_slowest_connection(caplog: pytest.LogCapture
                 await raw.send(half_a_frame(200_000))
                 raws.append(raw)
             await async_until(lambda: len(port.connections) <= 5)
-            assert sum(conn.intake.half_bytes for conn in port.connections) <= 1 << 20
-            await served(port.port)
+            assert sum(conn.intake.buffered_bytes for conn in port.connections) <= 1 << 20
+            await assert_served(port.port)
             assert await raws[0].rest() == b""
             for raw in raws:
                 await raw.close()
@@ -159,7 +159,7 @@ def test_peer_that_does_not_read_is_paused_and_resumed() -> None:
             large = "x" * 100_000
             asked = asyncio.create_task(raw.send(*(framed((0, n, "echo", [large])) for n in range(2, 202))))
             await async_until(lambda: recorder.conns[0].paused)
-            await served(port.port)
+            await assert_served(port.port)
             assert len([event for event in recorder.events if event[0] == "request"]) < 200
             assert recorder.conns[0].unsent_bytes < 1 << 20
             raw.writer.transport.resume_reading()  # type: ignore[attr-defined]
@@ -183,7 +183,7 @@ def test_total_unsent_bytes_are_limited(caplog: pytest.LogCaptureFixture) -> Non
                     raw.writer.write(framed((0, number, "echo", ["x" * 1_000_000])))
                 raws.append(raw)
             await async_until(lambda: any("all unread answers together" in line for line in lines(caplog)))
-            await served(port.port)
+            await assert_served(port.port)
             for raw in raws:
                 raw.writer.transport.abort()  # type: ignore[attr-defined]
 
@@ -196,7 +196,7 @@ def test_total_unsent_bytes_are_limited(caplog: pytest.LogCaptureFixture) -> Non
 def test_partial_frames_and_silent_peers_time_out(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(server, "_SWEEP_S", 0.05)
+    monkeypatch.setattr(server, "_SWEEP_INTERVAL_S", 0.05)
     caplog.set_level(logging.INFO)
 
     async def main() -> None:
@@ -221,7 +221,7 @@ def test_partial_frames_and_silent_peers_time_out(
 # -- turns ------------------------------------------------------------------------------------------------------------
 
 
-class Ordered(Recorder):
+class OrderRecorder(Recorder):
     """Records the sender and content of each request."""
 
     def __init__(self) -> None:
@@ -241,7 +241,7 @@ def test_connections_are_served_fairly() -> None:
     """Two complete streams are pending at once, and their requests must be interleaved."""
 
     async def main() -> None:
-        recorder = Ordered()
+        recorder = OrderRecorder()
         port = await server.listen(
             "127.0.0.1",
             0,

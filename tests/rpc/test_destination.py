@@ -115,7 +115,7 @@ def test_unresponsive_addresses_are_skipped(names: NameServer, way: str, silent:
 
 @pytest.mark.parametrize("way", WAYS)
 def test_failed_lookup_falls_back_to_last_address(names: NameServer, way: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(destinations, "LOOKUP_KNOWN_S_MAX", 0.1)
+    monkeypatch.setattr(destinations, "LOOKUP_WITH_FALLBACK_S_MAX", 0.1)
 
     async def work(port: int) -> None:
         names.ports = [port]
@@ -191,14 +191,14 @@ def test_connect_succeeds_with_900_ms_round_trip() -> None:
 
 def test_hello_timeout_includes_three_round_trips() -> None:
     address = (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.2", 1))
-    assert destinations.OpenConnection(None, address, 0.5).patience_s(1.0) == 2.5
+    assert destinations.OpenConnection(None, address, 0.5).handshake_timeout_s(1.0) == 2.5
 
 
 def test_data_received_before_handover_is_kept() -> None:
     """Another kind of server, at the wrong port: its greeting may arrive before the connection is handed over."""
 
     async def main() -> None:
-        early = destinations.Early()
+        early = destinations.BufferingProtocol()
         heard: list[bytes] = []
         ended = asyncio.Event()
 

@@ -140,7 +140,7 @@ def test_connection_without_hello_is_closed(caplog: pytest.LogCaptureFixture) ->
     asyncio.run(main())
 
 
-async def answering(*frames_sent: bytes) -> tuple[asyncio.Server, int]:
+async def start_fake_server(*frames_sent: bytes) -> tuple[asyncio.Server, int]:
     """Run a server that responds to the first bytes of each connection with fixed data."""
 
     async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -168,7 +168,7 @@ ANSWERS: dict[str, tuple[bytes, type[Exception], str]] = {
 @pytest.mark.parametrize(("answer", "kind", "says"), ANSWERS.values(), ids=ANSWERS.keys())
 def test_dialer_rejects_invalid_hello_response(answer: bytes, kind: type[Exception], says: str) -> None:
     async def main() -> None:
-        listener, port = await answering(answer)
+        listener, port = await start_fake_server(answer)
         mine = Recorder()
         with pytest.raises(kind, match=says):
             await dialed(port, mine)
@@ -238,7 +238,7 @@ def test_server_close_ends_all_connections() -> None:
     asyncio.run(main())
 
 
-class Ups:
+class DialerRecorder:
     """Records a dialer's callbacks."""
 
     def __init__(self) -> None:
@@ -267,7 +267,7 @@ class Ups:
 
 def test_dialer_connects_reconnects_and_stops() -> None:
     async def main() -> None:
-        recorder, ups = Recorder(), Ups()
+        recorder, ups = Recorder(), DialerRecorder()
         before = asyncio.all_tasks()
         async with listening(recorder) as port:
             dialer = ups.dialer(port.port)
@@ -287,7 +287,7 @@ def test_dialer_connects_reconnects_and_stops() -> None:
 
 def test_dialer_retries_and_logs_failure_once(caplog: pytest.LogCaptureFixture) -> None:
     async def main() -> None:
-        recorder, ups = Recorder(), Ups()
+        recorder, ups = Recorder(), DialerRecorder()
         recorder.refuses = Unavailable("the cluster is not founded")
         async with listening(recorder) as port:
             dialer = ups.dialer(port.port)
@@ -311,7 +311,7 @@ def test_rejection_is_logged_after_identical_disconnect(
     """A node that detects a wiped peer closes its outbound connection with the same message as the later rejection."""
 
     async def main() -> None:
-        recorder, ups = Recorder(), Ups()
+        recorder, ups = Recorder(), DialerRecorder()
         async with listening(recorder) as port:
             dialer = ups.dialer(port.port)
             dialer.start()
@@ -332,7 +332,7 @@ def test_stop_while_dialing_leaks_no_tasks() -> None:
         with socket.socket() as silent:
             silent.bind(("127.0.0.1", 0))
             silent.listen()
-            dialer = Ups().dialer(silent.getsockname()[1])
+            dialer = DialerRecorder().dialer(silent.getsockname()[1])
             dialer.start()
             await asyncio.sleep(0.01)
             await dialer.stop()
@@ -352,7 +352,7 @@ def test_dialer_logs_bug_and_keeps_retrying(monkeypatch: pytest.MonkeyPatch, cap
         return await real(*args, **kwargs)
 
     async def main() -> None:
-        ups = Ups()
+        ups = DialerRecorder()
         async with listening(Recorder()) as port:
             dialer = ups.dialer(port.port)
             dialer.start()

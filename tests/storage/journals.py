@@ -14,7 +14,7 @@ from tests.storage.sample_data import decision, opened, puts, write
 TINY: Final = NodeBounds(segment_bytes=2048)
 
 
-def live(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]:
+def write_entries(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]:
     """Append, apply and compact multi-sector entries, yielding each acknowledged index."""
     for index in range(last + 1, until + 1):
         votes = (index, index % 3) if index % 2 else None
@@ -29,7 +29,7 @@ def live(db: NodeDb, last: int, until: int, apply: bool = True) -> Iterator[int]
 def lived(directory: Path, votes: int = 5, apply: bool = True) -> Path:
     """Create a stopped node with at least three segments, whose journal ends with ``votes`` elections."""
     with closing(opened(directory, bounds=TINY)) as db:
-        assert list(live(db, 1, 11, apply))
+        assert list(write_entries(db, 1, 11, apply))
         for term in range(12, 12 + votes):
             db.write(write(hard_state=(term, 1)))
     return directory

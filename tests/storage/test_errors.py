@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
-from raftcoord.storage.errors import opening, refused_copy, refused_read, refused_write
+from raftcoord.storage.errors import convert_copy_error, convert_read_error, convert_write_error, opening
 
 
 def sqlite_error(code: int) -> sqlite3.Error:
@@ -36,7 +36,7 @@ FAULTS: list[tuple[Exception, type[RaftcoordError], str]] = [
 
 @pytest.mark.parametrize(("fault", "kind", "named"), FAULTS)
 def test_write_errors_are_classified_by_code(fault: Any, kind: type[RaftcoordError], named: str) -> None:
-    error = refused_write(fault, PATH)
+    error = convert_write_error(fault, PATH)
     assert type(error) is kind
     assert named in str(error)
 
@@ -64,10 +64,10 @@ def test_open_errors_are_classified_by_code(fault: Exception, kind: type[Raftcoo
 
 def test_read_and_copy_errors_are_classified_by_code() -> None:
     corrupt = sqlite_error(sqlite3.SQLITE_CORRUPT)
-    assert type(refused_read(corrupt, PATH)) is CorruptionError
-    assert type(refused_read(sqlite_error(sqlite3.SQLITE_IOERR_READ), PATH)) is StorageError
-    assert type(refused_copy(corrupt, PATH, Path("/tmp/copy-1.tmp"))) is CorruptionError
-    assert type(refused_copy(OSError(errno.ENOSPC, "x"), PATH, Path("/tmp/copy-1.tmp"))) is StorageError
+    assert type(convert_read_error(corrupt, PATH)) is CorruptionError
+    assert type(convert_read_error(sqlite_error(sqlite3.SQLITE_IOERR_READ), PATH)) is StorageError
+    assert type(convert_copy_error(corrupt, PATH, Path("/tmp/copy-1.tmp"))) is CorruptionError
+    assert type(convert_copy_error(OSError(errno.ENOSPC, "x"), PATH, Path("/tmp/copy-1.tmp"))) is StorageError
 
 
 @pytest.mark.parametrize(
@@ -75,4 +75,4 @@ def test_read_and_copy_errors_are_classified_by_code() -> None:
 )
 def test_snapshot_error_names_full_disk(fault: int, full: Path) -> None:
     """SQLite creates a file next to node.db even when it only reads."""
-    assert f"{full}: the disk, a quota" in str(refused_copy(sqlite_error(fault), PATH, Path("/backups/copy.db")))
+    assert f"{full}: the disk, a quota" in str(convert_copy_error(sqlite_error(fault), PATH, Path("/backups/copy.db")))

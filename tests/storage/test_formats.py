@@ -31,7 +31,7 @@ def make_first_format(path: Path) -> None:
         db.execute("PRAGMA user_version=1")
 
 
-def make_earlier(directory: Path, form: int) -> None:
+def downgrade_node(directory: Path, form: int) -> None:
     """Downgrade a stopped node to format ``form``, with the log, term and vote in node.db and no journal."""
     with closing(opened(directory)) as node:
         stored = node.load()
@@ -57,7 +57,7 @@ def make_earlier(directory: Path, form: int) -> None:
         path.unlink()
 
 
-def taken_over(found: object, form: int) -> object:
+def expected_after_upgrade(found: object, form: int) -> object:
     """Return ``contents`` as expected after an upgrade from ``form``: the first entry keeps only its index and term."""
     state, lists = found  # type: ignore[misc]
     anchor, *log = state.log
@@ -65,7 +65,7 @@ def taken_over(found: object, form: int) -> object:
     return state._replace(log=[anchor._replace(data=ANCHOR.data), *log], tables=parts), lists
 
 
-class Old(NamedTuple):
+class LegacyNode(NamedTuple):
     """A stopped node's directory in format ``form``, and its expected content after the upgrade."""
 
     directory: Path
@@ -74,20 +74,20 @@ class Old(NamedTuple):
 
 
 @pytest.fixture(params=[1, 2])
-def old(tmp_path: Path, request: pytest.FixtureRequest) -> Old:
+def old(tmp_path: Path, request: pytest.FixtureRequest) -> LegacyNode:
     directory, form = tmp_path / "old", request.param
     with closing(opened(directory)) as db:
         fill(db)
-        whole = taken_over(contents(db), form)
-    make_earlier(directory, form)
-    return Old(directory, form, whole)
+        whole = expected_after_upgrade(contents(db), form)
+    downgrade_node(directory, form)
+    return LegacyNode(directory, form, whole)
 
 
 def form_in_header(directory: Path) -> int:
     return int.from_bytes((directory / "node.db").read_bytes()[60:64], "big")
 
 
-def test_earlier_format_is_upgraded(old: Old) -> None:
+def test_earlier_format_is_upgraded(old: LegacyNode) -> None:
     assert form_in_header(old.directory) == old.form
     for _ in range(2):
         with closing(opened(old.directory)) as db:
@@ -99,7 +99,7 @@ def test_earlier_format_is_upgraded(old: Old) -> None:
         assert (db.load().log[-1].index, db.load().term) == (22, 3)
 
 
-def test_upgrade_of_killed_node_includes_wal(tmp_path: Path, old: Old) -> None:
+def test_upgrade_of_killed_node_includes_wal(tmp_path: Path, old: LegacyNode) -> None:
     """The last acknowledged writes exist only in node.db-wal."""
     with closing(sqlite3.connect(old.directory / "node.db", isolation_level=None)) as db:
         db.execute("INSERT INTO log VALUES(21, 2, x'07', ?)", (log_crc(21, 2, b"\x07"),))
@@ -122,7 +122,7 @@ STEPS: list[tuple[Any, str]] = [
 """The upgrade's direct file operations. Its other steps are SQLite statements."""
 
 
-def opened_until(directory: Path, step: int) -> bool:
+def open_until_crash(directory: Path, step: int) -> bool:
     """Open ``directory`` in a process that dies before the given step, and return whether the open finished."""
     child = forking.fork()
     if child:
@@ -158,14 +158,14 @@ def opened_until(directory: Path, step: int) -> bool:
 
 
 @pytest.mark.parametrize("old", [pytest.param(1, marks=pytest.mark.nightly), 2], indirect=True)
-def test_crash_during_upgrade_loses_nothing(tmp_path: Path, old: Old) -> None:
+def test_crash_during_upgrade_loses_nothing(tmp_path: Path, old: LegacyNode) -> None:
     """Every SQLite statement and file operation is tried as a crash point."""
     place = tmp_path / "n1"
     forms, journals = set(), set()
     for step in count():
         shutil.rmtree(place, ignore_errors=True)
         shutil.copytree(old.directory, place)
-        finished = opened_until(place, step)
+        finished = open_until_crash(place, step)
         forms.add(form_in_header(place))
         journals.add((place / "journal-1").exists())
         with closing(opened(place)) as db:
@@ -205,7 +205,7 @@ EDITS = {
 
 
 @pytest.mark.parametrize("edit", EDITS)
-def test_damaged_earlier_format_is_refused_unchanged(old: Old, edit: str) -> None:
+def test_damaged_earlier_format_is_refused_unchanged(old: LegacyNode, edit: str) -> None:
     why, sql = EDITS[edit]
     with closing(sqlite3.connect(old.directory / "node.db")) as db, db:
         db.execute(sql)
@@ -217,14 +217,14 @@ def test_table_from_later_format_is_refused(tmp_path: Path) -> None:
     for form, name in ((1, "participants"), (3, "log")):
         directory = tmp_path / str(form)
         opened(directory).close()
-        if form < schema.JOURNALED:
-            make_earlier(directory, form)
+        if form < schema.FIRST_JOURNAL_FORMAT:
+            downgrade_node(directory, form)
         with closing(sqlite3.connect(directory / "node.db")) as db:
             db.execute(schema.schema(schema.NODE_DB_ID, 2)[name])
         refuse_untouched(directory, "its tables")
 
 
-def test_older_release_refuses_this_format(old: Old, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_older_release_refuses_this_format(old: LegacyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds as soon as the current release has opened the node, before any other write."""
     opened(old.directory).close()
     monkeypatch.setattr(integrity, "format_of", lambda _: 2)

@@ -24,19 +24,19 @@ from raftcoord.errors import CorruptionError, StorageError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import journal
 from raftcoord.storage.files import ANCHOR
-from raftcoord.storage.journal import HardState, JournalDisk, RaftJournal, create_journal, log_after, recover
+from raftcoord.storage.journal import HardState, JournalDisk, RaftJournal, create_journal, recover, replay_log
 from raftcoord.storage.node_db import Entry
 from raftcoord.storage.records import INDEX_MAX, LogBase
 from raftcoord.storage.segment import SECTOR, BrokenJournal
 from tests.storage.damage import WAY_OUT, flip, refused, sample
-from tests.storage.journals import TINY, live, lived
+from tests.storage.journals import TINY, lived, write_entries
 from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
 from tests.support.effort import examples
 
 OWNER: Final = b"\x07" * 16
 
 
-class Cut(BaseException):
+class SimulatedCrash(BaseException):
     """Simulates a power failure or a process crash."""
 
 
@@ -60,7 +60,7 @@ class QuickDisk(JournalDisk):
         for number, offset in enumerate(range(0, len(data), SECTOR)):
             if arriving >> number & 1:
                 super().write(descriptor, data[offset : offset + SECTOR], at + offset)
-        raise Cut
+        raise SimulatedCrash
 
     def sync(self, descriptor: int) -> None:
         pass
@@ -77,7 +77,7 @@ def no_real_syncs() -> Iterator[None]:
 # -- the journal alone ------------------------------------------------------------------------------------------------
 
 
-class Journaled:
+class JournalModel:
     """A journal, with a plain in-memory model of its log and hard state."""
 
     def __init__(self, directory: Path, segment_bytes: int) -> None:
@@ -106,7 +106,7 @@ class Journaled:
         """Return the state recovered from the files."""
         found = recover(self.directory, OWNER, self.oldest)
         since, index, term = self.base
-        return found.hard_state, log_after(
+        return found.hard_state, replay_log(
             found.changes, Entry(ANCHOR.data, index, term), since, first=self.log[0].index
         )
 
@@ -126,7 +126,7 @@ class Journaled:
             self.journal.append(truncate_from, hard_state, added)
             self.disk.cut = None
             self.hard_state, self.log = after
-        except Cut:
+        except SimulatedCrash:
             self.stop()
             found = self.found()
             assert found in (before, after)
@@ -155,7 +155,7 @@ class Journaled:
         self.stop()
         for arriving in cuts:
             self.disk.cut = 0, arriving
-            with pytest.raises(Cut):
+            with pytest.raises(SimulatedCrash):
                 self.start()
             assert self.found() == (self.hard_state, self.log)
         self.start()
@@ -188,7 +188,7 @@ def test_journal_matches_list_model(
 ) -> None:
     """Random appends, truncations, compactions and torn writes span many segments."""
     directory = tmp_path_factory.mktemp("journal")
-    journaled = Journaled(directory, segment_bytes)
+    journaled = JournalModel(directory, segment_bytes)
     for name, *arguments in taken:
         getattr(journaled, name)(*arguments)
         assert journaled.found() == (journaled.hard_state, journaled.log)
@@ -222,32 +222,32 @@ def test_crash_at_any_file_operation_loses_nothing(
                 if step < last or (after and step == last):
                     real(*arguments, **named)
                 if step >= last:
-                    raise Cut
+                    raise SimulatedCrash
 
             return call
 
-        journaled = Journaled(tmp_path / str(last), 2048)
+        journaled = JournalModel(tmp_path / str(last), 2048)
         with monkeypatch.context() as patch:
             for owner, name in STEPS:
                 patch.setattr(owner, name, dying(getattr(owner, name)))
             try:
-                live_through_segments(journaled)
+                rotate_segments(journaled)
                 finished = True
-            except Cut:
+            except SimulatedCrash:
                 finished = False
         hard_state, log = journaled.found()
         assert hard_state == journaled.hard_state
         assert log[: len(journaled.log)] == journaled.log
         journaled.log = log
         journaled.reopen([])
-        live_through_segments(journaled)
+        rotate_segments(journaled)
         assert journaled.found() == (journaled.hard_state, journaled.log)
         if finished:
             break
     assert last > 40
 
 
-def live_through_segments(journaled: Journaled) -> None:
+def rotate_segments(journaled: JournalModel) -> None:
     """Create and delete several segments, including two at once."""
     for number in range(9):
         journaled.append(0, [bytes((number,)) * 700])
@@ -258,7 +258,7 @@ def live_through_segments(journaled: Journaled) -> None:
 @pytest.mark.parametrize("left", [0, 1, SECTOR - 1, 2 * SECTOR + 7, -1])
 def test_partially_extended_file_counts_as_torn_batch(tmp_path: Path, left: int) -> None:
     """The last batch can exceed the preallocated length, so the file can end anywhere in a sector."""
-    journaled = Journaled(tmp_path / "n1", 2048)
+    journaled = JournalModel(tmp_path / "n1", 2048)
     journaled.append(0, [b"whole"])
     before = journaled.hard_state, journaled.log
     assert journaled.journal is not None
@@ -276,7 +276,7 @@ def test_partially_extended_file_counts_as_torn_batch(tmp_path: Path, left: int)
 
 def test_resurrected_segments_are_harmless(tmp_path: Path) -> None:
     """Deletions are not synced, so a power failure can bring any deleted segment back."""
-    journaled = Journaled(tmp_path / "n1", 2048)
+    journaled = JournalModel(tmp_path / "n1", 2048)
     removed: dict[str, bytes] = {}
     for number in range(15):
         there = files_of(journaled.directory)
@@ -354,7 +354,7 @@ def test_all_entry_kinds_round_trip(tmp_path: Path, entry: bytes) -> None:
 
 
 def test_largest_index_and_term_round_trip(tmp_path: Path) -> None:
-    journaled = Journaled(tmp_path / "n1", 2048)
+    journaled = JournalModel(tmp_path / "n1", 2048)
     journaled.hard_state = INDEX_MAX - 1, None
     journaled.install(INDEX_MAX - 2)
     journaled.append(0, [b"the last one"], voted=True)
@@ -375,7 +375,7 @@ def test_snapshot_install_is_atomic_under_kill(tmp_path: Path, monkeypatch: pyte
         shutil.copytree(tmp_path / "n1", images[-1], ignore=shutil.ignore_patterns("*-shm", "LOCK"))
 
     with closing(opened(tmp_path / "n1", bounds=TINY)) as db:
-        assert list(live(db, 1, 15, apply=False))
+        assert list(write_entries(db, 1, 15, apply=False))
         old = contents(db)
         db._writer.set_trace_callback(photograph)
         for name in ("rename", "unlink"):
@@ -441,7 +441,7 @@ def test_disk_error_stops_node_without_data_loss(tmp_path: Path, code: int, torn
         try:
             with closing(opened(place, bounds=TINY, disk=disk)) as db:
                 try:
-                    for acknowledged in live(db, 1, 12):  # noqa: B007
+                    for acknowledged in write_entries(db, 1, 12):  # noqa: B007
                         pass
                 except StorageError:
                     with pytest.raises(StorageError, match="never tried again"):
@@ -454,7 +454,7 @@ def test_disk_error_stops_node_without_data_loss(tmp_path: Path, code: int, torn
             assert [row.data for row in log if row.index > 1] == [
                 b"%d" % row.index * 400 for row in log if row.index > 1
             ]
-            assert list(live(db, log[-1].index, 14))
+            assert list(write_entries(db, log[-1].index, 14))
         if len(disk.done) <= at:
             break
     assert at > 25
@@ -584,7 +584,7 @@ def test_flipped_bit_in_journal_is_refused_or_harmless(tmp_path: Path, stopped: 
 
 def test_flipped_bit_never_yields_wrong_data(tmp_path: Path) -> None:
     """Many flips are tried on the journal alone. A node's watermark would detect a lost tail."""
-    journaled = Journaled(tmp_path / "n1", 2048)
+    journaled = JournalModel(tmp_path / "n1", 2048)
     for number in range(12):
         journaled.append(number % 3 // 2, [bytes((number,)) * 60 * number], voted=number % 4 == 0)
     journaled.stop()

@@ -424,14 +424,14 @@ def test_retention_does_not_rewrite_damaged_group(tmp_path: Path, damaged: str) 
 
 def test_lookup_finds_concurrently_ungrouped_decision(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     db, made, start_ms = a_group_of_decisions(tmp_path)
-    look_in_groups = Reader._around
+    look_in_groups = Reader._read_groups_around
 
     def after_a_write(reader: Reader, *arguments: Any) -> list[Decision]:
-        monkeypatch.setattr(Reader, "_around", look_in_groups)
+        monkeypatch.setattr(Reader, "_read_groups_around", look_in_groups)
         db.write(write(changes=moved(start_ms + 19), applied=(4, 1)))
         return look_in_groups(reader, *arguments)
 
-    monkeypatch.setattr(Reader, "_around", after_a_write)
+    monkeypatch.setattr(Reader, "_read_groups_around", after_a_write)
     assert db.decision(made[19].txid) == made[19]
     db.close()
 

@@ -16,9 +16,9 @@ from raftcoord._internal import permissions
 from raftcoord.errors import CorruptionError
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.directory import Reading
-from raftcoord.storage.integrity import Examination
+from raftcoord.storage.integrity import IntegrityChecker
 from raftcoord.storage.node_db import NodeDb
-from raftcoord.storage.page_sums import SUMS_FILE, WAL_FRAME_BYTES, Pages, PageSums
+from raftcoord.storage.page_sums import SUMS_FILE, WAL_FRAME_BYTES, PageCheckResult, PageSums
 from raftcoord.storage.schema import PAGE_BYTES
 from tests.storage.damage import flip, refused
 from tests.storage.sample_data import contents, decision, fill, opened, puts, txid, write
@@ -26,13 +26,13 @@ from tests.storage.sample_data import contents, decision, fill, opened, puts, tx
 SMALL_LOG = NodeBounds(segment_bytes=1 << 15, wal_pages=20)
 
 
-def is_known(directory: Path) -> bool:
+def checksums_match(directory: Path) -> bool:
     """Return whether all pages match their checksums at startup."""
     with closing(PageSums(directory / "node.db")) as sums:
-        return sums.match(Reading()) is not Pages.UNKNOWN
+        return sums.match(Reading()) is not PageCheckResult.UNKNOWN
 
 
-def copied(directory: Path, place: Path) -> Path:
+def copy_directory(directory: Path, place: Path) -> Path:
     """Copy the directory as a killed process would leave it."""
     shutil.copytree(directory, place, ignore=shutil.ignore_patterns("*-shm"))
     return place
@@ -51,8 +51,8 @@ def test_matching_checksums_skip_integrity_check(closed: Path, monkeypatch: pyte
     def examined(*_: object) -> None:
         raise AssertionError("node.db was examined")
 
-    monkeypatch.setattr(Examination, "structure", examined)
-    monkeypatch.setattr(Examination, "tables", examined)
+    monkeypatch.setattr(IntegrityChecker, "check_structure", examined)
+    monkeypatch.setattr(IntegrityChecker, "tables", examined)
     reading = Reading()
     for _ in range(2):
         NodeDb.open(closed, cluster_name="demo", node="n1", reading=reading).close()
@@ -68,34 +68,34 @@ def test_checksums_match_after_kill(tmp_path: Path) -> None:
     moved = set()
     for number in range(60):
         db.write(write(changes=puts(*(decision(100 * number + n) for n in range(number)))))
-        place = copied(tmp_path / "running", tmp_path / str(number))
+        place = copy_directory(tmp_path / "running", tmp_path / str(number))
         moved.add((place / "node.db").stat().st_size)
-        assert is_known(place), f"after write {number}"
+        assert checksums_match(place), f"after write {number}"
         if number % 10 == 9:
             again = opened(place)
             assert contents(again) == contents(db)
             again.close()
-            assert is_known(place)
+            assert checksums_match(place)
     assert len(moved) > 5
     db.close()
-    assert is_known(tmp_path / "running")
+    assert checksums_match(tmp_path / "running")
 
 
 def test_checksums_match_after_kill_during_checkpoint(tmp_path: Path) -> None:
     db = opened(tmp_path / "running")
     for number in range(30):
         db.write(write(changes=puts(*(decision(7 * n + number) for n in range(40)))))
-    before = copied(tmp_path / "running", tmp_path / "before")
+    before = copy_directory(tmp_path / "running", tmp_path / "before")
     db._writer.execute("PRAGMA wal_checkpoint(PASSIVE)").fetchall()
     after = (tmp_path / "running" / "node.db").read_bytes()
     good = contents(db)
     db.close()
     assert len(after) > (before / "node.db").stat().st_size
     for moved in range(0, len(after) + 1, PAGE_BYTES):  # SQLite moves them in this order
-        place = copied(before, tmp_path / "place")
+        place = copy_directory(before, tmp_path / "place")
         with (place / "node.db").open("r+b") as file:
             file.write(after[:moved])
-        assert is_known(place), f"with {moved} bytes moved"
+        assert checksums_match(place), f"with {moved} bytes moved"
         again = opened(place)
         assert contents(again) == good
         again.close()
@@ -107,7 +107,7 @@ def test_any_changed_page_is_detected(closed: Path, tmp_path: Path) -> None:
     size = (closed / "node.db").stat().st_size
     for at in range(0, size, PAGE_BYTES):
         for number, content in enumerate((None, (at + PAGE_BYTES) % size)):
-            place = copied(closed, tmp_path / f"{at}-{number}")
+            place = copy_directory(closed, tmp_path / f"{at}-{number}")
             with (place / "node.db").open("r+b") as file:
                 file.seek(at if content is None else content)
                 page = bytearray(file.read(PAGE_BYTES))
@@ -115,7 +115,7 @@ def test_any_changed_page_is_detected(closed: Path, tmp_path: Path) -> None:
                     page[-1] ^= 1
                 file.seek(at)
                 file.write(page)
-            assert not is_known(place)
+            assert not checksums_match(place)
 
 
 @pytest.mark.parametrize("short", ["node.db", SUMS_FILE, "both"])
@@ -124,15 +124,15 @@ def test_truncated_file_does_not_match(closed: Path, short: str) -> None:
         if short in (name, "both"):
             with (closed / name).open("r+b") as file:
                 file.truncate((closed / name).stat().st_size - entry)
-    assert not is_known(closed)
+    assert not checksums_match(closed)
 
 
 def test_external_change_triggers_one_integrity_check(closed: Path) -> None:
     with closing(sqlite3.connect(closed / "node.db")) as db:
         db.execute("VACUUM")
-    assert not is_known(closed)
+    assert not checksums_match(closed)
     opened(closed).close()
-    assert is_known(closed)
+    assert checksums_match(closed)
 
 
 def test_unwritable_checksums_lose_no_data(closed: Path) -> None:
@@ -142,7 +142,7 @@ def test_unwritable_checksums_lose_no_data(closed: Path) -> None:
     db.write(write(changes=puts(decision(1000))))
     good = contents(db)
     db.close()
-    assert not is_known(closed)
+    assert not checksums_match(closed)
     db = opened(closed)
     assert contents(db) == good
     db.close()
@@ -158,12 +158,12 @@ def test_active_reader_postpones_checkpoint(tmp_path: Path) -> None:
         for number in range(40):
             db.write(write(changes=puts(*(decision(100 * number + n) for n in range(20)))))
         assert (tmp_path / "running" / "node.db-wal").stat().st_size > 40 * PAGE_BYTES
-        assert is_known(copied(tmp_path / "running", tmp_path / "while"))
+        assert checksums_match(copy_directory(tmp_path / "running", tmp_path / "while"))
         reader.execute("COMMIT")
     for number in range(10):
         db.write(write(changes=puts(decision(number))))
     assert (tmp_path / "running" / "node.db-wal").stat().st_size < 30 * PAGE_BYTES  # the WAL was reset
-    assert is_known(copied(tmp_path / "running", tmp_path / "later"))
+    assert checksums_match(copy_directory(tmp_path / "running", tmp_path / "later"))
     db.close()
 
 
@@ -194,7 +194,7 @@ def test_wal_damaged_after_checkpoint_is_detected(tmp_path: Path, damage: str) -
     for number in range(20):
         db.write(write(changes=puts(*(decision(7 * n + number) for n in range(40))), synced=False))
     db._checkpoint("PASSIVE")
-    place = copied(tmp_path / "running", tmp_path / "killed")
+    place = copy_directory(tmp_path / "running", tmp_path / "killed")
     good = contents(db)
     db.close()
     wal = place / "node.db-wal"
@@ -208,7 +208,7 @@ def test_wal_damaged_after_checkpoint_is_detected(tmp_path: Path, damage: str) -
             flip(wal, at, 3)
         else:
             os.truncate(wal, at)
-        again = copied(place, tmp_path / str(at))
+        again = copy_directory(place, tmp_path / str(at))
         if refused(again) is None:  # nothing of it was replayed: node.db has it all
             db = opened(again)
             assert contents(db) == good
@@ -222,12 +222,12 @@ def test_bad_wal_page_number_does_not_grow_sums_file(tmp_path: Path) -> None:
     db = opened(tmp_path / "running")
     for number in range(3):
         db.write(write(changes=puts(decision(number)), synced=False))
-    place = copied(tmp_path / "running", tmp_path / "killed")
+    place = copy_directory(tmp_path / "running", tmp_path / "killed")
     db.close()
     flip(place / "node.db-wal", (place / "node.db-wal").stat().st_size - WAL_FRAME_BYTES, 7)
     opened(place).close()
     assert (place / SUMS_FILE).stat().st_size == (place / "node.db").stat().st_size // PAGE_BYTES * 4
-    assert is_known(place)
+    assert checksums_match(place)
 
 
 OLDER = [("node.db", SUMS_FILE), ("node.db", SUMS_FILE, "node.mark"), ("node.db-wal",)]
@@ -244,10 +244,10 @@ def test_mixed_age_files_are_refused_or_consistent(tmp_path: Path, names: tuple[
             with closing(opened(place / "running", bounds=SMALL_LOG)) as db:
                 for number in range(first):
                     db.write(write(changes=puts(decision(number))))
-                before = copied(place / "running", place / "before")
+                before = copy_directory(place / "running", place / "before")
                 for number in range(first, first + more):
                     db.write(write(changes=puts(decision(number))))
-                mixed = copied(place / "running", place / "mixed")
+                mixed = copy_directory(place / "running", place / "mixed")
                 good = contents(db)
             for name in names:
                 shutil.copyfile(before / name, mixed / name)
@@ -269,9 +269,9 @@ def test_old_node_db_with_valid_checksums_is_refused(tmp_path: Path) -> None:
         with closing(opened(place)) as db:
             for n in range(40):
                 db.write(write(changes=puts(decision(100 * number + n))))
-            killed = copied(place, tmp_path / f"killed-{number}")
+            killed = copy_directory(place, tmp_path / f"killed-{number}")
         if number == 0:
-            older = copied(place, tmp_path / "older")
+            older = copy_directory(place, tmp_path / "older")
     for name in ("node.db", SUMS_FILE):
         shutil.copyfile(older / name, killed / name)
     assert "it ends at write" in str(refused(killed))
@@ -304,8 +304,8 @@ def test_checkpoint_backs_off_during_snapshot(tmp_path: Path, monkeypatch: pytes
     db = opened(tmp_path, bounds=SMALL_LOG)
     db.write(write(changes=puts(decision(1))))
     tries: list[int] = []
-    waiting = db._sums.waiting
-    monkeypatch.setattr(db._sums, "waiting", lambda: tries.append(1) or waiting())
+    prepare_checkpoint = db._sums.prepare_checkpoint
+    monkeypatch.setattr(db._sums, "prepare_checkpoint", lambda: tries.append(1) or prepare_checkpoint())
     with closing(sqlite3.connect(tmp_path / "node.db", isolation_level=None)) as reader:
         reader.execute("BEGIN")
         reader.execute("SELECT count(*) FROM decisions").fetchall()

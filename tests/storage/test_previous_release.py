@@ -29,7 +29,7 @@ MARK = watermark.Reach(3, 8)
 TABLES = ("decisions", "damages", "participants")
 
 
-def made_of(sql: str, path: Path, application_id: int) -> None:
+def restore_dump(sql: str, path: Path, application_id: int) -> None:
     """Recreate a file of that release, including its header."""
     journal = "WAL" if application_id == NODE_DB_ID else "OFF"
     with closing(sqlite3.connect(path, isolation_level=None)) as db:
@@ -43,7 +43,7 @@ def made_of(sql: str, path: Path, application_id: int) -> None:
 def old(tmp_path: Path) -> Path:
     directory = tmp_path / "old"
     directory.mkdir()
-    made_of("node_of_format_2.sql", directory / "node.db", NODE_DB_ID)
+    restore_dump("node_of_format_2.sql", directory / "node.db", NODE_DB_ID)
     (directory / watermark.MARK_FILE).write_bytes(watermark._sealed(MARK))
     return directory
 
@@ -109,7 +109,7 @@ def test_replayed_log_produces_identical_rows(old: Path, tmp_path: Path) -> None
 
 def test_format_2_snapshot_is_installed(old: Path, tmp_path: Path) -> None:
     path = tmp_path / "copy-1.tmp"
-    made_of("copy_of_format_2.sql", path, SNAPSHOT_ID)
+    restore_dump("copy_of_format_2.sql", path, SNAPSHOT_ID)
     with closing(opened(tmp_path / "n2", node="n2")) as follower, closing(opened(old)) as db:
         follower.install(path, info_of(path, SnapshotInfo(6, 3, 0, 0)))
         ours, theirs = follower.load(), db.load()

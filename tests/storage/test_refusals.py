@@ -338,7 +338,7 @@ class Stop(BaseException):
     """The process dies here."""
 
 
-def opened_until(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) -> bool:
+def open_until_crash(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) -> bool:
     """Open ``directory``, crash before step ``last``, and return whether the open finished."""
     steps = count()
 
@@ -370,7 +370,7 @@ def opened_until(directory: Path, monkeypatch: pytest.MonkeyPatch, last: int) ->
 def test_crash_during_creation_leaves_no_partial_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for step in count():
         place = tmp_path / f"died-{step}"
-        finished = opened_until(place, monkeypatch, step)
+        finished = open_until_crash(place, monkeypatch, step)
         with closing(opened(place)) as db:
             fill(db)
         assert {path.name for path in place.iterdir()} == {"node.db", "journal-1", "node.mark", "node.sums", "LOCK"}

@@ -296,8 +296,8 @@ def test_snapshot_overwrites_existing_file(tmp_path: Path, leader: NodeDb) -> No
 
 def test_close_cancels_running_snapshot(tmp_path: Path, leader: NodeDb, monkeypatch: pytest.MonkeyPatch) -> None:
     """Copying a large ledger could outlast the grace period before the node is killed."""
-    monkeypatch.setattr(snapshot, "_LOOK_STEPS", 50)
-    begun, read = threading.Event(), snapshot._meta_of
+    monkeypatch.setattr(snapshot, "_CANCEL_CHECK_INSTRUCTIONS", 50)
+    begun, read = threading.Event(), snapshot._read_meta
 
     def held(*given: Any) -> Any:
         begun.set()
@@ -305,7 +305,7 @@ def test_close_cancels_running_snapshot(tmp_path: Path, leader: NodeDb, monkeypa
             time.sleep(0.001)
         return read(*given)
 
-    monkeypatch.setattr(snapshot, "_meta_of", held)
+    monkeypatch.setattr(snapshot, "_read_meta", held)
     path = tmp_path / "copy-1.tmp"
     with ThreadPoolExecutor(1) as executor:
         copying = executor.submit(leader.snapshot_to, path)

@@ -11,7 +11,7 @@ import pytest
 
 from raftcoord._internal import portable
 from raftcoord.storage.node_db import NodeDb
-from tests.storage.journals import TINY, live, lived
+from tests.storage.journals import TINY, lived, write_entries
 from tests.storage.sample_data import opened, write
 
 
@@ -60,14 +60,14 @@ def recording(db: NodeDb, directory: Path) -> Iterator[list[str]]:
 
 def test_directory_is_synced_before_new_segment_is_used(db: NodeDb, tmp_path: Path) -> None:
     with recording(db, tmp_path) as seen:
-        list(live(db, 1, 11, apply=False))
+        list(write_entries(db, 1, 11, apply=False))
     at = seen.index("rename journal.new journal-2")
     assert seen[at - 2 : at] == ["sync journal-1", "sync journal.new"]
     assert seen[at + 1 : at + 3] == ["sync .", "sync journal-2"]
 
 
 def test_compaction_syncs_ledger_before_deleting_segment(db: NodeDb, tmp_path: Path) -> None:
-    list(live(db, 1, 11, apply=False))
+    list(write_entries(db, 1, 11, apply=False))
     with recording(db, tmp_path) as seen:
         db.write(write(applied=(2, 2), drop_log_before=2, synced=False))
         db.write(write(applied=(6, 6), drop_log_before=6, synced=False))
@@ -79,7 +79,7 @@ def test_snapshot_is_synced_before_it_replaces_segments(
 ) -> None:
     with closing(opened(lived(tmp_path_factory.mktemp("leader")), bounds=TINY)) as leader:
         info = leader.snapshot_to(tmp_path / "copy-1.tmp")
-    list(live(db, 1, 6))
+    list(write_entries(db, 1, 6))
     with recording(db, tmp_path) as seen:
         db.install(tmp_path / "copy-1.tmp", info)
     assert seen[:2] == ["synced commit", "unlink journal-1"]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import limits
-from raftcoord.storage.trace_store import PAST_FILE, SeenSteps, TraceStore, UnseenSpan
+from raftcoord.storage.trace_store import PAST_FILE, HistoryGap, StoredSteps, TraceStore
 
 BYTES = limits.PAST_MIB_MIN << 20
 A, B = b"a" * 16, b"b" * 16
@@ -35,7 +35,7 @@ def test_steps_survive_kill_and_downtime_is_reported(tmp_path: Path) -> None:
         (copy / path.name).write_bytes(path.read_bytes())
     started = TraceStore(copy, BYTES, 9_000)
     started.write({}, 9_500)
-    assert started.find(A) == SeenSteps([["asked", 1], ["voted", 3]], 1_000, [UnseenSpan(3_000, 9_000)])
+    assert started.find(A) == StoredSteps([["asked", 1], ["voted", 3]], 1_000, [HistoryGap(3_000, 9_000)])
     assert steps_of(started, b"c" * 16) == []
 
 
@@ -63,7 +63,7 @@ def test_damaged_file_is_replaced_with_warning(where: int, tmp_path: Path, caplo
     assert db.find(A) is None
     assert "is replaced by an empty one: txn why loses its history" in caplog.text
     db.write({A: ["after"]}, 6)
-    assert db.find(A) == SeenSteps(["after"], 5, [])
+    assert db.find(A) == StoredSteps(["after"], 5, [])
 
 
 def test_corrupt_step_is_not_returned(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -91,7 +91,7 @@ def test_truncated_or_unknown_format_file_is_replaced(tmp_path: Path, caplog: py
     db = TraceStore(tmp_path, BYTES, 5)
     db.write({A: ["lost"]}, 6)
     db.write({A: ["kept"]}, 7)
-    assert db.find(A) == SeenSteps(["kept"], 6, [])
+    assert db.find(A) == StoredSteps(["kept"], 6, [])
     assert "its format is 99" in caplog.text
 
 
@@ -109,7 +109,7 @@ def test_disk_error_suspends_history_for_one_minute(
     monkeypatch.undo()
     db = TraceStore(tmp_path, BYTES, 300)
     db.write({A: ["after"]}, 310)
-    assert db.find(A) == SeenSteps(["before", *["kept"] * 15, "after"], 1, [UnseenSpan(160, 300)])
+    assert db.find(A) == StoredSteps(["before", *["kept"] * 15, "after"], 1, [HistoryGap(160, 300)])
 
 
 def test_locked_file_does_not_block(tmp_path: Path) -> None:
@@ -124,4 +124,4 @@ def test_locked_file_does_not_block(tmp_path: Path) -> None:
 
 
 def test_empty_history_begins_at_startup(tmp_path: Path) -> None:
-    assert TraceStore(tmp_path, BYTES, 7).find(A) == SeenSteps([], 7, [])
+    assert TraceStore(tmp_path, BYTES, 7).find(A) == StoredSteps([], 7, [])

@@ -81,7 +81,7 @@ class _NoPickle:
     loads = dumps = load = dump = to_bytes = _refuse
 
 
-def _silent() -> logging.Logger:
+def _make_silent_logger() -> logging.Logger:
     logger = logging.Logger("raftcoord.consensus.pysyncobj")
     logger.disabled = True
     return logger
@@ -97,7 +97,7 @@ def _load() -> ModuleType:
         monotonicTime=lambda: CLOCK.now,
         createJournal=lambda journal: journal,
         pickle=_NoPickle(),
-        logger=_silent(),
+        logger=_make_silent_logger(),
     )
     return module
 

@@ -83,8 +83,8 @@ class PatchedRaft(Raft):
         removes_itself = self._id != 0 and not self.is_member and self._in_force.at > self.commit_index
         return (self.is_voter or removes_itself) and not self._in_force.from_peer
 
-    def wait_a_while(self) -> None:
-        """Implement ``Engine.wait_a_while``."""
+    def delay_first_election(self) -> None:
+        """Implement ``Engine.delay_first_election``."""
         soonest = self._now + self._rng.uniform(0.0, self._timing.election_min)
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, soonest)
 
@@ -105,31 +105,31 @@ class PatchedRaft(Raft):
 
     # -- elections ------------------------------------------------------------------------------------------------
 
-    def resign(self, now: float, told: Collection[int]) -> bool:
+    def resign(self, now: float, notified: Collection[int]) -> bool:
         """Implement ``Engine.resign`` (Ongaro's dissertation, section 3.10).
 
         The successor stands for election at once, without pre-votes. The others stop assuming that there is a leader.
         """
         self._now = CLOCK.now = now
         last, match = self.log.last_index, self._SyncObj__raftMatchIndex
-        linked = [node for node in self._peers if node.id in told and node in self._SyncObj__connectedNodes]
+        linked = [node for node in self._peers if node.id in notified and node in self._SyncObj__connectedNodes]
         able = [node for node in linked if node.id in self.voters and match[node] == last]
         if not self.is_leader or not able:
             return False
         successor = max(able, key=lambda node: self._SyncObj__lastResponseTime[node])
         for node in linked:
             self._outbox.send(node, {"type": "resignation", "term": self.term, "successor": successor.id})
-        self._without_leader()
+        self._clear_leader()
         return True
 
     def _on_resignation(self, node: Any, message: Message) -> None:
         if message["term"] != self.term or self.leader != node.id:
             return
-        self._without_leader()
+        self._clear_leader()
         if message["successor"] == self._id and self.may_stand:
             self._start_election()
 
-    def _without_leader(self) -> None:
+    def _clear_leader(self) -> None:
         self._follow(None)
         self._leader_seen_at = float("-inf")
         self._SyncObj__raftElectionDeadline = self._now + self._SyncObj__generateRaftTimeout()
@@ -142,7 +142,7 @@ class PatchedRaft(Raft):
             return
         if self.voters != {self._id}:
             self._pre_voters, self._asked_at = {self._id}, now
-            self._ask("pre_vote", self.term + 1)
+            self._request_votes("pre_vote", self.term + 1)
         else:
             self._start_election()
 
@@ -181,7 +181,7 @@ class PatchedRaft(Raft):
 
     def _on_pre_vote_reply(self, node: Any, message: Message) -> None:
         if message["term"] > self.term:
-            self._newer_term(message["term"])
+            self._adopt_term(message["term"])
             return
         if not message["granted"] or message["asked"] != self.term + 1 or not self._pre_voters or self.is_leader:
             return
@@ -208,7 +208,7 @@ class PatchedRaft(Raft):
             self._voters, self._pre_voters = set(), set()
             self._SyncObj__onBecomeLeader()
 
-    def _newer_term(self, term: int) -> None:
+    def _adopt_term(self, term: int) -> None:
         self._SyncObj__setCurrentTerm(term, None)
         self._pre_voters = set()
         self._follow(None)
@@ -223,7 +223,7 @@ class PatchedRaft(Raft):
         """
         super().installed(index, term)
         if term > self.term:
-            self._newer_term(term)
+            self._adopt_term(term)
 
     def _on_append_entries(self, node: Any, message: Message) -> None:
         if message["term"] < self.term:
@@ -277,7 +277,7 @@ class PatchedRaft(Raft):
         """Acknowledge or reject, with the current term (H3).
 
         After a conflict, ask for everything after the committed prefix, which certainly matches. A rejection moves the
-        leader back, never forward.
+        leader's nextIndex back, never forward.
         """
         if reset and self._last_prev_index < self.log.first_index:
             # Compacted entries are committed, so the leader has them too. It can continue after them.
@@ -286,7 +286,7 @@ class PatchedRaft(Raft):
             nextNodeIdx = self.log.last_index + 1
         elif reset:
             nextNodeIdx = self.commit_index + 1
-        if success and self._is_repetition(node.id, nextNodeIdx):
+        if success and self._is_duplicate_ack(node.id, nextNodeIdx):
             return
         self._outbox.send(
             node,
@@ -299,20 +299,20 @@ class PatchedRaft(Raft):
             },
         )
 
-    def _is_repetition(self, leader: int, following: int) -> bool:
+    def _is_duplicate_ack(self, leader: int, following: int) -> bool:
         """Return whether the same acknowledgement was just sent to this leader.
 
         A new commit index alone needs no response, but a heartbeat does.
         """
-        told, at = (leader, self.term, following), self._now
-        if told == self._acknowledged and at < self._acknowledged_at + self._timing.heartbeat / 2:
+        notified, at = (leader, self.term, following), self._now
+        if notified == self._acknowledged and at < self._acknowledged_at + self._timing.heartbeat / 2:
             return True
-        self._acknowledged, self._acknowledged_at = told, at
+        self._acknowledged, self._acknowledged_at = notified, at
         return False
 
     def _on_acknowledgement(self, node: Any, message: Message) -> None:
         if message["term"] > self.term:
-            self._newer_term(message["term"])
+            self._adopt_term(message["term"])
         if message["term"] != self.term or not self.is_leader or node not in self._SyncObj__otherNodes:  # H3
             return
         following = self._SyncObj__raftNextIndex[node]

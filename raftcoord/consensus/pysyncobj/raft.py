@@ -22,17 +22,17 @@ from typing import Any, Final
 from raftcoord.consensus.engine import CurrentMembers, EngineTiming, Message, Ready, StoredLog
 from raftcoord.consensus.pysyncobj.library import CLOCK, STATE, Node, SyncObj, SyncObjConf, Transport
 from raftcoord.consensus.pysyncobj.log import RaftLog
-from raftcoord.consensus.pysyncobj.recipients import LACK_MAX, Recipients
+from raftcoord.consensus.pysyncobj.recipients import LAG_ENTRIES_MAX, Recipients
 from raftcoord.errors import check
 from raftcoord.limits import APPEND_BYTES_MAX, NodeBounds
 from raftcoord.storage.records import Entry
 
-_ROUND_TRIPS: Final = 6.0
+_ELECTION_ROUND_TRIPS: Final = 6.0
 """The minimum election timeout, in round trips to a majority. An election takes two round trips, and the first
 candidate should finish before a second one starts.
 """
 
-_TIMES_MAX: Final = 10.0
+_TIMEOUT_FACTOR_MAX: Final = 10.0
 """The maximum factor by which slow round trips can stretch the election timeouts. It keeps a cluster from waiting for
 minutes after its processes stall.
 """
@@ -56,7 +56,7 @@ class _Outbox(Transport):  # type: ignore[misc]
         return True
 
 
-def _settings(timing: EngineTiming, log: RaftLog) -> Any:
+def _make_config(timing: EngineTiming, log: RaftLog) -> Any:
     return SyncObjConf(
         autoTick=False,
         commandsWaitLeader=False,
@@ -136,7 +136,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self.behind: set[int] = set()
         self._returning: set[Any] = set()
         """Peers that needed a snapshot and have not caught up since."""
-        super().__init__(Peer(0), [], _settings(timing, self.log), transport=self._outbox)
+        super().__init__(Peer(0), [], _make_config(timing, self.log), transport=self._outbox)
         self._SyncObj__raftLastApplied = stored.applied_index
 
     # -- state ----------------------------------------------------------------------------------------------------
@@ -201,12 +201,12 @@ class Raft(SyncObj):  # type: ignore[misc]
             # Entries in flight may be lost with the old connection. Continue after the last acknowledged one.
             self._SyncObj__raftNextIndex[peer] = max(self._SyncObj__raftMatchIndex[peer] + 1, self.log.first_index + 1)
             self._unsent.add(peer)
-        self._fit_timing()
+        self._adapt_timeouts()
 
     def disconnected(self, node: int, now: float) -> None:
         self._now = CLOCK.now = now
         self._SyncObj__onNodeDisconnected(self._node(node))
-        self._fit_timing()
+        self._adapt_timeouts()
 
     def follow(self, in_force: CurrentMembers) -> None:
         newest, before, self._in_force = in_force.members, self._in_force.members, in_force
@@ -233,24 +233,24 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftMatchIndex[node] = 0
             self._SyncObj__lastResponseTime[node] = self._now
 
-        self._fit_timing()
+        self._adapt_timeouts()
 
     def measured(self, node: int, round_trip_s: float) -> None:
         self._round_trips[node] = round_trip_s
-        self._fit_timing()
+        self._adapt_timeouts()
 
-    def _fit_timing(self) -> None:
+    def _adapt_timeouts(self) -> None:
         """Make the election timeouts longer if the nearest connected peers that complete a majority are far away."""
         linked = self._SyncObj__connectedNodes
         distances = sorted(self._round_trips.get(peer.id, 0.0) for peer in linked if peer.id in self.voters)
         needed = self.majority - self.is_voter
         round_trip_s = distances[min(needed, len(distances)) - 1] if needed and distances else 0.0
         shortest, longest = self._configured.election_min, self._configured.election_max
-        times = min(max(1.0, _ROUND_TRIPS * round_trip_s / shortest), _TIMES_MAX)
+        times = min(max(1.0, _ELECTION_ROUND_TRIPS * round_trip_s / shortest), _TIMEOUT_FACTOR_MAX)
         self._timing = self._configured._replace(election_min=times * shortest, election_max=times * longest)
 
     def patience_s(self, node: int) -> float:
-        return max(self._timing.election_min, _ROUND_TRIPS * self._round_trips.get(node, 0.0))
+        return max(self._timing.election_min, _ELECTION_ROUND_TRIPS * self._round_trips.get(node, 0.0))
 
     def _node(self, number: int) -> Any:
         node = self._nodes.get(number)
@@ -340,11 +340,11 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._forwarded.clear()
             self._recipients.reset()
             return
-        self._recipients.look(now, self.commit_index, self.log.last_index, self._SyncObj__raftMatchIndex)
+        self._recipients.update_round(now, self.commit_index, self.log.last_index, self._SyncObj__raftMatchIndex)
         if now >= min(self._SyncObj__newAppendEntriesTime, self._recipients.due_at):
             self._SyncObj__sendAppendEntries()
         elif self._send_now or self._unsent or self._forwarded:
-            self._send_to_some()
+            self._send_between_heartbeats()
 
     def _held_by_majority(self) -> int:
         """Return the new commit index: the last entry of this term that a majority has on disk (Raft sections 5.3 and
@@ -394,13 +394,13 @@ class Raft(SyncObj):  # type: ignore[misc]
         """Send a heartbeat to every peer, with the entries that it lacks."""
         self._send_now = False
         self._peers_to_notify()  # discard the result: every peer gets the commit index now
-        self._recipients.all_get_it(self._now)
+        self._recipients.record_broadcast(self._now)
         self._SyncObj__newAppendEntriesTime = self._now + self._timing.heartbeat
         for node in self._peers:
             if node in self._SyncObj__connectedNodes:
                 self._send_to(node)
 
-    def _send_to_some(self) -> None:
+    def _send_between_heartbeats(self) -> None:
         """Send between heartbeats: new entries to the chosen peers, more of the log to peers that can take it.
 
         A peer whose forwarded entry is committed gets the commit index at once, because its clients wait for it (H13).
@@ -414,8 +414,8 @@ class Raft(SyncObj):  # type: ignore[misc]
             ]
             waiting = {self._node(forwarded_by) for _, forwarded_by in self._forwarded}
             voters, needed = [node for node in able if node.id in self.voters], self.majority - self.is_voter
-            wanted.update(node.id for node in self._recipients.chosen(voters, needed, waiting))
-            enough, following = self.log.last_index - LACK_MAX, self._SyncObj__raftNextIndex
+            wanted.update(node.id for node in self._recipients.choose(voters, needed, waiting))
+            enough, following = self.log.last_index - LAG_ENTRIES_MAX, self._SyncObj__raftNextIndex
             wanted.update(node.id for node in able if following[node] <= enough)
         for node in self._peers:
             if node.id in wanted and node in self._SyncObj__connectedNodes:
@@ -423,10 +423,10 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     def _peers_to_notify(self) -> set[int]:
         """Remove and return the peers whose forwarded entries were committed since the last call."""
-        told: set[int] = set()
+        peers: set[int] = set()
         while self._forwarded and self._forwarded[0][0] <= self.commit_index:
-            told.add(self._forwarded.popleft()[1])
-        return told
+            peers.add(self._forwarded.popleft()[1])
+        return peers
 
     @property
     def due_at(self) -> float:
@@ -487,7 +487,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._follow(None)
         return True
 
-    def _ask(self, what: str, term: int) -> None:
+    def _request_votes(self, what: str, term: int) -> None:
         for node in self._peers:
             if node.id not in self.voters:
                 continue
@@ -506,6 +506,6 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._SyncObj__setState(STATE.CANDIDATE)
         self._SyncObj__setCurrentTerm(self.term + 1, self._id)
         self._SyncObj__votesCount = 1
-        self._ask("request_vote", self.term)
+        self._request_votes("request_vote", self.term)
         if self.voters == {self._id}:
             self._SyncObj__onBecomeLeader()

@@ -19,14 +19,14 @@ from typing import Any, Final
 
 NEVER: Final = float("inf")
 
-SILENCE_S: Final = 0.01
+FOLLOWER_WAIT_S_MIN: Final = 0.01
 """Minimum wait for the chosen followers before an entry is sent to all (s). A round on a busy machine takes 5 ms."""
 
-LACK_MAX: Final = 200
+LAG_ENTRIES_MAX: Final = 200
 """A follower that lacks more entries than this does not wait for a heartbeat. The log keeps thousands."""
 
-_TIMES_USUAL: Final = 3.0
-_WEIGHT: Final = 0.1
+_TIMEOUT_FACTOR: Final = 3.0
+_AVERAGE_WEIGHT: Final = 0.1
 """The weight of the latest round in the average."""
 
 
@@ -55,7 +55,7 @@ class Recipients:
         """Reset the round, because this node is not the leader."""
         self.due_at, self._awaited, self._late = NEVER, 0, []
 
-    def look(self, now: float, committed: int, last: int, match: Mapping[Any, int]) -> None:
+    def update_round(self, now: float, committed: int, last: int, match: Mapping[Any, int]) -> None:
         """Update the round. The log is committed up to ``committed`` and ends at ``last``.
 
         ``match`` is the index up to which each follower is known to have the log.
@@ -63,7 +63,7 @@ class Recipients:
         if committed < self._awaited:
             return
         if self._awaited:
-            self._usual_s += _WEIGHT * (now - self._began_at - self._usual_s)
+            self._usual_s += _AVERAGE_WEIGHT * (now - self._began_at - self._usual_s)
         if self._late:
             # Only followers that still lack the entry caused the delay, not a slow one that completed the majority.
             self._silences += 1
@@ -71,15 +71,15 @@ class Recipients:
             self._late = []
         self.due_at, self._awaited, self._began_at = NEVER, 0, now
         if last > committed:
-            silence_s = min(max(SILENCE_S, _TIMES_USUAL * self._usual_s), self._silence_s_max)
+            silence_s = min(max(FOLLOWER_WAIT_S_MIN, _TIMEOUT_FACTOR * self._usual_s), self._silence_s_max)
             self.due_at, self._awaited = now + silence_s, last
 
-    def all_get_it(self, now: float) -> None:
+    def record_broadcast(self, now: float) -> None:
         """Record a broadcast to all followers. If the round has timed out, mark the chosen followers as late."""
         if now >= self.due_at:
             self._late, self.due_at = self._chosen, NEVER
 
-    def chosen(self, able: Sequence[Any], needed: int, waiting: Collection[Any]) -> list[Any]:
+    def choose(self, able: Sequence[Any], needed: int, waiting: Collection[Any]) -> list[Any]:
         """Return the followers among ``able`` that get new entries now.
 
         These are all in ``waiting``, and ``needed`` others, preferably ones that have not delayed a majority lately.

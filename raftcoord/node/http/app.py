@@ -46,32 +46,32 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.limits import NodeBounds
-from raftcoord.node.callers import OnAnswer, own_branch
+from raftcoord.node.callers import OnAnswer, get_allowed_branch
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.http import dashboard
-from raftcoord.node.http.as_json import described, of_answer, of_text, read_object, request_of, timeout_s_of
+from raftcoord.node.http.as_json import build_openapi, get_timeout_s, of_answer, parse_query, read_object, request_of
 from raftcoord.node.http.cluster import QUESTIONS, ClusterHandlers
-from raftcoord.node.http.guard import body_of, check_host, check_site, check_still_proven, principal_of
+from raftcoord.node.http.guard import check_host, check_site, get_principal, read_body, reauthenticate
 from raftcoord.node.http.metrics import CONTENT_TYPE, Metrics
-from raftcoord.node.http.stream import KIND, OutcomeStream, index_in
+from raftcoord.node.http.stream import EVENT_STREAM_TYPE, OutcomeStream, parse_event_id
 from raftcoord.rpc import codes
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import TxId
 
 log: Final = logging.getLogger("raftcoord.http")
 
-_ALIVE_S: Final = 1.0
-_READY_S: Final = 2.0
-_ASK_S: Final = (max(NodeBounds().question_ms, NodeBounds().ask_ms) + 1000) / 1000
+_LIVENESS_TIMEOUT_S: Final = 1.0
+_READINESS_TIMEOUT_S: Final = 2.0
+_DEFAULT_TIMEOUT_S: Final = (max(NodeBounds().question_ms, NodeBounds().ask_ms) + 1000) / 1000
 """How long to wait for an operation that has no timeout (s). The node answers earlier."""
 
-_ROUND_MS: Final = 10_000
+_STREAM_KEEPALIVE_MS: Final = 10_000
 """Keepalive interval of an idle stream (ms), so that proxies and browsers keep it open."""
 
 _METHODS: Final = ("GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "TRACE", "QUERY", "CONNECT")
 """All HTTP methods. Each operation decides which ones it accepts."""
 
-_STATUS: Final = {
+_HTTP_STATUS_BY_CODE: Final = {
     codes.BAD_REQUEST: 400,
     codes.TXID_USED: 409,
     codes.OVERLOADED: 503,
@@ -86,7 +86,7 @@ class Unanswered(Unavailable):
     """The node did not respond in time. The request may still be carried out."""
 
 
-class NodeGate:
+class NodeLoopBridge:
     """Passes requests from the event loop of the HTTP server to that of the node."""
 
     def __init__(self) -> None:
@@ -99,13 +99,13 @@ class NodeGate:
         Unavailable.
         """
         here = asyncio.get_running_loop()
-        came: asyncio.Future[Any] = here.create_future()
+        future: asyncio.Future[Any] = here.create_future()
         # The node pops the query to run it, and the caller pops it to cancel it. Only one of them succeeds.
         unasked = [query]
 
         def settle(value: Any) -> None:
-            if not came.done():
-                came.set_result(value)
+            if not future.done():
+                future.set_result(value)
 
         def answer(value: Any) -> None:
             with suppress(RuntimeError):  # the HTTP server's event loop has ended
@@ -127,7 +127,7 @@ class NodeGate:
         try:
             self._loop.call_soon_threadsafe(put)
             async with asyncio.timeout(patience_s):
-                value = await came
+                value = await future
         except (TimeoutError, RuntimeError):  # RuntimeError: the node has stopped
             try:
                 unasked.pop()
@@ -147,12 +147,12 @@ class HttpCaller:
     def __init__(self, principal: Principal | None = None) -> None:
         self.gone = False
         self.principal = principal
-        self.name = own_branch(principal)
+        self.name = get_allowed_branch(principal)
         self.who = f"{principal or 'a client'} over HTTP"
 
 
-def made_app(
-    handlers: RequestHandlers, gate: NodeGate, metrics: Metrics, cluster: Callable[[], ClusterHandlers]
+def create_app(
+    handlers: RequestHandlers, gate: NodeLoopBridge, metrics: Metrics, cluster: Callable[[], ClusterHandlers]
 ) -> Starlette:
     """Create the application. ``cluster`` is called on first use."""
     http = _HttpHandlers(handlers, gate, metrics, cluster)
@@ -161,9 +161,9 @@ def made_app(
             *dashboard.routes(),
             Route("/livez", http.live),
             Route("/readyz", http.ready),
-            Route("/metrics", http.measure),
+            Route("/metrics", http.serve_metrics),
             Route("/openapi.json", http.describe),
-            Route("/v1/{name}", http.operate, methods=_METHODS),
+            Route("/v1/{name}", http.serve_operation, methods=_METHODS),
         ],
         middleware=[Middleware(NoStoreByDefault)],
         exception_handlers=ERRORS,
@@ -179,17 +179,17 @@ class NoStoreByDefault:
         self._app = app
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        async def marked(message: Message) -> None:
+        async def send_with_header(message: Message) -> None:
             if message["type"] == "http.response.start":
                 MutableHeaders(scope=message).setdefault("Cache-Control", "no-store")
             await send(message)
 
-        await self._app(scope, receive, marked)
+        await self._app(scope, receive, send_with_header)
 
 
 class _HttpHandlers:
     def __init__(
-        self, handlers: RequestHandlers, gate: NodeGate, metrics: Metrics, cluster: Callable[[], ClusterHandlers]
+        self, handlers: RequestHandlers, gate: NodeLoopBridge, metrics: Metrics, cluster: Callable[[], ClusterHandlers]
     ) -> None:
         self._handlers = handlers
         self._gate = gate
@@ -201,35 +201,35 @@ class _HttpHandlers:
             **{name: each.operation for name, each in self._served.items()},
             **{each.name: each for each in QUESTIONS},
         }
-        self._description = json.dumps(described(self._operations.values()))
+        self._description = json.dumps(build_openapi(self._operations.values()))
 
     async def live(self, request: Request) -> Response:
         check_site(request)
-        await self._gate.ask(lambda answer: answer(None), _ALIVE_S)
+        await self._gate.ask(lambda answer: answer(None), _LIVENESS_TIMEOUT_S)
         return PlainTextResponse("alive\n")
 
     async def ready(self, request: Request) -> Response:
         """Check readiness by querying an unknown txid, which succeeds only after all committed entries are applied."""
         check_site(request)
-        await self._ask(operations.STATUS, operations.TxidRequest(TxId.new()), _READY_S)
+        await self._call_node(operations.STATUS, operations.TxidRequest(TxId.new()), _READINESS_TIMEOUT_S)
         return PlainTextResponse("ready\n")
 
-    async def measure(self, request: Request) -> Response:
+    async def serve_metrics(self, request: Request) -> Response:
         check_host(request)
-        self._check_may(request, operations.NODE)
+        self._check_permission(request, operations.NODE)
         handle = self._served[operations.NODE.name].handle
 
         def read(answer: OnAnswer) -> None:
             handle(operations.EmptyRequest(), HttpCaller(), lambda status: answer(self._metrics.facts(status)))
 
-        facts = await self._gate.ask(read, _READY_S)
+        facts = await self._gate.ask(read, _READINESS_TIMEOUT_S)
         return Response(self._metrics.text(facts), media_type=CONTENT_TYPE)
 
     async def describe(self, request: Request) -> Response:
         check_host(request)
         return Response(self._description, media_type="application/json")
 
-    async def operate(self, request: Request) -> Response:
+    async def serve_operation(self, request: Request) -> Response:
         """Handle an operation, unless too many are in progress."""
         check_host(request)
         if self._busy >= limits.HTTP_OPERATIONS_MAX:
@@ -237,31 +237,31 @@ class _HttpHandlers:
         self._busy += 1
         is_stream = False
         try:
-            response = await self._operate(request)
+            response = await self._run_operation(request)
             is_stream = isinstance(response, OutcomeStream)
             return response
         except asyncio.CancelledError:  # the HTTP port is stopping
             raise Unavailable("this node is stopping; ask another one") from None
         finally:
             if not is_stream:
-                self._ended()
+                self._release_slot()
 
-    def _ended(self) -> None:
+    def _release_slot(self) -> None:
         self._busy -= 1
 
-    def _check_may(self, request: Request, operation: Operation[Any, Any]) -> None:
-        principal = principal_of(request)
+    def _check_permission(self, request: Request, operation: Operation[Any, Any]) -> None:
+        principal = get_principal(request)
         if principal is not None and operation.method_for(principal.role) is None:
-            raise HTTPException(403, str(self._handlers.refusal(operation.method, principal)))
+            raise HTTPException(403, str(self._handlers.permission_error(operation.method, principal)))
 
-    async def _operate(self, request: Request) -> Response:
+    async def _run_operation(self, request: Request) -> Response:
         """Handle an operation until it is done or the client disconnects."""
         operation, arguments = await arguments_in(request, self._operations)
-        self._check_may(request, operation)
-        if operation is operations.WATCH and KIND in request.headers.get("accept", ""):
-            return await _awaited(request, self._stream(request, arguments))
+        self._check_permission(request, operation)
+        if operation is operations.WATCH and EVENT_STREAM_TYPE in request.headers.get("accept", ""):
+            return await _await_unless_disconnected(request, self._stream(request, arguments))
         try:
-            return await _awaited(request, self._answer(operation, arguments, principal_of(request)))
+            return await _await_unless_disconnected(request, self._answer(operation, arguments, get_principal(request)))
         except asyncio.CancelledError:
             if operation.settles:
                 raise InDoubt(request_of(operation, arguments).txid, "its node is stopping") from None
@@ -277,7 +277,9 @@ class _HttpHandlers:
         if operation in QUESTIONS:
             return JSONResponse(of_answer(operation, asked, await self._cluster().served[operation](asked)))
         try:
-            answer = await self._ask(operation, asked, timeout_s_of(operation, asked, _ASK_S), principal)
+            answer = await self._call_node(
+                operation, asked, get_timeout_s(operation, asked, _DEFAULT_TIMEOUT_S), principal
+            )
         except LocalProtocolError as error:  # the request itself is valid
             return _error_response(error, 409)
         return JSONResponse(of_answer(operation, asked, answer))
@@ -288,23 +290,23 @@ class _HttpHandlers:
         Ends if its credentials expire.
         """
         last_id = request.headers.get("last-event-id", "")
-        cluster = (await self._ask(operations.NODE, operations.EmptyRequest(), _READY_S))["cluster"]
+        cluster = (await self._call_node(operations.NODE, operations.EmptyRequest(), _READINESS_TIMEOUT_S))["cluster"]
         if not cluster:
             raise Unavailable("the cluster is not founded yet: a majority of the nodes must be up")
         if last_id:
-            arguments = {**arguments, "after": index_in(last_id, cluster)}
+            arguments = {**arguments, "after": parse_event_id(last_id, cluster)}
         asked = request_of(operations.WATCH, arguments)
 
-        async def ask(after: int, timeout_ms: int = _ROUND_MS) -> Any:
+        async def ask(after: int, timeout_ms: int = _STREAM_KEEPALIVE_MS) -> Any:
             wanted = asked._replace(after=after, timeout_ms=timeout_ms)
-            page = await self._ask(operations.WATCH, wanted, timeout_ms / 1000 + 1)
-            check_still_proven(request)
+            page = await self._call_node(operations.WATCH, wanted, timeout_ms / 1000 + 1)
+            reauthenticate(request)
             return page
 
         first = await ask(asked.after, limits.TIMEOUT_MS_MIN)
-        return OutcomeStream(cluster, asked.after, first, ask, self._ended)
+        return OutcomeStream(cluster, asked.after, first, ask, self._release_slot)
 
-    async def _ask(
+    async def _call_node(
         self, operation: Operation[Any, Any], request: Any, patience_s: float, principal: Principal | None = None
     ) -> Any:
         caller, handle = HttpCaller(principal), self._served[operation.name].handle
@@ -332,17 +334,17 @@ class _HttpHandlers:
             caller.gone = True
 
 
-async def _awaited(request: Request, answering: Coroutine[Any, Any, Response]) -> Response:
+async def _await_unless_disconnected(request: Request, answering: Coroutine[Any, Any, Response]) -> Response:
     """Return the result of ``answering``.
 
     Raises ClientDisconnect if the client disconnects; the node still finishes its part.
     """
 
-    async def hung_up() -> None:
+    async def wait_for_disconnect() -> None:
         while (await request.receive())["type"] != "http.disconnect":
             pass
 
-    answer, leaving = asyncio.ensure_future(answering), asyncio.ensure_future(hung_up())
+    answer, leaving = asyncio.ensure_future(answering), asyncio.ensure_future(wait_for_disconnect())
     try:
         await asyncio.wait((answer, leaving), return_when=asyncio.FIRST_COMPLETED)
         if not answer.done():
@@ -362,19 +364,19 @@ async def arguments_in(
     if operation is None:
         raise HTTPException(404, f"there is no such operation; use {', '.join(sorted(served))}")
     if request.method == "POST":
-        return operation, read_object(await body_of(request))
+        return operation, read_object(await read_body(request))
     if operation.reads and request.method == "GET":
-        return operation, of_text(operation, request.query_params.multi_items())
+        return operation, parse_query(operation, request.query_params.multi_items())
     why = f"use {'GET or POST' if operation.reads else 'POST: it changes something'}"
     raise HTTPException(405, f"{operation.name}: {why}", {"Allow": "GET, POST" if operation.reads else "POST"})
 
 
-async def _refused(request: Request, error: Any) -> Response:
+async def _handle_http_error(request: Request, error: Any) -> Response:
     code = {403: "forbidden", 404: "not_found", 405: "not_allowed"}.get(error.status_code, codes.BAD_REQUEST)
     return JSONResponse({"error": code, "message": error.detail}, error.status_code, error.headers)
 
 
-async def _failed(request: Request, error: Any) -> Response:
+async def _handle_raftcoord_error(request: Request, error: Any) -> Response:
     return _error_response(error)
 
 
@@ -387,22 +389,22 @@ def _error_response(error: Any, status: int = 0) -> Response:
         status = 409  # retrying does not help
     if isinstance(error, ForgottenTxid):  # it may have run before, so this must not look like a refusal
         body["error"], status = "forgotten", 410
-    status = status or _STATUS.get(rpc_error.code, 500)
+    status = status or _HTTP_STATUS_BY_CODE.get(rpc_error.code, 500)
     return JSONResponse(body, status, {"Retry-After": "1"} if status == 503 else None)
 
 
-async def _bug(request: Request, error: Any) -> Response:
+async def _handle_internal_error(request: Request, error: Any) -> Response:
     return JSONResponse({"error": codes.INTERNAL, "message": f"a bug in raftcoord: {type(error).__name__}"}, 500)
 
 
-async def _disconnected(request: Request, error: Any) -> Response:
+async def _handle_disconnect(request: Request, error: Any) -> Response:
     return Response(status_code=499)
 
 
 ERRORS: Final[Mapping[Any, Any]] = {
-    HTTPException: _refused,
-    RaftcoordError: _failed,
-    ClientDisconnect: _disconnected,
-    Exception: _bug,
+    HTTPException: _handle_http_error,
+    RaftcoordError: _handle_raftcoord_error,
+    ClientDisconnect: _handle_disconnect,
+    Exception: _handle_internal_error,
 }
 """The response to each kind of exception."""

@@ -21,12 +21,12 @@ from raftcoord.types import TxId, TxnStatus, Verdict, Vote
 TIMEOUT_MS: Final = 10_000
 """The timeout of an operation if the request has none (ms)."""
 
-_WHOLE: Final = (int, int | None)
+_INTEGER_TYPES: Final = (int, int | None)
 """The types of parameters that are whole numbers."""
 
 _hints_of: Final[Callable[[Any], Mapping[str, Any]]] = cache(get_type_hints)
 
-_LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
+_HTTP_DEFAULTS: Final[dict[type, dict[str, Any]]] = {
     operations.DecideRequest: {"branches": (), "reason": "", "timeout_ms": TIMEOUT_MS},
     operations.SubmitRequest: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
     operations.SagaRequest: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
@@ -43,9 +43,9 @@ _LEFT_OUT: Final[dict[type, dict[str, Any]]] = {
 """The defaults of parameters that are optional over HTTP but required on the client port."""
 
 
-def left_out(operation: Operation[Any, Any]) -> Mapping[str, Any]:
+def get_defaults(operation: Operation[Any, Any]) -> Mapping[str, Any]:
     """Return the optional parameters, with their defaults."""
-    return {**operation.request._field_defaults, **_LEFT_OUT.get(operation.request, {})}
+    return {**operation.request._field_defaults, **_HTTP_DEFAULTS.get(operation.request, {})}
 
 
 def read_object(body: bytes) -> dict[str, Any]:
@@ -53,7 +53,11 @@ def read_object(body: bytes) -> dict[str, Any]:
     if _has_too_many_items(body):
         raise LocalProtocolError(f"send at most {limits.FRAME_ITEMS_MAX} values in one request")
     try:
-        read = json.loads(body, object_pairs_hook=_each_once, parse_constant=_no_number) if body.strip() else {}
+        read = (
+            json.loads(body, object_pairs_hook=_reject_duplicate_keys, parse_constant=_reject_constant)
+            if body.strip()
+            else {}
+        )
     except (ValueError, RecursionError) as error:
         raise LocalProtocolError(f"this is not JSON: {str(error)[:200]}") from None
     if type(read) is not dict:
@@ -66,20 +70,20 @@ def _has_too_many_items(body: bytes) -> bool:
 
     Parsing them would block the whole process, even decisions.
     """
-    if _marks(body) <= limits.FRAME_ITEMS_MAX:
+    if _count_separators(body) <= limits.FRAME_ITEMS_MAX:
         return False
     bare = body.replace(rb"\\", b"").replace(rb"\"", b"")
     if bare.count(b'"') > 4 * limits.FRAME_ITEMS_MAX:  # an item has at most two strings, with two quotes each
         return True
-    return _marks(b"".join(bare.split(b'"')[::2])) > limits.FRAME_ITEMS_MAX
+    return _count_separators(b"".join(bare.split(b'"')[::2])) > limits.FRAME_ITEMS_MAX
 
 
-def _marks(text: bytes) -> int:
+def _count_separators(text: bytes) -> int:
     """Count the commas and opening brackets. One of them precedes every value."""
     return sum(map(text.count, (b",", b"[", b"{")))
 
 
-def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _reject_duplicate_keys(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     members: dict[str, Any] = {}
     for name, value in pairs:
         if name in members:
@@ -88,11 +92,11 @@ def _each_once(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return members
 
 
-def _no_number(text: str) -> None:
+def _reject_constant(text: str) -> None:
     raise LocalProtocolError(f"{text} is not a JSON number")
 
 
-def of_text(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
+def parse_query(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
     """Return the parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
     hints = _hints_of(operation.request)
     lists: dict[str, list[str]] = {}
@@ -101,11 +105,11 @@ def of_text(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) ->
         if get_origin(hints.get(name)) is tuple:
             lists.setdefault(name, []).append(text)
         else:
-            others.append((name, _number(name, text) if hints.get(name) in _WHOLE else text))
-    return {**_each_once(others), **lists}
+            others.append((name, _parse_int(name, text) if hints.get(name) in _INTEGER_TYPES else text))
+    return {**_reject_duplicate_keys(others), **lists}
 
 
-def _number(name: str, text: str) -> int:
+def _parse_int(name: str, text: str) -> int:
     try:
         return int(text)
     except ValueError:
@@ -122,30 +126,30 @@ def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> 
                 f"{operation.name} has no parameter {name[:60]!r}; {takes}{did_you_mean(name[:60], names)}"
             )
     defaults = operation.request._field_defaults
-    values = {**_LEFT_OUT.get(operation.request, {}), **arguments}
+    values = {**_HTTP_DEFAULTS.get(operation.request, {}), **arguments}
     if missing := [name for name in names if name not in values and name not in defaults]:
         raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}")
     hints = _hints_of(operation.request)
-    values |= {name: _with_integers(value, hints[name]) for name, value in arguments.items()}
+    values |= {name: _coerce_integers(value, hints[name]) for name, value in arguments.items()}
     count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
-    return operation.given(*(_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
+    return operation.given(*(_parse_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
 
 
-def _with_integers(value: Any, hint: Any) -> Any:
+def _coerce_integers(value: Any, hint: Any) -> Any:
     """Convert 5.0 to 5 wherever ``hint`` has an integer, because they are the same number in JSON."""
-    if type(value) is float and value.is_integer() and hint in _WHOLE:
+    if type(value) is float and value.is_integer() and hint in _INTEGER_TYPES:
         return int(value)
     if type(value) is not list:
         return value
     if get_origin(hint) is tuple and get_args(hint)[1:] == (...,):
-        return [_with_integers(each, get_args(hint)[0]) for each in value]
+        return [_coerce_integers(each, get_args(hint)[0]) for each in value]
     if hasattr(hint, "_fields") and float in map(type, value):
         hints = iter(_hints_of(hint).values())
-        return [_with_integers(each, next(hints, None)) for each in value]
+        return [_coerce_integers(each, next(hints, None)) for each in value]
     return value
 
 
-def _value(name: str, value: Any) -> Any:
+def _parse_value(name: str, value: Any) -> Any:
     if name == "verdict":
         if type(value) is str and value in Verdict.__members__:
             return Verdict[value]
@@ -157,7 +161,7 @@ def _value(name: str, value: Any) -> Any:
     return value
 
 
-def timeout_s_of(operation: Operation[Any, Any], request: Any, otherwise: float) -> float:
+def get_timeout_s(operation: Operation[Any, Any], request: Any, otherwise: float) -> float:
     """Return how long to wait for the response (s): slightly longer than the node takes."""
     return otherwise if operation.timeout_at < 0 else request[operation.timeout_at] / 1000 + 1
 
@@ -165,16 +169,16 @@ def timeout_s_of(operation: Operation[Any, Any], request: Any, otherwise: float)
 def of_answer(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
     """Return the response of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
     if isinstance(answer, TxnStatus):
-        outcome = {"txid": str(request.txid), **_plain(answer)}
+        outcome = {"txid": str(request.txid), **_to_json(answer)}
         if answer.cause is None and answer.code is None:
             del outcome["cause"], outcome["code"]
         return outcome
     if isinstance(answer, Vote):
-        return _plain(answer._asdict() | ({"cause": None} if answer else {}))
-    return _plain(answer if isinstance(answer, (tuple, dict)) else operation.write(answer))
+        return _to_json(answer._asdict() | ({"cause": None} if answer else {}))
+    return _to_json(answer if isinstance(answer, (tuple, dict)) else operation.write(answer))
 
 
-def _plain(value: Any) -> Any:
+def _to_json(value: Any) -> Any:
     match value:
         case TxId():
             return str(value)
@@ -185,15 +189,15 @@ def _plain(value: Any) -> Any:
         case bytes():
             return value.hex()
         case tuple() if hasattr(value, "_asdict"):
-            return {name: _plain(each) for name, each in value._asdict().items()}
+            return {name: _to_json(each) for name, each in value._asdict().items()}
         case list() | tuple():
-            return [_plain(each) for each in value]
+            return [_to_json(each) for each in value]
         case dict():
-            return {str(key): _plain(each) for key, each in value.items()}
+            return {str(key): _to_json(each) for key, each in value.items()}
     return value
 
 
-_ERROR: Final = {
+_ERROR_RESPONSE: Final = {
     "description": "The request failed, or its result is unknown: see `error`",
     "content": {
         "application/json": {
@@ -205,24 +209,24 @@ _ERROR: Final = {
         }
     },
 }
-_DONE: Final = {"description": "The request succeeded", "content": {"application/json": {"schema": {}}}}
+_SUCCESS_RESPONSE: Final = {"description": "The request succeeded", "content": {"application/json": {"schema": {}}}}
 
 
-def described(served: Iterable[Operation[Any, Any]]) -> dict[str, Any]:
+def build_openapi(served: Iterable[Operation[Any, Any]]) -> dict[str, Any]:
     """Return the OpenAPI description of these operations."""
     return {
         "openapi": "3.1.0",
         "info": {"title": "raftcoord", "version": __version__},
         "components": {"schemas": {"Payload": PAYLOAD_SCHEMA}},
-        "paths": {f"/v1/{operation.name}": _path(operation) for operation in served},
+        "paths": {f"/v1/{operation.name}": _build_path_item(operation) for operation in served},
     }
 
 
-def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
+def _build_path_item(operation: Operation[Any, Any]) -> dict[str, Any]:
     about = " ".join((operation.request.__doc__ or "").split())
-    properties = _parameters(operation)
-    needed = [name for name in properties if name not in left_out(operation)]
-    answers = {"200": _DONE, "default": _ERROR}
+    properties = _build_parameter_schemas(operation)
+    needed = [name for name in properties if name not in get_defaults(operation)]
+    answers = {"200": _SUCCESS_RESPONSE, "default": _ERROR_RESPONSE}
     body = {"type": "object", "properties": properties, "additionalProperties": False, "required": needed}
     path_item: dict[str, Any] = {
         "post": {
@@ -237,7 +241,7 @@ def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
             "operationId": f"read_{operation.name}",
             "summary": about,
             "parameters": [
-                {"name": name, "in": "query", "required": name in needed, "schema": _bare(schema)}
+                {"name": name, "in": "query", "required": name in needed, "schema": _strip_null(schema)}
                 for name, schema in properties.items()
             ],
             "responses": answers,
@@ -245,12 +249,12 @@ def _path(operation: Operation[Any, Any]) -> dict[str, Any]:
     return path_item
 
 
-def _parameters(operation: Operation[Any, Any]) -> dict[str, Any]:
+def _build_parameter_schemas(operation: Operation[Any, Any]) -> dict[str, Any]:
     """Return the JSON schemas of the parameters, from the fields that check them."""
     hints = get_type_hints(operation.request, include_extras=True)
     return {name: hints[name].__metadata__[0].schema for name in operation.names}
 
 
-def _bare(schema: dict[str, Any]) -> dict[str, Any]:
+def _strip_null(schema: dict[str, Any]) -> dict[str, Any]:
     """Return the schema without null. A query leaves such a parameter out instead."""
     return schema["anyOf"][0] if "anyOf" in schema else schema

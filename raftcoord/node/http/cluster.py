@@ -26,23 +26,23 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
 
-_LOOK_S: Final = 0.5
+_STATUS_TIMEOUT_S: Final = 0.5
 """How long each node may take to report its status (s). The dashboard asks twice a second."""
 
-_WHY_S: Final = 2.0
+_WHY_TIMEOUT_S: Final = 2.0
 _SEARCHED_MAX: Final = 5_000
-_SHOWN: Final = 50
+_RESULTS_MAX: Final = 50
 _BRANCHES_EXPLAINED: Final = 8
 _TEXT_MAX: Final = limits.REQUEST_KEY_LENGTH_MAX
 
 
-def _text(value: object) -> str:
+def _parse_search_text(value: object) -> str:
     if type(value) is str and len(value) <= _TEXT_MAX:
         return value.strip().lower()
     raise LocalProtocolError(f"text: give at most {_TEXT_MAX} characters")
 
 
-_TEXT: Final = WireField(_text, _text, {"type": "string", "maxLength": _TEXT_MAX})
+_TEXT: Final = WireField(_parse_search_text, _parse_search_text, {"type": "string", "maxLength": _TEXT_MAX})
 
 
 class Search(NamedTuple):
@@ -52,15 +52,15 @@ class Search(NamedTuple):
     state: Annotated[str | None, fields.KIND] = None
 
 
-def _question(name: str, request: type[Any]) -> Operation[Any, Any]:
+def _make_operation(name: str, request: type[Any]) -> Operation[Any, Any]:
     return Operation(name, request, answers.RECORD, {Role.OBSERVER: name}, reads=True)
 
 
-CLUSTER: Final = _question("cluster", operations.EmptyRequest)
-WHY: Final = _question("why", operations.TxidRequest)
-WAITING: Final = _question("waiting", operations.EmptyRequest)
-SEARCH: Final = _question("search", Search)
-ATTEMPTS: Final = _question("attempts", lookups.LookUpRequest)
+CLUSTER: Final = _make_operation("cluster", operations.EmptyRequest)
+WHY: Final = _make_operation("why", operations.TxidRequest)
+WAITING: Final = _make_operation("waiting", operations.EmptyRequest)
+SEARCH: Final = _make_operation("search", Search)
+ATTEMPTS: Final = _make_operation("attempts", lookups.LookUpRequest)
 QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH, ATTEMPTS)
 
 
@@ -96,19 +96,19 @@ class ClusterHandlers:
         if nodes.config is not None:
             self.client._settings.learned.start_from(nodes.config)
         self.served: Final[dict[Operation[Any, Any], Callable[[Any], Coroutine[Any, Any, dict[str, Any]]]]] = {
-            CLUSTER: self._look,
-            WHY: self._why,
-            WAITING: self._waiting,
+            CLUSTER: self._get_status,
+            WHY: self._explain_transaction,
+            WAITING: self._list_waiting,
             SEARCH: self._search,
-            ATTEMPTS: self._attempts,
+            ATTEMPTS: self._list_attempts,
         }
 
     async def close(self) -> None:
         """Close the connections to the nodes."""
         await self.client.close()
 
-    async def _look(self, request: operations.EmptyRequest) -> dict[str, Any]:
-        statuses = await self.client.nodes(timeout=_LOOK_S)
+    async def _get_status(self, request: operations.EmptyRequest) -> dict[str, Any]:
+        statuses = await self.client.nodes(timeout=_STATUS_TIMEOUT_S)
         leader = leader_among(statuses)
         return {
             "cluster": self._nodes.name,
@@ -124,16 +124,16 @@ class ClusterHandlers:
             "problems": [problem.to_json() for problem in problems_of(statuses)],
         }
 
-    async def _why(self, request: operations.TxidRequest) -> dict[str, Any]:
-        return (await self.client.why(request.txid, timeout=_WHY_S)).to_json()
+    async def _explain_transaction(self, request: operations.TxidRequest) -> dict[str, Any]:
+        return (await self.client.why(request.txid, timeout=_WHY_TIMEOUT_S)).to_json()
 
-    async def _attempts(self, request: lookups.LookUpRequest) -> dict[str, Any]:
+    async def _list_attempts(self, request: lookups.LookUpRequest) -> dict[str, Any]:
         """Return the transactions with this key, newest first, and the searched and unreachable databases."""
         searched, silent = await self.client._look_up(request.text)
         rows = [
             {**row._asdict(), "home": home}
-            for home, its in searched.items()
-            for row in its
+            for home, group in searched.items()
+            for row in group
             if row.kind == lookups.RowKind.ATTEMPT
         ]
         return {"rows": sorted(rows, key=lambda row: -row["at_ms"]), "searched": list(searched), "silent": silent}
@@ -142,21 +142,21 @@ class ClusterHandlers:
         """Search transactions, newest first. ``looked`` counts those scanned, and ``all`` is true if none remain."""
         found: list[Row] = []
         looked, before, is_all = 0, None, False
-        while len(found) < _SHOWN and looked < _SEARCHED_MAX and not is_all:
-            wanted = ROWS if request.text else _SHOWN
+        while len(found) < _RESULTS_MAX and looked < _SEARCHED_MAX and not is_all:
+            wanted = ROWS if request.text else _RESULTS_MAX
             rows = await self.client.transactions(request.state, limit=wanted, before=before)
             for row in rows:
                 looked += 1
-                if _has(row, request.text):
+                if _matches(row, request.text):
                     found.append(row)
-                    if len(found) == _SHOWN:
+                    if len(found) == _RESULTS_MAX:
                         break
-            before, is_all = rows[-1]["txid"] if rows else None, len(rows) < wanted and len(found) < _SHOWN
+            before, is_all = rows[-1]["txid"] if rows else None, len(rows) < wanted and len(found) < _RESULTS_MAX
         return {"rows": found, "looked": looked, "all": is_all}
 
     # -- open transactions ----------------------------------------------------------------------------------------
 
-    async def _waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
+    async def _list_waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
         """Return the oldest open transactions, and for each branch that they wait for: why, and what to do.
 
         ``all`` indicates whether the list is complete, so that the counts are exact.
@@ -167,17 +167,17 @@ class ClusterHandlers:
             for name in row["outstanding"]:
                 waits.setdefault(name, []).append(row)
         explained = list(waits.items())[:_BRANCHES_EXPLAINED]
-        branches = await asyncio.gather(*(self._explained(name, its) for name, its in explained))
-        return {"branches": branches, "rows": rows[:_SHOWN], "all": is_all and len(explained) == len(waits)}
+        branches = await asyncio.gather(*(self._explain_branch(name, group) for name, group in explained))
+        return {"branches": branches, "rows": rows[:_RESULTS_MAX], "all": is_all and len(explained) == len(waits)}
 
-    async def _explained(self, name: str, its: list[Row]) -> dict[str, Any]:
-        oldest = its[0]
-        why = await self.client._why_of_nodes(oldest["txid"], _WHY_S)
-        shown = {"branch": name, "count": len(its), "txid": oldest["txid"], "at_ms": oldest["at_ms"]}
+    async def _explain_branch(self, name: str, group: list[Row]) -> dict[str, Any]:
+        oldest = group[0]
+        why = await self.client._why_of_nodes(oldest["txid"], _WHY_TIMEOUT_S)
+        shown = {"branch": name, "count": len(group), "txid": oldest["txid"], "at_ms": oldest["at_ms"]}
         return {**shown, "why": why.about(name)}
 
 
-def _has(row: Row, text: str) -> bool:
+def _matches(row: Row, text: str) -> bool:
     digits = text.replace("-", "")
     return (
         not text

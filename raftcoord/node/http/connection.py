@@ -40,34 +40,34 @@ class BoundedProtocol(H11Protocol):
     however many silent clients connect.
     """
 
-    _under: asyncio.Transport
-    _born = 0.0
+    _raw_transport: asyncio.Transport
+    _connected_at = 0.0
     _draining: asyncio.TimerHandle | None = None
     _silent: asyncio.TimerHandle | None = None
     _stuck: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        self._under = transport
+        self._raw_transport = transport
         super().connection_made(cast("asyncio.Transport", _DelegatedClose(transport, self._close_after_request)))
         self.app_state = {**self.app_state, SESSION: transport.get_extra_info("tls")}
         # asyncio sets TCP_NODELAY only on sockets with an explicit protocol. Without it, every response after the first
         # is delayed by 40 ms.
         transport.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        self._born = self.loop.time()
-        self._silent = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._give_up)
+        self._connected_at = self.loop.time()
+        self._silent = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._abort_if_no_request)
         if len(self.connections) <= limits.HTTP_CONNECTIONS_MAX:
             return
         open_now = [each for each in self.connections if isinstance(each, BoundedProtocol) and each.is_open]
         if len(open_now) > limits.HTTP_CONNECTIONS_MAX:
             idle = [each for each in open_now if each.is_idle and each is not self]
-            min(idle, key=lambda each: each._born, default=self).transport.abort()
+            min(idle, key=lambda each: each._connected_at, default=self).transport.abort()
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
         for timer in (self._silent, self._stuck, self._draining):
             if timer is not None:
                 timer.cancel()
-        self.transport = self._under  # ends the reference cycle
+        self.transport = self._raw_transport  # ends the reference cycle
 
     def data_received(self, data: bytes) -> None:
         """Parse the data, or discard it if the last response has been sent."""
@@ -101,17 +101,17 @@ class BoundedProtocol(H11Protocol):
         if self._draining is not None:
             return
         if not self.is_open or self.conn.their_state not in (h11.SEND_BODY, h11.ERROR):
-            self._under.close()
+            self._raw_transport.close()
             return
         if not self.is_idle:  # the handler must stop waiting for the body, and must not respond
             self.cycle.disconnected = True
             self.cycle.waiting_for_100_continue = False
             self.cycle.message_event.set()
-        self._draining = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._under.abort)
+        self._draining = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self._raw_transport.abort)
         self.flow.resume_reading()
         if self.scheme == "http":  # TlsTransport cannot close only one direction
             with suppress(OSError):
-                self._under.write_eof()
+                self._raw_transport.write_eof()
 
     @property
     def is_open(self) -> bool:
@@ -129,7 +129,7 @@ class BoundedProtocol(H11Protocol):
 
     def close(self, reason: str) -> None:
         """Implement ``SecuredProtocol.close``."""
-        self._under.close()
+        self._raw_transport.close()
 
     @property
     def is_idle(self) -> bool:
@@ -150,9 +150,9 @@ class BoundedProtocol(H11Protocol):
         """Close the connection, even during a streaming response."""
         super().shutdown()
         if self.is_idle or self.cycle.response_started:
-            self._under.close()
+            self._raw_transport.close()
 
-    def _give_up(self) -> None:
+    def _abort_if_no_request(self) -> None:
         if self.cycle is None:
             self.transport.abort()
 

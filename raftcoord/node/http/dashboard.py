@@ -15,9 +15,9 @@ from starlette.routing import Route
 
 from raftcoord.node.http.guard import check_host
 
-_FILES: Final = Path(__file__).with_name("page")
-_START: Final = "dashboard.html"
-_KINDS: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
+_STATIC_DIR: Final = Path(__file__).with_name("page")
+_INDEX_FILE: Final = "dashboard.html"
+_MEDIA_TYPES: Final = {".html": "text/html", ".css": "text/css", ".js": "text/javascript"}
 _HEADERS: Final = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; frame-ancestors "
@@ -30,11 +30,11 @@ _HEADERS: Final = {
 
 def routes() -> list[Route]:
     """Return one route for each file. ``/`` is the page itself."""
-    names = sorted(path.name for path in _FILES.iterdir() if path.suffix in _KINDS)
-    return [Route("/" if name == _START else f"/{name}", partial(_send, name)) for name in names]
+    names = sorted(path.name for path in _STATIC_DIR.iterdir() if path.suffix in _MEDIA_TYPES)
+    return [Route("/" if name == _INDEX_FILE else f"/{name}", partial(_send, name)) for name in names]
 
 
 async def _send(name: str, request: Request) -> Response:
     check_host(request)
-    path = _FILES / name
-    return Response(path.read_bytes(), media_type=_KINDS[path.suffix], headers=_HEADERS)
+    path = _STATIC_DIR / name
+    return Response(path.read_bytes(), media_type=_MEDIA_TYPES[path.suffix], headers=_HEADERS)

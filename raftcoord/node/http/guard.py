@@ -59,7 +59,7 @@ def check_site(request: Request) -> None:
         raise HTTPException(403, "web pages of other origins may not use this port")
 
 
-async def body_of(request: Request) -> bytes:
+async def read_body(request: Request) -> bytes:
     """Read the request body. Raises HTTPException if it is not JSON, is too large or arrives too slowly."""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
@@ -79,8 +79,8 @@ async def body_of(request: Request) -> bytes:
 SESSION: Final = "tls"
 """The key for the TlsSession in the state of a connection."""
 
-_PROVEN: Final = "raftcoord.principal"
-_PROVE: Final = "raftcoord.prove"
+_PRINCIPAL_KEY: Final = "raftcoord.principal"
+_AUTHENTICATE_KEY: Final = "raftcoord.prove"
 _PROBES: Final = frozenset({"/livez", "/readyz"})
 
 
@@ -94,8 +94,8 @@ class AuthenticatedApp:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "http" and scope["path"] not in _PROBES:
             try:
-                scope[_PROVEN] = self._prove(scope)
-                scope[_PROVE] = partial(self._prove, scope)
+                scope[_PRINCIPAL_KEY] = self._authenticate(scope)
+                scope[_AUTHENTICATE_KEY] = partial(self._authenticate, scope)
             except NotTrusted as error:
                 body = {"error": "not_trusted", "message": str(error)}
                 asked = {"WWW-Authenticate": 'Basic realm="raftcoord: any name, and a token as the password"'}
@@ -103,26 +103,26 @@ class AuthenticatedApp:
                 return
         await self._app(scope, receive, send)
 
-    def _prove(self, scope: Scope) -> Principal:
+    def _authenticate(self, scope: Scope) -> Principal:
         session: TlsSession = scope["state"][SESSION]
         if session.proof is not None:
             self._trust.keyring.check(session.proof)  # the certificate may have expired since the handshake
-        return self._trust.prove(session.principal, _token_in(dict(scope["headers"]).get(b"authorization", b"")))
+        return self._trust.prove(session.principal, _parse_token(dict(scope["headers"]).get(b"authorization", b"")))
 
 
-def principal_of(request: Request) -> Principal | None:
+def get_principal(request: Request) -> Principal | None:
     """Return the identity of the caller, or None without TLS."""
-    found: Principal | None = request.scope.get(_PROVEN)
+    found: Principal | None = request.scope.get(_PRINCIPAL_KEY)
     return found
 
 
-def check_still_proven(request: Request) -> None:
+def reauthenticate(request: Request) -> None:
     """Raise NotTrusted if the caller's credentials have expired or were revoked. A stream can outlive them."""
-    if _PROVE in request.scope:
-        request.scope[_PROVE]()
+    if _AUTHENTICATE_KEY in request.scope:
+        request.scope[_AUTHENTICATE_KEY]()
 
 
-def _token_in(header: bytes) -> Any:
+def _parse_token(header: bytes) -> Any:
     """Return the token in the header, or None."""
     kind, _, token = header.decode("latin-1").partition(" ")
     if kind.lower() == "bearer":

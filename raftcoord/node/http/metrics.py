@@ -42,16 +42,16 @@ CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 _BRANCH_ABORT_SERIES_MAX: Final = 200
 """Cap on label combinations, since participants choose their codes. The overflow has an empty branch and code."""
 
-_BOUNDS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The upper bounds of the buckets of every histogram (s)."""
 
 _AGES_S: Final = (10, 60, 600, 3600)
 """Thresholds for counting open transactions by the age of their decision (s)."""
 
-OTHERS: Final = "others"
+OVERFLOW_LABEL: Final = "others"
 """The label of all participants beyond limits.METRICS_PARTICIPANTS_MAX."""
 
-BEGUN_MAX: Final = 65_536
+START_TIMES_MAX: Final = 65_536
 
 
 class StartTimes:
@@ -63,7 +63,7 @@ class StartTimes:
 
     def begin(self, what: Any) -> None:
         """Store the start time of ``what``."""
-        if len(self._at) >= BEGUN_MAX:
+        if len(self._at) >= START_TIMES_MAX:
             del self._at[next(iter(self._at))]
         self._at[what] = self._clock()
 
@@ -73,7 +73,7 @@ class StartTimes:
         return None if at is None else self._clock() - at
 
 
-class Facts(NamedTuple):
+class NodeMeasurements(NamedTuple):
     """The values that a scrape reads from the node.
 
     Attributes:
@@ -96,8 +96,8 @@ class Facts(NamedTuple):
 class Metrics(Collector):
     """Observes one node in its event loop. The thread that serves HTTP reads the result.
 
-    For ``queues``, see Facts. ``clock`` is a monotonic clock (s). ``data_dir`` is the node's directory, for the free
-    disk space.
+    For ``queues``, see NodeMeasurements. ``clock`` is a monotonic clock (s). ``data_dir`` is the node's directory, for
+    the free disk space.
     """
 
     def __init__(
@@ -111,28 +111,28 @@ class Metrics(Collector):
         self._replica = replica
         self._queues = queues
         self._data_dir = data_dir
-        self._facts = Facts({}, (0, 0), {}, (), {}, {})
+        self._facts = NodeMeasurements({}, (0, 0), {}, (), {}, {})
         self._begun, self._asked, self._syncing = StartTimes(clock), StartTimes(clock), StartTimes(clock)
         self._voters: set[str] = set()
         self._registry = registry = CollectorRegistry()
         self._syncs = Histogram(
             "raftcoord_sync_seconds",
             "Time to write and sync a batch of the journal",
-            buckets=_BOUNDS_S,
+            buckets=_BUCKETS_S,
             registry=registry,
         )
         self._votes = Histogram(
             "raftcoord_vote_seconds",
             "Time from asking a participant to prepare until it has answered",
             ["participant"],
-            buckets=_BOUNDS_S,
+            buckets=_BUCKETS_S,
             registry=registry,
         )
         self._transactions = Histogram(
             "raftcoord_transaction_seconds",
             "Time from the start of a block or submit until its outcome is recorded",
             ["outcome"],
-            buckets=_BOUNDS_S,
+            buckets=_BUCKETS_S,
             registry=registry,
         )
         self._aborts = Counter(
@@ -164,18 +164,18 @@ class Metrics(Collector):
         self._leaders = Counter(
             "raftcoord_leader_changes", "New leaders, or new terms of a leader, as seen by this node", registry=registry
         )
-        self._takes: dict[type, Callable[[Any], None]] = {
-            events.Submitting: self._submitting,
-            events.Decided: self._decided,
+        self._event_handlers: dict[type, Callable[[Any], None]] = {
+            events.Submitting: self._on_submit,
+            events.Decided: self._on_decided,
             events.BlockDecided: lambda event: self._transactions.labels(event.state.name).observe(event.seconds),
-            events.AbortReported: self._aborted,
-            events.Asking: self._asking,
-            events.Voted: self._voted,
+            events.AbortReported: self._on_abort,
+            events.Asking: self._on_prepare,
+            events.Voted: self._on_vote,
             events.Postponed: lambda event: self._postponed.inc(),
-            events.Refused: self._refuse,
-            events.LeaderChanged: self._led,
-            events.Syncing: self._sync,
-            events.Synced: self._synced,
+            events.Refused: self._on_refused,
+            events.LeaderChanged: self._on_leader_change,
+            events.Syncing: self._on_sync_start,
+            events.Synced: self._on_sync_done,
         }
         registry.register(self)
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
@@ -183,7 +183,7 @@ class Metrics(Collector):
         # Counting is quick. Without ``holds``, a pause of the process would look like a slow observer and lose counts.
         replica.events.attach(self._observe, holds=True, decisions=False)
 
-    def facts(self, status: NodeStatus) -> Facts:
+    def facts(self, status: NodeStatus) -> NodeMeasurements:
         """Collect the state of the node.
 
         Must be called in the node's event loop. ``status`` is the node's current status.
@@ -194,9 +194,11 @@ class Metrics(Collector):
         outstanding = dict.fromkeys(status["resources"], 0)
         for name in (name for each in looked for name in each.outstanding if name in outstanding):
             outstanding[name] += 1
-        return Facts(status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues(), outstanding)
+        return NodeMeasurements(
+            status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues(), outstanding
+        )
 
-    def text(self, facts: Facts) -> bytes:
+    def text(self, facts: NodeMeasurements) -> bytes:
         """Return all metrics in the text format of Prometheus."""
         self._facts = facts
         return generate_latest(self._registry)
@@ -204,14 +206,14 @@ class Metrics(Collector):
     # -- observing ------------------------------------------------------------------------------------------------
 
     def _observe(self, event: Any) -> None:
-        take = self._takes.get(type(event))
+        take = self._event_handlers.get(type(event))
         if take is not None:
             take(event)
 
-    def _submitting(self, event: events.Submitting) -> None:
+    def _on_submit(self, event: events.Submitting) -> None:
         self._begun.begin(event.txid)
 
-    def _aborted(self, event: events.AbortReported) -> None:
+    def _on_abort(self, event: events.AbortReported) -> None:
         is_lock = event.cause in (AbortCause.LOCKED, AbortCause.DEADLOCK)
         cause = Cause.LOCKS.value if is_lock else event.cause.value.replace("-", "_")
         self._aborts.labels(cause).inc()
@@ -221,33 +223,33 @@ class Metrics(Collector):
                 self._branch_abort_labels.add(labels)
             self._branch_aborts.labels(*(labels if labels in self._branch_abort_labels else ("", cause, ""))).inc()
 
-    def _decided(self, event: events.Decided) -> None:
+    def _on_decided(self, event: events.Decided) -> None:
         took_s = self._begun.end(event.txid)
         if took_s is not None and event.state is not State.FORGOTTEN:
             self._transactions.labels(event.state.name).observe(took_s)
 
-    def _asking(self, event: events.Asking) -> None:
+    def _on_prepare(self, event: events.Asking) -> None:
         self._asked.begin((event.txid, event.branch))
 
-    def _voted(self, event: events.Voted) -> None:
+    def _on_vote(self, event: events.Voted) -> None:
         took_s = self._asked.end((event.txid, event.branch))
         if took_s is None:
             return
         if len(self._voters) < limits.METRICS_PARTICIPANTS_MAX:
             self._voters.add(event.branch)
-        self._votes.labels(event.branch if event.branch in self._voters else OTHERS).observe(took_s)
+        self._votes.labels(event.branch if event.branch in self._voters else OVERFLOW_LABEL).observe(took_s)
 
-    def _refuse(self, event: events.Refused) -> None:
+    def _on_refused(self, event: events.Refused) -> None:
         self._refused.labels(event.operation, type(event.error).__name__).inc()
 
-    def _led(self, event: events.LeaderChanged) -> None:
+    def _on_leader_change(self, event: events.LeaderChanged) -> None:
         if event.leader is not None:
             self._leaders.inc()
 
-    def _sync(self, event: events.Syncing) -> None:
+    def _on_sync_start(self, event: events.Syncing) -> None:
         self._syncing.begin(None)
 
-    def _synced(self, event: events.Synced) -> None:
+    def _on_sync_done(self, event: events.Synced) -> None:
         if (took_s := self._syncing.end(None)) is not None:
             self._syncs.observe(took_s)
 
@@ -255,11 +257,11 @@ class Metrics(Collector):
 
     def collect(self) -> Iterator[Metric]:
         """Yield the metrics that are computed at scrape time. Called by ``generate_latest``."""
-        yield from self._of_cluster()
-        yield from self._of_transactions()
-        yield from self._of_machine()
+        yield from self._collect_cluster()
+        yield from self._collect_transactions()
+        yield from self._collect_machine()
 
-    def _of_cluster(self) -> Iterator[Metric]:
+    def _collect_cluster(self) -> Iterator[Metric]:
         status = self._facts.status
         leader = status["leader"]
         info = GaugeMetricFamily("raftcoord_node_info", "Always 1", labels=["node", "cluster", "version"])
@@ -294,7 +296,7 @@ class Metrics(Collector):
         yield up
         yield behind
 
-    def _of_transactions(self) -> Iterator[Metric]:
+    def _collect_transactions(self) -> Iterator[Metric]:
         status, recorded, _, ages_s, queues, outstanding = self._facts
         decided = CounterMetricFamily(
             "raftcoord_decisions", "Decisions that this node has applied since it started", labels=["outcome"]
@@ -334,9 +336,9 @@ class Metrics(Collector):
             status["damages"],
         )
         yield _gauge("raftcoord_participants", "Participants connected to this node", len(status["participants"]))
-        yield from self._of_branches()
+        yield from self._collect_branches()
 
-    def _of_branches(self) -> Iterator[Metric]:
+    def _collect_branches(self) -> Iterator[Metric]:
         """Yield the problems of databases and participants.
 
         Each series exists from the start, so that alerts see it change.
@@ -373,16 +375,16 @@ class Metrics(Collector):
         names = ["branch", "work"]
         items = GaugeMetricFamily("raftcoord_overdue_items", "Overdue branches, undos, tasks or messages", labels=names)
         age = GaugeMetricFamily("raftcoord_overdue_oldest_age_seconds", "The age of the oldest of them", labels=names)
-        for labels, its in overdue.items():
-            items.add_metric(labels, sum(work.items for work in its))
-            age.add_metric(labels, max((work.age_ms for work in its), default=0) / 1000)
+        for labels, works in overdue.items():
+            items.add_metric(labels, sum(work.items for work in works))
+            age.add_metric(labels, max((work.age_ms for work in works), default=0) / 1000)
         jobs = GaugeMetricFamily("raftcoord_overdue_jobs", "Overdue undos or tasks", labels=[*names, "function"])
-        for (branch, work), its in overdue.items():
-            for function in its if work in (WorkKind.UNDOS, WorkKind.TASKS) else ():
+        for (branch, work), works in overdue.items():
+            for function in works if work in (WorkKind.UNDOS, WorkKind.TASKS) else ():
                 jobs.add_metric([branch, work, function.name], function.items)
         yield from (items, age, jobs)
 
-    def _of_machine(self) -> Iterator[Metric]:
+    def _collect_machine(self) -> Iterator[Metric]:
         ahead = GaugeMetricFamily(
             "raftcoord_clock_ahead_seconds", "How far the clock of the peer is ahead of this node's", labels=["peer"]
         )

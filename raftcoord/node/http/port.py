@@ -18,7 +18,7 @@ from uvicorn import Config, Server
 from raftcoord import limits
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, NotTrusted
-from raftcoord.node.http.app import NodeGate, made_app
+from raftcoord.node.http.app import NodeLoopBridge, create_app
 from raftcoord.node.http.cluster import ClusterHandlers, ClusterNodes
 from raftcoord.node.http.connection import BoundedProtocol
 from raftcoord.node.http.guard import AuthenticatedApp
@@ -31,7 +31,7 @@ from raftcoord.rpc.tls_transport import SecuredProtocol, TlsTransport
 log: Final = logging.getLogger("raftcoord.http")
 
 
-def _plain_text_answer(error: NotTrusted) -> bytes:
+def _build_plain_text_response(error: NotTrusted) -> bytes:
     """Return the response to a plain-text request on a port with TLS."""
     text = "this port only speaks HTTPS: write https:// instead of http://\n"
     return f"HTTP/1.1 400 Bad Request\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n{text}".encode()
@@ -43,14 +43,14 @@ def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: T
     For ``lifespan``, see uvicorn. ``trust`` checks callers over TLS; None for plain HTTP.
     """
 
-    def secured(**options: Any) -> TlsTransport:
+    def create_tls_protocol(**options: Any) -> TlsTransport:
         assert trust is not None
         protocol = cast("SecuredProtocol", BoundedProtocol(**options))  # uvicorn narrows the type of the transport
-        return TlsTransport(protocol, trust.keyring.accept(), accepts=True, in_plain=_plain_text_answer)
+        return TlsTransport(protocol, trust.keyring.accept(), accepts=True, in_plain=_build_plain_text_response)
 
     config = Config(
         app if trust is None else AuthenticatedApp(app, trust),
-        http=BoundedProtocol if trust is None else secured,  # type: ignore[arg-type]  # any factory works
+        http=BoundedProtocol if trust is None else create_tls_protocol,  # type: ignore[arg-type]  # any factory works
         # h11 refuses an incomplete head that is longer than this. The complete head has at least one more byte.
         h11_max_incomplete_event_size=limits.HTTP_HEAD_BYTES_MAX - 1,
         ws="none",
@@ -72,12 +72,12 @@ class HttpPort:
     """
 
     def __init__(self, address: Address, node: Node, cluster: ClusterNodes, trust: Trust | None = None) -> None:
-        self._socket = _listening(address)
+        self._socket = _open_listener(address)
         self.port: Final[int] = self._socket.getsockname()[1]
         self._nodes = cluster
         self._cluster: ClusterHandlers | None = None
         metrics = Metrics(node.consensus, node.queues, asyncio.get_running_loop().time, node.config.data_dir)
-        app = made_app(node.handlers, NodeGate(), metrics, self._cluster_handlers)
+        app = create_app(node.handlers, NodeLoopBridge(), metrics, self._cluster_handlers)
         self._server = bounded_server(app, lifespan="off", trust=trust)
         self._thread = threading.Thread(target=self._serve, name="raftcoord-http", daemon=True)
 
@@ -112,7 +112,7 @@ class HttpPort:
             log.exception("the HTTP port has stopped because of an error; restart the node to open it again")
 
 
-def _listening(address: Address) -> socket.socket:
+def _open_listener(address: Address) -> socket.socket:
     listener = None
     try:
         family, place = to_bind(address.host, address.port)

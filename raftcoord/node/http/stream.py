@@ -27,17 +27,17 @@ from raftcoord.api.watches import OutcomesMissed, WatchPage, WatchPosition
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.rpc import codes
 
-KIND: Final = "text/event-stream"
+EVENT_STREAM_TYPE: Final = "text/event-stream"
 _ID: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<index>[0-9]{1,19})", re.ASCII)
 
-_PAUSE_S: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 """The shortest time between two requests to the node (s).
 
 Under load, one response with many outcomes costs as much as one with a single outcome.
 """
 
 
-def index_in(last_id: str, cluster: str) -> int:
+def parse_event_id(last_id: str, cluster: str) -> int:
     """Return the log index in the id of the last event received.
 
     Raises ConfigError if the id is from another cluster.
@@ -55,7 +55,7 @@ def index_in(last_id: str, cluster: str) -> int:
     return int(read["index"])
 
 
-def written(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
+def format_events(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
     """Return the events for a page. A page without outcomes still has an id, which the browser stores."""
     news = watched.take(page)
     text = []
@@ -73,7 +73,7 @@ def written(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
 async def _events(
     cluster: str, first: WatchPage, watched: WatchPosition, ask: Callable[[int], Awaitable[WatchPage]]
 ) -> AsyncIterator[str]:
-    yield written(watched, first, cluster)
+    yield format_events(watched, first, cluster)
     while True:
         assert watched.after is not None
         try:
@@ -84,8 +84,8 @@ async def _events(
             # expect "error".
             yield f"event: failed\ndata: {body}\n\nevent: error\ndata: {body}\n\n"
             return
-        yield written(watched, page, cluster)
-        await asyncio.sleep(_PAUSE_S)
+        yield format_events(watched, page, cluster)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
 class OutcomeStream(StreamingResponse):
@@ -103,7 +103,9 @@ class OutcomeStream(StreamingResponse):
         ended: Callable[[], None],
     ) -> None:
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would buffer the events
-        super().__init__(_events(cluster, first, WatchPosition(after), ask), media_type=KIND, headers=headers)
+        super().__init__(
+            _events(cluster, first, WatchPosition(after), ask), media_type=EVENT_STREAM_TYPE, headers=headers
+        )
         self._ended = ended
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
