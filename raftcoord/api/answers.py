@@ -197,7 +197,7 @@ class Codec(NamedTuple, Generic[T]):
     write: Callable[[T], Any]
 
 
-def _as_it_is(value: Any) -> Any:
+def _identity(value: Any) -> Any:
     return value
 
 
@@ -206,7 +206,7 @@ def _as_it_is(value: Any) -> Any:
 _STATES: Final[dict[int | None, State]] = {int(state): state for state in State}
 
 
-def _known(result: Any) -> TxnStatus:
+def _read_txn_status(result: Any) -> TxnStatus:
     try:
         number, reason, branch, term, index, *more = result
         state = _STATES[number if type(number) is int else None]
@@ -214,7 +214,7 @@ def _known(result: Any) -> TxnStatus:
         raise UnreadableAnswer(result) from None
     if type(reason) is str and type(branch) is str and type(term) is int and type(index) is int:
         if not more:
-            return TxnStatus(state, reason, branch, term, index, *_inferred(state, reason, branch))
+            return TxnStatus(state, reason, branch, term, index, *_infer_cause_and_code(state, reason, branch))
         match more:
             case [str() | None as cause, code] if code is None or is_code(code):
                 known = cause_named(cause) if state is State.ABORTED else None
@@ -222,28 +222,28 @@ def _known(result: Any) -> TxnStatus:
     raise UnreadableAnswer(result)
 
 
-def _inferred(state: State, reason: str, branch: str) -> tuple[AbortCause | None, str | None]:
+def _infer_cause_and_code(state: State, reason: str, branch: str) -> tuple[AbortCause | None, str | None]:
     """Infer the cause and code from the reason text, which is all that older nodes send."""
     if state is State.ABORTED:
         return cause_of(reason, branch), code_of(reason)
     return None, LOST_CODE if reason == LOST_REASON and state is State.FORGOTTEN else None
 
 
-def _write_known(known: TxnStatus) -> tuple[Any, ...]:
+def _write_txn_status(known: TxnStatus) -> tuple[Any, ...]:
     if known.cause is None and known.code is None:
         return known[:5]
     return (*known[:5], known.cause and known.cause.value, known.code)
 
 
-def _settled(result: Any) -> TxnStatus:
-    known = _known(result)
+def _read_final_status(result: Any) -> TxnStatus:
+    known = _read_txn_status(result)
     if known.state is State.UNDECIDED:
         raise UnreadableAnswer(result)
     return known
 
 
-KNOWN: Final[Codec[TxnStatus]] = Codec(_known, _write_known)
-SETTLED: Final[Codec[TxnStatus]] = Codec(_settled, _write_known)
+KNOWN: Final[Codec[TxnStatus]] = Codec(_read_txn_status, _write_txn_status)
+SETTLED: Final[Codec[TxnStatus]] = Codec(_read_final_status, _write_txn_status)
 """The codec for a final transaction status. It rejects UNDECIDED."""
 
 # -- rows ---------------------------------------------------------------------------------------------------------
@@ -262,7 +262,7 @@ def is_time_ms(value: object) -> bool:
     return type(value) is int and 0 <= value <= limits.TIME_MS_MAX
 
 
-def _is_names(value: object) -> bool:
+def _is_name_list(value: object) -> bool:
     return type(value) is list and all(map(_is_text, value))
 
 
@@ -271,44 +271,44 @@ def _is_progress(value: object) -> bool:
         case None:
             return True
         case {"phase": str(), "ballots": dict(ballots), **more} if set(map(type, more.values())) <= {str}:
-            return all(_is_text(name) and _is_text(said) for name, said in ballots.items())
+            return all(_is_text(name) and _is_text(ballot) for name, ballot in ballots.items())
     return False
 
 
-def _is_closing(value: object) -> bool:
+def _is_closed_branch(value: object) -> bool:
     match value:
         case {"branch": str(), "who": str(), "why": str(), "at_ms": at_ms}:
             return is_time_ms(at_ms)
     return False
 
 
-_ROW: Final[dict[str, Callable[[object], bool]]] = {
+_ROW_VALIDATORS: Final[dict[str, Callable[[object], bool]]] = {
     "txid": lambda value: type(value) is bytes,
     **dict.fromkeys(("state", "term", "index"), _is_number),
-    **dict.fromkeys(("branches", "outstanding"), _is_names),
+    **dict.fromkeys(("branches", "outstanding"), _is_name_list),
     **dict.fromkeys(("reason", "branch"), _is_text),
     "code": lambda value: value is None or is_code(value),
     "at_ms": is_time_ms,
     "running": _is_progress,
-    "closed": lambda value: value is None or (type(value) is list and all(map(_is_closing, value))),
+    "closed": lambda value: value is None or (type(value) is list and all(map(_is_closed_branch, value))),
 }
 
 
-def _row(result: Any) -> Row:
-    if type(result) is dict and all(is_good(result.get(field)) for field, is_good in _ROW.items()):
+def _read_row(result: Any) -> Row:
+    if type(result) is dict and all(is_good(result.get(field)) for field, is_good in _ROW_VALIDATORS.items()):
         try:
             state = State(result["state"])
             if "cause" in result:
                 cause, code = cause_named(result["cause"]) if state is State.ABORTED else None, result.get("code")
             else:
-                cause, code = _inferred(state, result["reason"], result["branch"])
+                cause, code = _infer_cause_and_code(state, result["reason"], result["branch"])
             return {**result, "txid": TxId(result["txid"]), "state": state, "cause": cause, "code": code}
         except (ValueError, LocalProtocolError):
             pass
     raise UnreadableAnswer(result)
 
 
-def _damage(result: Any) -> DamageRow:
+def _read_damage(result: Any) -> DamageRow:
     match result:
         case {
             "txid": bytes(raw),
@@ -324,14 +324,14 @@ def _damage(result: Any) -> DamageRow:
     raise UnreadableAnswer(result)
 
 
-def _damages(result: Any) -> DamagePage:
+def _read_damage_page(result: Any) -> DamagePage:
     match result:
         case {"damages": list(found), "pending": int(pending), "total": int(total)}:
-            return DamagePage([_damage(item) for item in found], pending, total)
+            return DamagePage([_read_damage(item) for item in found], pending, total)
     raise UnreadableAnswer(result)
 
 
-def _participant(result: Any) -> ParticipantRow:
+def _read_participant(result: Any) -> ParticipantRow:
     match result:
         case {
             "name": str(name),
@@ -346,7 +346,7 @@ def _participant(result: Any) -> ParticipantRow:
     raise UnreadableAnswer(result)
 
 
-def pages_of(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[T]]:
+def make_page_codec(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[T]]:
     """Return a codec for pages of rows.
 
     A truncated page is encoded as a map, so older clients reject it instead of treating it as complete.
@@ -367,56 +367,56 @@ def pages_of(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[
     return Codec(read_page, write_page)
 
 
-ROW: Final[Codec[Row]] = Codec(_row, _as_it_is)
-ROW_OR_NONE: Final[Codec[Row | None]] = Codec(lambda result: None if result is None else _row(result), _as_it_is)
-ROWS: Final = pages_of(_row, _as_it_is)
-DAMAGE: Final[Codec[DamageRow]] = Codec(_damage, lambda damage: damage._asdict())
+ROW: Final[Codec[Row]] = Codec(_read_row, _identity)
+ROW_OR_NONE: Final[Codec[Row | None]] = Codec(lambda result: None if result is None else _read_row(result), _identity)
+ROWS: Final = make_page_codec(_read_row, _identity)
+DAMAGE: Final[Codec[DamageRow]] = Codec(_read_damage, lambda damage: damage._asdict())
 DAMAGES: Final[Codec[DamagePage]] = Codec(
-    _damages,
+    _read_damage_page,
     lambda found: {
         "damages": [damage._asdict() for damage in found.shown],
         "pending": found.pending,
         "total": found.total,
     },
 )
-PARTICIPANTS: Final = pages_of(_participant, ParticipantRow._asdict)
+PARTICIPANTS: Final = make_page_codec(_read_participant, ParticipantRow._asdict)
 
 # -- other responses
 
 
-def _acknowledged(result: Any) -> ManyAcknowledged:
+def _read_acknowledged_counts(result: Any) -> ManyAcknowledged:
     match result:
         case {"acknowledged": int(count), "left": int(left)} if count > 0 or left == 0:
             return ManyAcknowledged(count, left)
     raise UnreadableAnswer(result)
 
 
-def _closed(result: Any) -> int:
+def _read_closed_count(result: Any) -> int:
     match result:
         case {"closed": int(count)}:
             return count
     raise UnreadableAnswer(result)
 
 
-def _paused(result: Any) -> int:
+def _read_pause_ms(result: Any) -> int:
     match result:
         case {"paused_ms": int(left_ms)}:
             return left_ms
     raise UnreadableAnswer(result)
 
 
-def _done(result: Any) -> None:
+def _read_confirmation(result: Any) -> None:
     if result is not True:
         raise UnreadableAnswer(result)
 
 
-def _record(result: Any) -> dict[str, Any]:
+def _read_record(result: Any) -> dict[str, Any]:
     if type(result) is dict:
         return result
     raise UnreadableAnswer(result)
 
 
-_OF_STATUS: Final[dict[str, type | tuple[type, ...]]] = {
+_STATUS_FIELD_TYPES: Final[dict[str, type | tuple[type, ...]]] = {
     **dict.fromkeys(("node", "cluster", "cluster_name", "role", "version"), str),
     **dict.fromkeys(("term", "commit_index", "applied_index", "log_first", "log_last", "open", "damages"), int),
     "lost_until_ms": int,
@@ -431,32 +431,34 @@ _OF_STATUS: Final[dict[str, type | tuple[type, ...]]] = {
 }
 
 
-def _status(result: Any) -> NodeStatus:
-    if type(result) is dict and all(isinstance(result[key], _OF_STATUS[key]) for key in _OF_STATUS.keys() & result):
+def _read_node_status(result: Any) -> NodeStatus:
+    if type(result) is dict and all(
+        isinstance(result[key], _STATUS_FIELD_TYPES[key]) for key in _STATUS_FIELD_TYPES.keys() & result
+    ):
         return result  # type: ignore[return-value]  # the present keys were checked
     raise UnreadableAnswer(result)
 
 
-ACKNOWLEDGED: Final[Codec[ManyAcknowledged]] = Codec(_acknowledged, lambda done: done._asdict())
-CLOSED: Final[Codec[int]] = Codec(_closed, lambda count: {"closed": count})
-PAUSED: Final[Codec[int]] = Codec(_paused, lambda left_ms: {"paused_ms": left_ms})
-DONE: Final[Codec[None]] = Codec(_done, lambda _: True)
-RECORD: Final[Codec[dict[str, Any]]] = Codec(_record, _as_it_is)
+ACKNOWLEDGED_COUNTS: Final[Codec[ManyAcknowledged]] = Codec(_read_acknowledged_counts, lambda done: done._asdict())
+CLOSED_COUNT: Final[Codec[int]] = Codec(_read_closed_count, lambda count: {"closed": count})
+PAUSE_DURATION: Final[Codec[int]] = Codec(_read_pause_ms, lambda left_ms: {"paused_ms": left_ms})
+DONE: Final[Codec[None]] = Codec(_read_confirmation, lambda _: True)
+RECORD: Final[Codec[dict[str, Any]]] = Codec(_read_record, _identity)
 """The codec for a dict of recorded values, such as a participant binding, the horizon or the members."""
-STATUS: Final[Codec[NodeStatus]] = Codec(_status, _as_it_is)
+STATUS: Final[Codec[NodeStatus]] = Codec(_read_node_status, _identity)
 
 
-def _finished(result: Any) -> FinishedSpan:
+def _read_finished_span(result: Any) -> FinishedSpan:
     match result:
         case {"since_ms": since_ms, "before_ms": before_ms} if type(since_ms) is type(before_ms) is int:
             return FinishedSpan(since_ms, before_ms)
     raise UnreadableAnswer(result)
 
 
-FINISHED_SPAN: Final[Codec[FinishedSpan]] = Codec(_finished, lambda span: span._asdict())
+FINISHED_SPAN: Final[Codec[FinishedSpan]] = Codec(_read_finished_span, lambda span: span._asdict())
 
 
-def _vote(result: Any) -> Vote:
+def _read_vote(result: Any) -> Vote:
     match result:
         case {"vote": "yes", "result": returned}:
             return Vote.yes(returned)
@@ -477,10 +479,10 @@ def _write_vote(vote: Vote) -> dict[str, Any]:
     return {"vote": "no", "reason": vote.reason, "cause": vote.cause.value, "code": vote.code}
 
 
-VOTE: Final[Codec[Vote]] = Codec(_vote, _write_vote)
+VOTE: Final[Codec[Vote]] = Codec(_read_vote, _write_vote)
 
 
-def _act(result: Any) -> ActRow:
+def _read_audit_row(result: Any) -> ActRow:
     match result:
         case {"key": bytes(key), "at_ms": at_ms, "who": str(who), "what": str(what), "why": str(why)} if is_time_ms(
             at_ms
@@ -492,4 +494,4 @@ def _act(result: Any) -> ActRow:
     raise UnreadableAnswer(result)
 
 
-ACT_ROWS: Final = pages_of(_act, ActRow._asdict)
+AUDIT_ROWS: Final = make_page_codec(_read_audit_row, ActRow._asdict)

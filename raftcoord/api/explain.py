@@ -17,18 +17,18 @@ from raftcoord._internal.abort_reasons import LOST_CODE
 from raftcoord.api.answers import DamageRow, Row
 from raftcoord.api.problems import Problem, ProblemKind
 from raftcoord.api.times import clock_text, span_text
-from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, votes_of
+from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, collect_votes
 from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import Answer, State, TxId
 
-_BRANCHES_SHOWN: Final = 5
-_CLOCKS_APART_MS: Final = 50
+_LISTED_BRANCHES_MAX: Final = 5
+_SKEW_WARNING_MS: Final = 50
 """The smallest clock skew that the explanation mentions (ms)."""
 
-_TAIL_MS: Final = 1_000
+_COMPLETION_MARGIN_MS: Final = 1_000
 """An upper bound on the usual delay between a decision and the last event that it causes (ms)."""
 
-_NEVER_MS: Final = 1 << 62
+_FAR_FUTURE_MS: Final = 1 << 62
 
 
 class Moment(NamedTuple):
@@ -78,7 +78,7 @@ class Why(NamedTuple):
 
 def explained(
     txid: TxId,
-    told: Mapping[str, Trace | RaftcoordError],
+    responses: Mapping[str, Trace | RaftcoordError],
     answer: Answer | RaftcoordError | None,
     problems: Sequence[Problem] = (),
 ) -> Why:
@@ -87,14 +87,14 @@ def explained(
     ``answer`` is the ``status`` response, which is used if no node has a decision. ``problems`` lists the current
     database and participant problems.
     """
-    traces = [each for each in told.values() if isinstance(each, Trace)]
-    silent = [f"{name} does not answer: {each}" for name, each in told.items() if isinstance(each, RaftcoordError)]
+    traces = [each for each in responses.values() if isinstance(each, Trace)]
+    silent = [f"{name} does not answer: {each}" for name, each in responses.items() if isinstance(each, RaftcoordError)]
     if not traces:
         return Why(txid, None, ["No node responded to the query about this transaction."], [], silent, [])
-    return _Explanation(txid, traces, silent, answer, problems).made()
+    return _ExplanationBuilder(txid, traces, silent, answer, problems).build()
 
 
-class _Explanation:
+class _ExplanationBuilder:
     def __init__(
         self,
         txid: TxId,
@@ -111,27 +111,39 @@ class _Explanation:
         self._problems = [each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED and not each.work]
         self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has every offset
         self._now_ms = self._reference.now_ms
-        self._row = _decided_row(traces)
+        self._row = _find_decision(traces)
 
-    def made(self) -> Why:
-        timeline = self._timeline()
-        unknown = [*self._silent, *self._forgotten(), *self._unseen(), *self._clocks()]
-        votes = votes_of(self._row, self._traces)
+    def build(self) -> Why:
+        timeline = self._build_timeline()
+        unknown = [
+            *self._silent,
+            *self._describe_missing_start(),
+            *self._describe_trace_gaps(),
+            *self._describe_clock_skew(),
+        ]
+        votes = collect_votes(self._row, self._traces)
         if self._row is not None:
             row = self._row
-            sentences = [*self._outcome(row), *self._outstanding(row), *self._not_named(row), *self._closed(row)]
+            sentences = [
+                *self._describe_outcome(row),
+                *self._describe_outstanding(row),
+                *self._describe_omitted_branches(row),
+                *self._describe_closed_branches(row),
+            ]
             return Why(self._txid, row["state"], sentences, timeline, unknown, votes)
         if isinstance(self._answer, Answer):
-            return Why(self._txid, self._answer.state, list(self._undecided(self._answer)), timeline, unknown, votes)
+            return Why(
+                self._txid, self._answer.state, list(self._describe_undecided(self._answer)), timeline, unknown, votes
+            )
         why = "" if self._answer is None else f" ({self._answer})"
         sentence = f"The outcome is unknown, because a majority of the nodes is unreachable{why}."
         return Why(self._txid, None, [sentence], timeline, unknown, votes)
 
     # -- sentences ------------------------------------------------------------------------------------------------
 
-    def _outcome(self, row: Row) -> Iterator[str]:
+    def _describe_outcome(self, row: Row) -> Iterator[str]:
         # A presumed abort was caused by a request for the outcome, not by the coordinator.
-        at, by = clock_text(row["at_ms"]), "" if _is_presumed(row) else self._coordinator()
+        at, by = clock_text(row["at_ms"]), "" if _is_presumed_abort(row) else self._find_coordinator()
         how = f"{at}{f' by {by}' if by else ''} in term {row['term']}"
         if row["state"] is State.COMMITTED:
             yield f"Committed at {how}."
@@ -139,24 +151,24 @@ class _Explanation:
             cause = f"{row['branch']}: " if row["branch"] and row["branch"] not in row["reason"] else ""
             yield f"Aborted at {how}: {cause}{row['reason'] or 'no reason was given'}."
 
-    def _coordinator(self) -> str:
+    def _find_coordinator(self) -> str:
         """Return the coordinating node, or "" if a client was the coordinator or the trace has expired."""
-        return next((trace.node for trace in self._traces if _find(trace, StepKind.SUBMITTED)), "")
+        return next((trace.node for trace in self._traces if _find_step(trace, StepKind.SUBMITTED)), "")
 
-    def _outstanding(self, row: Row) -> Iterator[str]:
+    def _describe_outstanding(self, row: Row) -> Iterator[str]:
         names = row["outstanding"]
         if not names:
             if row["branches"] and row["state"] is State.COMMITTED and not row.get("closed"):
                 count = len(row["branches"])
                 yield "Its branch has carried it out." if count == 1 else f"All {count} branches have carried it out."
             return
-        for name in names[:_BRANCHES_SHOWN]:
-            yield self._why_open(row, name)
-        if len(names) > _BRANCHES_SHOWN:
-            yield f"{len(names) - _BRANCHES_SHOWN} more branches have not acknowledged."
+        for name in names[:_LISTED_BRANCHES_MAX]:
+            yield self._explain_open_branch(row, name)
+        if len(names) > _LISTED_BRANCHES_MAX:
+            yield f"{len(names) - _LISTED_BRANCHES_MAX} more branches have not acknowledged."
 
-    def _why_open(self, row: Row, name: str) -> str:
-        damage = self._damage(name)
+    def _explain_open_branch(self, row: Row, name: str) -> str:
+        damage = self._find_damage(name)
         if damage is not None:
             return (
                 f"{name} cannot carry it out: {damage.what}. Compare its data with the outcome and correct it, then "
@@ -167,7 +179,7 @@ class _Explanation:
             if name in problem.branches:
                 return f"{late}. {problem.text}"
         if any(name in trace.resources for trace in self._traces):
-            if self._latest(StepKind.SENT, name):
+            if self._find_latest_step(StepKind.SENT, name):
                 return (
                     f"{late}: it has joined the transaction, and the service's resolver must finish its branch. Check "
                     "that the service or its resolver is running, and see its log."
@@ -178,7 +190,7 @@ class _Explanation:
             )
         where = [trace.node for trace in self._traces if name in trace.connected]
         if not where:
-            behind = [trace.node for trace in self._traces if _decided_row([trace]) is None]
+            behind = [trace.node for trace in self._traces if _find_decision([trace]) is None]
             if behind:
                 return (
                     f"{late}: it is not connected to a node that has the decision. {', '.join(behind)} has not "
@@ -186,36 +198,36 @@ class _Explanation:
                 )
             but = " that answers" if self._silent else ""
             return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
-        return f"{late}: {self._why_late(name, where)}"
+        return f"{late}: {self._explain_late_ack(name, where)}"
 
-    def _why_late(self, name: str, where: list[str]) -> str:
+    def _explain_late_ack(self, name: str, where: list[str]) -> str:
         """Explain why a connected participant has not acknowledged the outcome."""
-        postponed = self._latest(StepKind.POSTPONED, name)
-        sent = self._latest(StepKind.SENT, name)
+        postponed = self._find_latest_step(StepKind.POSTPONED, name)
+        sent = self._find_latest_step(StepKind.SENT, name)
         if postponed is not None:
             count = f"{postponed.times} times, the last time" if postponed.times > 1 else "once,"
             return f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again."
         if sent is not None:
             return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Check its log."
-        if not any(_leads(trace) for trace in self._traces):
+        if not any(_has_leader(trace) for trace in self._traces):
             return (
                 f"it is connected to {', '.join(where)}, but there is no leader, and only the leader delivers open "
                 "decisions."
             )
         return f"it is connected to {', '.join(where)} and gets the outcome within seconds."
 
-    def _called(self) -> list[str]:
+    def _find_called_participants(self) -> list[str]:
         """Return the participants called with ``tx.call`` that may have prepared."""
-        votes = [] if self._coordinator() else votes_of(None, self._traces)
+        votes = [] if self._find_coordinator() else collect_votes(None, self._traces)
         return [each.branch for each in votes if each.vote in ("yes", "none")]
 
-    def _not_named(self, row: Row) -> Iterator[str]:
+    def _describe_omitted_branches(self, row: Row) -> Iterator[str]:
         """Describe branches that the decision omits. They must roll back, but the ledger does not wait for them."""
-        told = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
-        for name in sorted(told.union(self._called()).difference(row["branches"])):
-            if undone := self._latest(StepKind.ACKNOWLEDGED, name):
+        postponed = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
+        for name in sorted(postponed.union(self._find_called_participants()).difference(row["branches"])):
+            if undone := self._find_latest_step(StepKind.ACKNOWLEDGED, name):
                 yield f"{name} undid its part at {clock_text(undone.last_ms)}."
-            elif (step := self._latest(StepKind.POSTPONED, name)) is None:
+            elif (step := self._find_latest_step(StepKind.POSTPONED, name)) is None:
                 yield f"{name} was called, and has not reported that it has undone its part."
             else:
                 count = f"{step.times} times until" if step.times > 1 else "at"
@@ -223,14 +235,14 @@ class _Explanation:
                     f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
                 )
 
-    def _closed(self, row: Row) -> Iterator[str]:
+    def _describe_closed_branches(self, row: Row) -> Iterator[str]:
         for closing in row.get("closed", ()):
             yield (
                 f"{closing['who']} has closed {closing['branch']}, so the cluster does not wait for it "
                 f"({closing['why']})."
             )
 
-    def _undecided(self, answer: Answer) -> Iterator[str]:
+    def _describe_undecided(self, answer: Answer) -> Iterator[str]:
         if answer.state is State.FORGOTTEN:
             if answer.code == LOST_CODE:
                 yield f"No outcome is known: {answer.reason}."
@@ -243,7 +255,7 @@ class _Explanation:
                 f"There is no outcome as of term {answer.term}, index {answer.index}, and no reachable node is "
                 "running it."
             )
-            if called := self._called():
+            if called := self._find_called_participants():
                 yield f"Its program has called {', '.join(called)}, and is still running or has ended."
             yield (
                 "If a participant has prepared it, its request for the outcome soon aborts it. To abort it now: "
@@ -252,7 +264,7 @@ class _Explanation:
             yield from (problem.text for problem in self._problems)  # any of these databases may have a prepared branch
             return
         trace, progress = running[0]
-        submitted = _find(trace, StepKind.SUBMITTED)
+        submitted = _find_step(trace, StepKind.SUBMITTED)
         since = f" for {span_text(trace.now_ms - submitted.first_ms)}" if submitted else ""
         if waits_for := progress.get("waits_for"):
             yield (
@@ -260,21 +272,25 @@ class _Explanation:
                 "It has not asked any participant for a vote yet."
             )
             return
-        waits = [f"{name} ({said})" for name, said in progress["ballots"].items() if said in ("asked", "not connected")]
+        waits = [
+            f"{name} ({ballot})" for name, ballot in progress["ballots"].items() if ballot in ("asked", "not connected")
+        ]
         what = f"waits for the vote of {', '.join(waits)}" if waits else "waits for its outcome to be recorded"
         yield f"Not decided yet: {trace.node} has run it{since} and {what}."
 
     # -- what is known --------------------------------------------------------------------------------------------
 
-    def _damage(self, name: str) -> DamageRow | None:
+    def _find_damage(self, name: str) -> DamageRow | None:
         found = (damage for trace in self._traces for damage in trace.damages)
         return next((each for each in found if each.branch == name and not each.acknowledged_by), None)
 
-    def _latest(self, kind: StepKind, branch: str) -> TraceStep | None:
-        found = [self._moved(trace, step) for trace in self._traces if (step := _find(trace, kind, branch))]
+    def _find_latest_step(self, kind: StepKind, branch: str) -> TraceStep | None:
+        found = [
+            self._to_reference_time(trace, step) for trace in self._traces if (step := _find_step(trace, kind, branch))
+        ]
         return max(found, key=lambda step: step.last_ms, default=None)
 
-    def _ahead_ms(self, trace: Trace) -> int | None:
+    def _clock_offset_ms(self, trace: Trace) -> int | None:
         """Return how far the node's clock is ahead of the reference clock, or None if that was not measured."""
         if trace is self._reference:
             return 0
@@ -283,56 +299,60 @@ class _Explanation:
         behind_ms = trace.clocks.get(self._reference.node)
         return None if behind_ms is None else -behind_ms
 
-    def _moved(self, trace: Trace, step: TraceStep) -> TraceStep:
-        ahead_ms = self._ahead_ms(trace) or 0
+    def _to_reference_time(self, trace: Trace, step: TraceStep) -> TraceStep:
+        ahead_ms = self._clock_offset_ms(trace) or 0
         return step._replace(first_ms=step.first_ms - ahead_ms, last_ms=step.last_ms - ahead_ms)
 
-    def _clocks(self) -> Iterator[str]:
+    def _describe_clock_skew(self) -> Iterator[str]:
         for trace in self._traces:
-            ahead_ms = self._ahead_ms(trace)
+            ahead_ms = self._clock_offset_ms(trace)
             ahead = ahead_ms or 0
             if ahead_ms is None and trace.steps:
                 yield (
                     f"The clock of {trace.node} was not compared with that of {self._reference.node}: its "
                     "times may be off."
                 )
-            elif abs(ahead) >= _CLOCKS_APART_MS:
+            elif abs(ahead) >= _SKEW_WARNING_MS:
                 yield (
                     f"The clock of {trace.node} is {span_text(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}; all "
                     f"times follow the clock of {self._reference.node}."
                 )
 
-    def _forgotten(self) -> Iterator[str]:
+    def _describe_missing_start(self) -> Iterator[str]:
         """Yield a note if no node has a record of how the transaction started."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
-        if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed(row)):
+        if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed_abort(row)):
             return
         since_ms = max(trace.since_ms for trace in self._traces)
         # The txid's timestamp comes from the client's clock, which may be ahead.
         began_ms = min(self._txid.ms, row["at_ms"])
-        if self._silent or began_ms < since_ms or any(self._unseen()):
+        if self._silent or began_ms < since_ms or any(self._describe_trace_gaps()):
             how = "began" if kinds else "ran"
             yield f"No reachable node has a record of how it {how}; their history starts at {clock_text(since_ms)}."
-        elif _is_presumed(row):
+        elif _is_presumed_abort(row):
             yield (
                 "No reachable node recorded its start: a program ran it itself, or the node that ran it was restarted."
             )
         elif not kinds and self._row is not None:
             yield "A program ran it over its own connections; the nodes only recorded the decision."
 
-    def _unseen(self) -> Iterator[str]:
+    def _describe_trace_gaps(self) -> Iterator[str]:
         """Describe the periods during the transaction when a node was down or could not store its trace."""
-        steps = [self._moved(trace, step) for trace in self._traces for step in trace.steps]
+        steps = [self._to_reference_time(trace, step) for trace in self._traces for step in trace.steps]
         row = self._row or {"at_ms": self._txid.ms, "branches": [], "outstanding": ["its votes"]}
         whole = {(StepKind.SUBMITTED, ""), *((StepKind.ACKNOWLEDGED, branch) for branch in row["branches"])}
         is_open = bool(row["outstanding"])
         if not is_open and whole.issubset((step.kind, step.branch) for step in steps):
             return
         began_ms = min([row["at_ms"], *(step.first_ms for step in steps)])
-        ended_ms = _NEVER_MS if is_open else max([row["at_ms"], *(step.last_ms for step in steps)]) + _TAIL_MS
+        ended_ms = (
+            _FAR_FUTURE_MS
+            if is_open
+            else max([row["at_ms"], *(step.last_ms for step in steps)]) + _COMPLETION_MARGIN_MS
+        )
         for trace in self._traces:
-            ahead_ms = self._ahead_ms(trace) or 0
+            ahead_ms = self._clock_offset_ms(trace) or 0
             spans = [(from_ms - ahead_ms, until_ms - ahead_ms) for from_ms, until_ms in trace.unseen]
             found = [span for span in spans if span[0] <= ended_ms and span[1] >= began_ms]
             if found:
@@ -342,15 +362,17 @@ class _Explanation:
 
     # -- the timeline ---------------------------------------------------------------------------------------------
 
-    def _timeline(self) -> list[Moment]:
+    def _build_timeline(self) -> list[Moment]:
         before: list[Moment] = []
         after: list[Moment] = []
         decided: Moment | None = None
         for trace in self._traces:
             for step in trace.steps:
-                moved = self._moved(trace, step)
-                moment = Moment(moved.first_ms, trace.node, _step_text(moved, self._row), step.kind.value, step.branch)
-                if step.kind is StepKind.ASKED and not self._coordinator():
+                moved = self._to_reference_time(trace, step)
+                moment = Moment(
+                    moved.first_ms, trace.node, _format_step(moved, self._row), step.kind.value, step.branch
+                )
+                if step.kind is StepKind.ASKED and not self._find_coordinator():
                     moment = moment._replace(text=f"{step.branch} is called")
                 if step.kind is StepKind.SENT and step.branch in trace.resources and step.branch not in trace.connected:
                     moment = moment._replace(text=f"the caller waits for the resolver of {step.branch}")
@@ -359,38 +381,38 @@ class _Explanation:
                 if step.kind is StepKind.DECIDED:
                     decided = moment if decided is None or moment.at_ms < decided.at_ms else decided
                 else:
-                    (after if step.kind in _AFTER_DECISION else before).append(moment)
+                    (after if step.kind in _POST_DECISION_STEPS else before).append(moment)
         if decided is None and self._row is not None:
-            decided = Moment(self._row["at_ms"], "", _decision_text(self._row), StepKind.DECIDED.value)
+            decided = Moment(self._row["at_ms"], "", _format_decision(self._row), StepKind.DECIDED.value)
         if decided is not None:
             at_ms = decided.at_ms
             after = [moment._replace(at_ms=max(moment.at_ms, at_ms)) for moment in after]
-            before += [*self._prepared_databases(at_ms), decided]
-        found = [*before, *after, *self._acts()]
-        found += self._leaderships(found)
+            before += [*self._list_database_votes(at_ms), decided]
+        found = [*before, *after, *self._list_operator_actions()]
+        found += self._list_leader_changes(found)
         return sorted(found, key=lambda moment: moment.at_ms)
 
-    def _prepared_databases(self, at_ms: int) -> Iterator[Moment]:
+    def _list_database_votes(self, at_ms: int) -> Iterator[Moment]:
         """Yield a yes vote for each database. Nodes see only the COMMIT, so the votes use its timestamp."""
         if self._row is not None and self._row["state"] is State.COMMITTED:
             for name in self._row["branches"]:
                 if any(name in trace.resources for trace in self._traces):
-                    who = "service" if self._latest(StepKind.SENT, name) else "program"
+                    who = "service" if self._find_latest_step(StepKind.SENT, name) else "program"
                     yield Moment(at_ms, "", f"{name} votes yes: the {who} has prepared it")
 
-    def _acts(self) -> Iterator[Moment]:
+    def _list_operator_actions(self) -> Iterator[Moment]:
         """Yield a timeline entry for each branch that an operator closed."""
         for closing in (self._row or {}).get("closed", ()):
             yield Moment(closing["at_ms"], "", f"{closing['who']} closed {closing['branch']}: {closing['why']}")
 
-    def _leaderships(self, found: Iterable[Moment]) -> Iterator[Moment]:
+    def _list_leader_changes(self, found: Iterable[Moment]) -> Iterator[Moment]:
         """Yield each leader change during the transaction, at the earliest time that any node observed it."""
         times = [moment.at_ms for moment in found]
         is_open = self._row is None or bool(self._row["outstanding"])
-        first_ms, last_ms = min(times, default=_NEVER_MS), _NEVER_MS if is_open else max(times, default=0)
+        first_ms, last_ms = min(times, default=_FAR_FUTURE_MS), _FAR_FUTURE_MS if is_open else max(times, default=0)
         seen: dict[tuple[str, int], Moment] = {}
         for trace in self._traces:
-            ahead_ms = self._ahead_ms(trace) or 0
+            ahead_ms = self._clock_offset_ms(trace) or 0
             for at_ms, leader, term in trace.leaders:
                 moment = Moment(at_ms - ahead_ms, trace.node, f"{leader} leads in term {term}")
                 known = seen.get((leader, term))
@@ -399,33 +421,33 @@ class _Explanation:
         yield from seen.values()
 
 
-_AFTER_DECISION: Final = (StepKind.SENT, StepKind.POSTPONED, StepKind.ACKNOWLEDGED, StepKind.DAMAGED)
+_POST_DECISION_STEPS: Final = (StepKind.SENT, StepKind.POSTPONED, StepKind.ACKNOWLEDGED, StepKind.DAMAGED)
 
 
-def _decided_row(traces: Iterable[Trace]) -> Row | None:
+def _find_decision(traces: Iterable[Trace]) -> Row | None:
     """Return the decision from the node with the most acknowledgements, because other nodes may lag."""
     rows = [trace.row for trace in traces if trace.row and trace.row["state"] is not State.UNDECIDED]
     return min(rows, key=lambda row: len(row["outstanding"]), default=None)
 
 
-def _is_presumed(row: Row) -> bool:
+def _is_presumed_abort(row: Row) -> bool:
     """Return whether the transaction was aborted by a request for its outcome."""
     return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
 
 
-def _find(trace: Trace, kind: StepKind, branch: str = "") -> TraceStep | None:
+def _find_step(trace: Trace, kind: StepKind, branch: str = "") -> TraceStep | None:
     return next((step for step in trace.steps if step.kind is kind and step.branch == branch), None)
 
 
-def _leads(trace: Trace) -> bool:
+def _has_leader(trace: Trace) -> bool:
     return bool(trace.leaders) and bool(trace.leaders[-1].leader)
 
 
-def _decision_text(row: Row) -> str:
+def _format_decision(row: Row) -> str:
     return f"{row['state'].name} is recorded in term {row['term']}, index {row['index']}"
 
 
-def _step_text(step: TraceStep, row: Row | None) -> str:
+def _format_step(step: TraceStep, row: Row | None) -> str:
     again = f", {step.times} times until {clock_text(step.last_ms)}" if step.times > 1 else ""
     match step.kind:
         case StepKind.SUBMITTED:
@@ -436,7 +458,7 @@ def _step_text(step: TraceStep, row: Row | None) -> str:
             why = step.detail.removeprefix(NO_VOTE)
             return f"{step.branch} votes {why}" if why == step.detail else f"{step.branch} gives no vote: {why}"
         case StepKind.DECIDED:
-            return step.detail if row is None else _decision_text(row)
+            return step.detail if row is None else _format_decision(row)
         case StepKind.SENT:
             return f"{step.branch} gets {step.detail}{again}"
         case StepKind.POSTPONED:

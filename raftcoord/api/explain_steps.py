@@ -9,7 +9,7 @@ from raftcoord.api.explain import Moment, Why
 from raftcoord.api.lookups import HomeRow, HomeRows, RowKind
 from raftcoord.types import State
 
-_STATES: Final = {
+_STATE_DESCRIPTIONS: Final = {
     "open": "is undone unless this transaction or a retry commits",
     "undoing": "is not undone yet",
     "recheck": "was not found at the provider, and the look-up is repeated",
@@ -22,10 +22,10 @@ _STATES: Final = {
     "done": "has finished",
     "given-up": "was given up",
 }
-_FAILING: Final = ("undoing", "waiting", "recheck", "held")
+_FAILING_STATES: Final = ("undoing", "waiting", "recheck", "held")
 
 
-def with_steps(why: Why, found: HomeRows) -> Why:
+def add_job_history(why: Why, found: HomeRows) -> Why:
     """Return ``why``, extended with the attempts, steps and tasks found in the home databases."""
     if mistake := found.mistaken_id(why.txid):
         return Why(why.txid, None, [mistake], [], [], [])
@@ -52,8 +52,8 @@ def with_steps(why: Why, found: HomeRows) -> Why:
                 sentences.append(f"The attempt {row.txid} committed this request.")
         timeline.append(Moment(attempt.at_ms, home, "the application begins the transaction"))
         for job in (row for row in own if row.kind != RowKind.ATTEMPT):
-            sentences.append(f"The {_progress(job).rstrip('.')}.")
-            timeline += _moments(job, home)
+            sentences.append(f"The {_describe_job(job).rstrip('.')}.")
+            timeline += _build_job_timeline(job, home)
     unknown = [f"The steps and tasks in {name} are unknown: its resolver does not respond." for name in found.silent]
     if found.silent and state is State.UNDECIDED and not timeline:
         sentences = [
@@ -64,15 +64,15 @@ def with_steps(why: Why, found: HomeRows) -> Why:
     return why._replace(state=state, sentences=sentences, timeline=timeline, unknown=[*why.unknown, *unknown])
 
 
-def _progress(job: HomeRow) -> str:
-    text = f"{job.kind} {job.name} {_STATES.get(job.state, job.state)}"
+def _describe_job(job: HomeRow) -> str:
+    text = f"{job.kind} {job.name} {_STATE_DESCRIPTIONS.get(job.state, job.state)}"
     if job.failures:
         text += f", after {job.failures} {'failure' if job.failures == 1 else 'failures'}"
-    return f"{text}: {job.error}" if job.error and job.state in (*_FAILING, "refused", "given-up") else text
+    return f"{text}: {job.error}" if job.error and job.state in (*_FAILING_STATES, "refused", "given-up") else text
 
 
-def _moments(job: HomeRow, home: str) -> Iterator[Moment]:
+def _build_job_timeline(job: HomeRow, home: str) -> Iterator[Moment]:
     verb = "called" if job.kind == RowKind.STEP else "scheduled"
     yield Moment(job.at_ms, home, f"{job.kind} {job.name} is {verb}, with the idempotency key {job.id}")
     if job.changed_ms:
-        yield Moment(job.changed_ms, home, _progress(job), "postponed" if job.state in _FAILING else "")
+        yield Moment(job.changed_ms, home, _describe_job(job), "postponed" if job.state in _FAILING_STATES else "")

@@ -14,22 +14,22 @@ from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.api.payloads import (
-    check_count,
-    checked_payload,
+    check_branch_count,
     checked_payloads,
     checked_steps,
-    checked_text,
     read_payload,
     read_payloads,
     read_steps,
+    validate_payload,
+    validate_text,
 )
 from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, cause_named, is_code
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, checked_name, is_identity, received_txid
 
 DECIDED: Final = "decided"
 COMPLETED: Final = "completed"
-KINDS: Final = ("committed", "aborted", "open")
-STEPS: Final = ("add", "remove", "replace")
+STATE_FILTERS: Final = ("committed", "aborted", "open")
+MEMBERSHIP_CHANGES: Final = ("add", "remove", "replace")
 
 _T = TypeVar("_T")
 
@@ -46,20 +46,20 @@ class WireField(NamedTuple):
     schema: Schema
 
 
-def checked_by(check: Callable[[Any], Any], schema: Schema) -> WireField:
+def make_field(check: Callable[[Any], Any], schema: Schema) -> WireField:
     """Return a field that uses ``check`` for both caller input and wire data."""
     return WireField(check, check, schema)
 
 
-def _whole(low: int, high: int) -> Schema:
+def _integer_schema(low: int, high: int) -> Schema:
     return {"type": "integer", "minimum": low, "maximum": high}
 
 
-def _one_of(values: Iterable[str]) -> Schema:
+def _enum_schema(values: Iterable[str]) -> Schema:
     return {"type": "string", "enum": list(values)}
 
 
-def line_of(length_max: int) -> Schema:
+def line_schema(length_max: int) -> Schema:
     """Return the schema for a non-blank line of text.
 
     The validators accept all printable characters. JSON Schema cannot express that, so the pattern allows only ASCII.
@@ -82,12 +82,17 @@ PAYLOAD_SCHEMA: Final[Schema] = {
         {"type": "object", "additionalProperties": {"$ref": PAYLOAD_REFERENCE}},
     ],
 }
-_NAME: Final[Schema] = {
+_NAME_SCHEMA: Final[Schema] = {
     "type": "string",
     "pattern": "^[a-z0-9]([a-z0-9-]*[a-z0-9])?$",
     "maxLength": limits.NAME_LENGTH_MAX,
 }
-_NAMES: Final[Schema] = {"type": "array", "items": _NAME, "maxItems": limits.BRANCHES_MAX, "uniqueItems": True}
+_NAME_LIST_SCHEMA: Final[Schema] = {
+    "type": "array",
+    "items": _NAME_SCHEMA,
+    "maxItems": limits.BRANCHES_MAX,
+    "uniqueItems": True,
+}
 
 
 def optional(field: WireField) -> WireField:
@@ -99,7 +104,7 @@ def optional(field: WireField) -> WireField:
     )
 
 
-def rows_of(kind: Any, most: int) -> WireField:
+def make_rows_field(kind: Any, most: int) -> WireField:
     """Return a field for up to ``most`` rows of the NamedTuple ``kind``, which is annotated like a request."""
     columns = [hint.__metadata__[0] for hint in get_type_hints(kind, include_extras=True).values()]
     width = len(columns)
@@ -108,7 +113,7 @@ def rows_of(kind: Any, most: int) -> WireField:
         is_list = isinstance(value, list | tuple) and len(value) <= most
         if not is_list or not all(isinstance(row, list | tuple) and len(row) == width for row in value):
             raise LocalProtocolError(
-                f"expected at most {most} lists of [{', '.join(kind._fields)}], got {_short(value)}"
+                f"expected at most {most} lists of [{', '.join(kind._fields)}], got {_short_repr(value)}"
             )
         return tuple(kind(*(each(item) for each, item in zip(checks, row, strict=True))) for row in value)
 
@@ -128,7 +133,7 @@ def txid(value: object) -> TxId:
     return value if type(value) is TxId else TxId.parse(value)
 
 
-def _verdict(value: object) -> Verdict:
+def _validate_verdict(value: object) -> Verdict:
     if type(value) is Verdict:
         return value
     raise LocalProtocolError(f"verdict must be raftcoord.COMMIT or raftcoord.ABORT, got {value!r}")
@@ -140,7 +145,7 @@ def _read_verdict(value: object) -> Verdict:
     raise LocalProtocolError(f"verdict must be 0 for ABORT or 1 for COMMIT, got {str(value)[:60]!r}")
 
 
-def _timeout_ms(value: object) -> int:
+def _validate_timeout_ms(value: object) -> int:
     if type(value) is int and limits.TIMEOUT_MS_MIN <= value <= limits.TIMEOUT_MS_MAX:
         return value
     raise LocalProtocolError(
@@ -149,49 +154,49 @@ def _timeout_ms(value: object) -> int:
     )
 
 
-def _wait(value: object) -> str:
+def _validate_wait(value: object) -> str:
     if type(value) is str and value in (DECIDED, COMPLETED):
         return value
-    raise LocalProtocolError(f"wait must be 'decided' or 'completed', got {_short(value)}")
+    raise LocalProtocolError(f"wait must be 'decided' or 'completed', got {_short_repr(value)}")
 
 
 @functools.lru_cache(maxsize=4096)
-def _known_branch(value: str) -> str:
+def _validate_branch_cached(value: str) -> str:
     return checked_name(value, "branch")
 
 
-def _branch(value: object) -> str:
-    return _known_branch(value) if type(value) is str else checked_name(value, "branch")
+def _validate_branch(value: object) -> str:
+    return _validate_branch_cached(value) if type(value) is str else checked_name(value, "branch")
 
 
-def branches(value: Iterable[str]) -> tuple[str, ...]:
+def validate_branches(value: Iterable[str]) -> tuple[str, ...]:
     """Validate up to BRANCHES_MAX unique branch names, given as any iterable except a string."""
     if value == ():
         return ()
     if isinstance(value, (str, bytes, Mapping)) or not isinstance(value, Iterable):
-        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}")
+        raise LocalProtocolError(f"branches must be a list of names, got {_short_repr(value)}")
     names = tuple(value)
     try:
-        return _checked_branches(names)
+        return _validate_branches_cached(names)
     except TypeError:  # a name is unhashable
-        raise LocalProtocolError(f"branches must be a list of names, got {_short(names)}") from None
+        raise LocalProtocolError(f"branches must be a list of names, got {_short_repr(names)}") from None
 
 
 def _read_branches(value: object) -> tuple[str, ...]:
     if type(value) is not list:
-        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}")
+        raise LocalProtocolError(f"branches must be a list of names, got {_short_repr(value)}")
     if not value:
         return ()
     try:
-        return _checked_branches(tuple(value))
+        return _validate_branches_cached(tuple(value))
     except TypeError:
-        raise LocalProtocolError(f"branches must be a list of names, got {_short(value)}") from None
+        raise LocalProtocolError(f"branches must be a list of names, got {_short_repr(value)}") from None
 
 
 @functools.lru_cache(maxsize=4096)
-def _checked_branches(names: tuple[str, ...]) -> tuple[str, ...]:
+def _validate_branches_cached(names: tuple[str, ...]) -> tuple[str, ...]:
     """Validate branch names. The result is cached, because the same sets recur and validation is as slow as sending."""
-    check_count(len(names))
+    check_branch_count(len(names))
     for name in names:
         checked_name(name, "branch")
     if len(set(names)) < len(names):
@@ -199,19 +204,19 @@ def _checked_branches(names: tuple[str, ...]) -> tuple[str, ...]:
     return names
 
 
-def _pairs(value: Mapping[TxId, Iterable[str]]) -> BranchesByTxid:
+def _validate_branches_by_txid(value: Mapping[TxId, Iterable[str]]) -> BranchesByTxid:
     if not isinstance(value, Mapping):
-        raise LocalProtocolError(f"branches must be a mapping from txids to lists of names, got {_short(value)}")
-    return _counted([(txid(made), branches(names)) for made, names in value.items()])
+        raise LocalProtocolError(f"branches must be a mapping from txids to lists of names, got {_short_repr(value)}")
+    return _check_branch_total([(txid(made), validate_branches(names)) for made, names in value.items()])
 
 
-def _read_pairs(value: object) -> BranchesByTxid:
+def _read_branches_by_txid(value: object) -> BranchesByTxid:
     if type(value) is not list or not all(type(pair) is list and len(pair) == 2 for pair in value):
         raise LocalProtocolError("expected a list of [txid, branches]")
-    return _counted([(TxId(raw), _read_branches(names)) for raw, names in value])
+    return _check_branch_total([(TxId(raw), _read_branches(names)) for raw, names in value])
 
 
-def _counted(found: list[tuple[TxId, tuple[str, ...]]]) -> BranchesByTxid:
+def _check_branch_total(found: list[tuple[TxId, tuple[str, ...]]]) -> BranchesByTxid:
     if len(dict(found)) < len(found):
         raise LocalProtocolError("a txid is given twice; list it once, with all of its branches")
     count = sum(len(names) for _, names in found)
@@ -220,35 +225,35 @@ def _counted(found: list[tuple[TxId, tuple[str, ...]]]) -> BranchesByTxid:
     return tuple(found)
 
 
-def _txids(check: Callable[[Any], TxId], value: object) -> tuple[TxId, ...]:
+def _validate_txids(check: Callable[[Any], TxId], value: object) -> tuple[TxId, ...]:
     if not isinstance(value, list | tuple) or len(value) > limits.HEARTBEAT_TXIDS_MAX:
         raise LocalProtocolError(
-            f"txids must be a list of at most {limits.HEARTBEAT_TXIDS_MAX} items, got {_short(value)}"
+            f"txids must be a list of at most {limits.HEARTBEAT_TXIDS_MAX} items, got {_short_repr(value)}"
         )
     return tuple(map(check, value))
 
 
 TXIDS: Final = WireField(
-    functools.partial(_txids, txid),
-    functools.partial(_txids, received_txid),
+    functools.partial(_validate_txids, txid),
+    functools.partial(_validate_txids, received_txid),
     {"type": "array", "items": TXID_SCHEMA, "maxItems": limits.HEARTBEAT_TXIDS_MAX},
 )
 TXID: Final = WireField(txid, received_txid, TXID_SCHEMA)
-VERDICT: Final = WireField(_verdict, _read_verdict, _one_of(Verdict.__members__))
-TIMEOUT_MS: Final = checked_by(_timeout_ms, _whole(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
+VERDICT: Final = WireField(_validate_verdict, _read_verdict, _enum_schema(Verdict.__members__))
+TIMEOUT_MS: Final = make_field(_validate_timeout_ms, _integer_schema(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
 PAYLOADS: Final = WireField(
     checked_payloads,
     read_payloads,
     {
         "type": "object",
         "description": "the payload for each participant",
-        "propertyNames": _NAME,
+        "propertyNames": _NAME_SCHEMA,
         "additionalProperties": {"$ref": PAYLOAD_REFERENCE},
         "minProperties": 1,
         "maxProperties": limits.BRANCHES_MAX,
     },
 )
-PAYLOAD: Final = WireField(checked_payload, read_payload, {"$ref": PAYLOAD_REFERENCE})
+PAYLOAD: Final = WireField(validate_payload, read_payload, {"$ref": PAYLOAD_REFERENCE})
 SAGA: Final = WireField(
     checked_steps,
     read_steps,
@@ -257,7 +262,7 @@ SAGA: Final = WireField(
         "description": "the steps in order, each with the payload for one participant",
         "items": {
             "type": "object",
-            "propertyNames": _NAME,
+            "propertyNames": _NAME_SCHEMA,
             "additionalProperties": {"$ref": PAYLOAD_REFERENCE},
             "minProperties": 1,
             "maxProperties": 1,
@@ -267,17 +272,17 @@ SAGA: Final = WireField(
         "uniqueItems": True,
     },
 )
-WAIT: Final = checked_by(_wait, _one_of((DECIDED, COMPLETED)))
-BRANCH: Final = checked_by(_branch, _NAME)
-BRANCHES: Final = WireField(branches, _read_branches, _NAMES)
+WAIT: Final = make_field(_validate_wait, _enum_schema((DECIDED, COMPLETED)))
+BRANCH: Final = make_field(_validate_branch, _NAME_SCHEMA)
+BRANCHES: Final = WireField(validate_branches, _read_branches, _NAME_LIST_SCHEMA)
 BRANCHES_BY_TXID: Final = WireField(
-    _pairs,
-    _read_pairs,
+    _validate_branches_by_txid,
+    _read_branches_by_txid,
     {
         "type": "object",
         "description": "the branches for each txid",
         "propertyNames": TXID_SCHEMA,
-        "additionalProperties": {**_NAMES, "minItems": 1},
+        "additionalProperties": {**_NAME_LIST_SCHEMA, "minItems": 1},
         "minProperties": 1,
     },
 )
@@ -290,28 +295,28 @@ def _is_line(value: object, length_max: int) -> bool:
     return isinstance(value, str) and bool(value.strip()) and is_printable(value) and len(value) <= length_max
 
 
-def _who(value: str) -> str:
+def _validate_operator_name(value: str) -> str:
     if _is_line(value, limits.WHO_LENGTH_MAX):
         return value
     raise LocalProtocolError(
-        f"your name must have 1 to {limits.WHO_LENGTH_MAX} printable characters, got {_short(value)}"
+        f"your name must have 1 to {limits.WHO_LENGTH_MAX} printable characters, got {_short_repr(value)}"
     )
 
 
-def _why(value: str) -> str:
+def _validate_operator_reason(value: str) -> str:
     if _is_line(value, limits.REASON_LENGTH_MAX):
         return value
     raise LocalProtocolError(
-        f"the reason must have 1 to {limits.REASON_LENGTH_MAX} printable characters, got {_short(value)}"
+        f"the reason must have 1 to {limits.REASON_LENGTH_MAX} printable characters, got {_short_repr(value)}"
     )
 
 
-def _reason(value: object) -> str:
+def _validate_reason(value: object) -> str:
     if value == "":
         return ""
     if not isinstance(value, str) or len(value) > limits.REASON_LENGTH_MAX:
         raise LocalProtocolError(f"the reason must be text of at most {limits.REASON_LENGTH_MAX} characters")
-    return checked_text(value, "the reason")
+    return validate_text(value, "the reason")
 
 
 def _read_reason(value: object) -> str:
@@ -321,74 +326,78 @@ def _read_reason(value: object) -> str:
     return value[: limits.REASON_LENGTH_MAX]
 
 
-def _what(value: object) -> str:
+def _validate_description(value: object) -> str:
     if not isinstance(value, str) or not 0 < len(value) <= limits.REASON_LENGTH_MAX:
         raise LocalProtocolError(f"describe what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
-    return checked_text(value, "what happened")
+    return validate_text(value, "what happened")
 
 
-def _read_what(value: object) -> str:
+def _read_description(value: object) -> str:
     if type(value) is not str or not value:
         raise LocalProtocolError(f"describe what happened to the branch, in 1 to {limits.REASON_LENGTH_MAX} characters")
     return value[: limits.REASON_LENGTH_MAX]
 
 
-def _cause(value: object) -> AbortCause:
+def _validate_cause(value: object) -> AbortCause:
     if isinstance(value, str) and value in tuple(AbortCause):
         return AbortCause(value)
-    raise LocalProtocolError(f"{_short(value)} is not a cause; use one of {', '.join(AbortCause)}")
+    raise LocalProtocolError(f"{_short_repr(value)} is not a cause; use one of {', '.join(AbortCause)}")
 
 
 def _read_cause(value: object) -> AbortCause:
     """Decode an abort cause. Causes from newer releases are accepted so that the abort still succeeds."""
-    return cause_named(value) if type(value) is str else _cause(value)
+    return cause_named(value) if type(value) is str else _validate_cause(value)
 
 
-def _code(value: object) -> str:
+def _validate_code(value: object) -> str:
     if is_code(value):
         return value
-    raise LocalProtocolError(f"code must have 1 to 40 letters, digits, '.', '_' or '-', got {_short(value)}")
+    raise LocalProtocolError(f"code must have 1 to 40 letters, digits, '.', '_' or '-', got {_short_repr(value)}")
 
 
-CAUSE: Final = WireField(_cause, _read_cause, _one_of(cause.value for cause in AbortCause))
-CODE: Final = checked_by(_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
-WHO: Final = checked_by(_who, line_of(limits.WHO_LENGTH_MAX))
+CAUSE: Final = WireField(_validate_cause, _read_cause, _enum_schema(cause.value for cause in AbortCause))
+CODE: Final = make_field(_validate_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
+ACTOR_NAME: Final = make_field(_validate_operator_name, line_schema(limits.WHO_LENGTH_MAX))
 """The name of the person or program making the request."""
-WHY: Final = checked_by(_why, line_of(limits.REASON_LENGTH_MAX))
+WHY: Final = make_field(_validate_operator_reason, line_schema(limits.REASON_LENGTH_MAX))
 """An operator's reason."""
-REASON: Final = WireField(_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
-ERROR: Final = checked_by(_read_reason, {"type": "string"})
+REASON: Final = WireField(_validate_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
+ERROR: Final = make_field(_read_reason, {"type": "string"})
 """An error message, truncated if it is too long."""
-WHAT: Final = WireField(_what, _read_what, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX})
+WHAT: Final = WireField(
+    _validate_description, _read_description, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX}
+)
 """A description of what happened to a branch."""
 
 
-def _credentials(value: object) -> tuple[str, ...]:
+def _validate_credentials(value: object) -> tuple[str, ...]:
     if isinstance(value, list | tuple) and len(value) <= limits.ISSUED_MAX and all(type(each) is str for each in value):
         return tuple(value)
-    raise LocalProtocolError(f"credentials must be a list of at most {limits.ISSUED_MAX} strings, got {_short(value)}")
+    raise LocalProtocolError(
+        f"credentials must be a list of at most {limits.ISSUED_MAX} strings, got {_short_repr(value)}"
+    )
 
 
-CREDENTIALS: Final = checked_by(
-    _credentials, {"type": "array", "items": {"type": "string"}, "maxItems": limits.ISSUED_MAX}
+CREDENTIALS: Final = make_field(
+    _validate_credentials, {"type": "array", "items": {"type": "string"}, "maxItems": limits.ISSUED_MAX}
 )
 
 # -- names, numbers, times ----------------------------------------------------------------------------------------
 
 
-def _of(what: str, values: tuple[str, ...]) -> WireField:
+def _make_choice_field(what: str, values: tuple[str, ...]) -> WireField:
     """Return a field that accepts only the strings in ``values``."""
 
     def check(value: object) -> str:
         if type(value) is str and value in values:
             return value
-        raise LocalProtocolError(f"{_short(value)} is not a {what}; use one of {', '.join(values)}")
+        raise LocalProtocolError(f"{_short_repr(value)} is not a {what}; use one of {', '.join(values)}")
 
-    return checked_by(check, _one_of(values))
+    return make_field(check, _enum_schema(values))
 
 
-def _name_of(what: str) -> WireField:
-    return checked_by(lambda value: checked_name(value, what), _NAME)
+def _make_name_field(what: str) -> WireField:
+    return make_field(lambda value: checked_name(value, what), _NAME_SCHEMA)
 
 
 def up_to(most: int) -> WireField:
@@ -397,71 +406,71 @@ def up_to(most: int) -> WireField:
     def check(value: object) -> int:
         if type(value) is int and 1 <= value <= most:
             return value
-        raise LocalProtocolError(f"limit must be a number from 1 to {most}, got {_short(value)}")
+        raise LocalProtocolError(f"limit must be a number from 1 to {most}, got {_short_repr(value)}")
 
-    return checked_by(check, _whole(1, most))
+    return make_field(check, _integer_schema(1, most))
 
 
-def _time_ms(value: object) -> int:
+def _validate_time_ms(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
         return value
-    raise LocalProtocolError(f"expected a Unix time in whole milliseconds, or 0, got {_short(value)}")
+    raise LocalProtocolError(f"expected a Unix time in whole milliseconds, or 0, got {_short_repr(value)}")
 
 
-def _kind(value: object) -> str:
+def _validate_state_filter(value: object) -> str:
     if isinstance(value, State) and value in (State.COMMITTED, State.ABORTED):
         return value.name.lower()
-    if type(value) is str and value in KINDS:
+    if type(value) is str and value in STATE_FILTERS:
         return value
-    raise LocalProtocolError(f"state must be 'committed', 'aborted', 'open', or None for all, got {_short(value)}")
+    raise LocalProtocolError(f"state must be 'committed', 'aborted', 'open', or None for all, got {_short_repr(value)}")
 
 
-def _log_index(value: object) -> int:
+def _validate_log_index(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.LOG_INDEX_MAX:
         return value
     raise LocalProtocolError(
-        f"{_short(value)} is not a log index; pass the index of an outcome, or 0 for all retained outcomes"
+        f"{_short_repr(value)} is not a log index; pass the index of an outcome, or 0 for all retained outcomes"
     )
 
 
-def _prefix(value: object) -> str:
+def _validate_prefix(value: object) -> str:
     digits = value.replace("-", "").lower() if isinstance(value, str) else "?"
     if len(digits) <= 32 and all(digit in "0123456789abcdef" for digit in digits):
         return digits
     raise LocalProtocolError(
-        f"{_short(value)} is not a txid prefix; pass up to 32 hex digits, or omit it to select all transactions"
+        f"{_short_repr(value)} is not a txid prefix; pass up to 32 hex digits, or omit it to select all transactions"
     )
 
 
-def _count(value: object) -> int:
+def _validate_count(value: object) -> int:
     if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
         return value
-    raise LocalProtocolError(f"expected an integer from 0 to {limits.TIME_MS_MAX}, got {_short(value)}")
+    raise LocalProtocolError(f"expected an integer from 0 to {limits.TIME_MS_MAX}, got {_short_repr(value)}")
 
 
-def _flag(value: object) -> bool:
+def _validate_flag(value: object) -> bool:
     if type(value) is bool:
         return value
-    raise LocalProtocolError(f"expected true or false, got {_short(value)}")
+    raise LocalProtocolError(f"expected true or false, got {_short_repr(value)}")
 
 
-FLAG: Final = checked_by(_flag, {"type": "boolean"})
-COUNT: Final = checked_by(_count, _whole(0, limits.TIME_MS_MAX))
+FLAG: Final = make_field(_validate_flag, {"type": "boolean"})
+COUNT: Final = make_field(_validate_count, _integer_schema(0, limits.TIME_MS_MAX))
 """A non-negative count, or a duration in milliseconds."""
-TIME_MS: Final = checked_by(_time_ms, _whole(0, limits.TIME_MS_MAX))
-LOG_INDEX: Final = checked_by(_log_index, _whole(0, limits.LOG_INDEX_MAX))
-PREFIX: Final = checked_by(_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,32}$"})
+TIME_MS: Final = make_field(_validate_time_ms, _integer_schema(0, limits.TIME_MS_MAX))
+LOG_INDEX: Final = make_field(_validate_log_index, _integer_schema(0, limits.LOG_INDEX_MAX))
+PREFIX: Final = make_field(_validate_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,32}$"})
 """The first hex digits of a txid."""
-KIND: Final = optional(checked_by(_kind, _one_of(KINDS)))
+KIND: Final = optional(make_field(_validate_state_filter, _enum_schema(STATE_FILTERS)))
 """The state filter for a transaction listing, or None for all states."""
-STEP: Final = _of("membership change", STEPS)
-NODE: Final = _name_of("node")
-PARTICIPANT: Final = _name_of("participant")
-DIGEST: Final = checked_by(lambda value: _digest(value), {"type": "string", "pattern": "^([0-9a-f]{16})?$"})
-IDENTITY: Final = checked_by(lambda value: checked_identity(value), {"type": "string", "pattern": "^[0-9a-f]{32}$"})
+MEMBERSHIP_CHANGE: Final = _make_choice_field("membership change", MEMBERSHIP_CHANGES)
+NODE: Final = _make_name_field("node")
+PARTICIPANT: Final = _make_name_field("participant")
+DIGEST: Final = make_field(lambda value: _validate_digest(value), {"type": "string", "pattern": "^([0-9a-f]{16})?$"})
+IDENTITY: Final = make_field(lambda value: checked_identity(value), {"type": "string", "pattern": "^[0-9a-f]{32}$"})
 
 
-def _digest(value: object) -> str:
+def _validate_digest(value: object) -> str:
     if not isinstance(value, str) or re.fullmatch("([0-9a-f]{16})?", value) is None:
         raise LocalProtocolError(f"the payload digest must be 16 hex digits or omitted, got {str(value)[:60]!r}")
     return value
@@ -471,7 +480,8 @@ def checked_identity(value: object) -> str:
     """Validate and return a participant's storage identity, which has 32 hex digits."""
     if not is_identity(value):
         raise LocalProtocolError(
-            f"a participant's identity must be 32 hex digits, random and stored with its state, got {_short(value)}"
+            f"a participant's identity must be 32 hex digits, random and stored with its state, got "
+            f"{_short_repr(value)}"
         )
     return value
 
@@ -484,12 +494,12 @@ def seconds(value: object) -> float:
     raise LocalProtocolError(f"timeout must be a number of seconds from {low:g} to {high:g}, got {value!r}")
 
 
-def milliseconds(duration_s: float) -> int:
+def to_milliseconds(duration_s: float) -> int:
     """Convert a timeout from seconds to the milliseconds used on the wire."""
     return int(duration_s * 1000) or limits.TIMEOUT_MS_MIN
 
 
-def grace(value: object) -> float:
+def validate_grace(value: object) -> float:
     """Validate and return a grace period in seconds. The bounds are 0 and GRACE_MS_MAX."""
     high = limits.GRACE_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and 0 <= value <= high:
@@ -497,5 +507,5 @@ def grace(value: object) -> float:
     raise LocalProtocolError(f"grace must be a number of seconds from 0 to {high:g}, got {value!r}")
 
 
-def _short(value: object) -> str:
+def _short_repr(value: object) -> str:
     return repr(value)[:80]

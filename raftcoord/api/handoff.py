@@ -38,14 +38,14 @@ class HandedOutcome(NamedTuple):
     verdict: Annotated[Verdict, fields.VERDICT]
 
 
-_ROWS: Final = fields.rows_of(HandedOutcome, OUTCOMES_MAX)
+_ROWS: Final = fields.make_rows_field(HandedOutcome, OUTCOMES_MAX)
 
 
-def _outcomes(value: Any) -> list[HandedOutcome]:
+def _read_outcomes(value: Any) -> list[HandedOutcome]:
     try:
         return list(_ROWS.read(value))
     except LocalProtocolError:
         raise UnreadableAnswer(value) from None
 
 
-OUTCOMES: Final[Codec[list[HandedOutcome]]] = Codec(_outcomes, list)
+OUTCOMES: Final[Codec[list[HandedOutcome]]] = Codec(_read_outcomes, list)

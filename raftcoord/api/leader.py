@@ -44,54 +44,54 @@ class Hint(NamedTuple):
         return [name, term, self.is_full]
 
 
-def read_hint(said: object) -> Hint | None:
+def read_hint(value: object) -> Hint | None:
     """Decode the result of ``Hint.write``. Return None for malformed values, which clients ignore."""
-    match said:
+    match value:
         case [str(name), int(term), bool(is_full), *_]:
             return Hint(Leader(name, term) if name else None, is_full)
     return None
 
 
-def leader_among(said: Mapping[str, Any]) -> Leader | None:
+def leader_among(statuses: Mapping[str, Any]) -> Leader | None:
     """Return the leader, given each node's NodeStatus or error.
 
     If several nodes claim leadership during a partition, the highest term wins.
     """
     leaders = [
         Leader(name, status["term"])
-        for name, status in said.items()
+        for name, status in statuses.items()
         if isinstance(status, dict) and status.get("role") == LEADER
     ]
     return max(leaders, key=lambda leader: leader.term, default=None)
 
 
-def not_voting(told: Mapping[str, Any]) -> dict[str, str]:
+def not_voting(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return why each reachable non-voter cannot vote, given each node's NodeStatus or error."""
-    found, members = waiting(told), _members(told)
-    for name, said in told.items():
-        if isinstance(said, dict) and members and name not in found and not members.get(name):
+    found, members = waiting(statuses), _latest_membership(statuses)
+    for name, status in statuses.items():
+        if isinstance(status, dict) and members and name not in found and not members.get(name):
             found[name] = "is catching up and does not vote yet" if name in members else "is not a member"
     return found
 
 
-def voters(told: Mapping[str, Any]) -> list[str]:
+def voters(statuses: Mapping[str, Any]) -> list[str]:
     """Return the voting members, including unreachable ones. If no node reports the membership, return all nodes."""
-    members = _members(told)
-    return [name for name, votes in members.items() if votes] if members else list(told)
+    members = _latest_membership(statuses)
+    return [name for name, votes in members.items() if votes] if members else list(statuses)
 
 
-def _members(told: Mapping[str, Any]) -> dict[str, bool]:
+def _latest_membership(statuses: Mapping[str, Any]) -> dict[str, bool]:
     """Return each member's voter flag from the newest reported membership."""
-    sets = (said for said in told.values() if isinstance(said, dict) and said.get("members"))
-    newest = max(sets, key=lambda said: said["epoch"], default=None)
+    sets = (status for status in statuses.values() if isinstance(status, dict) and status.get("members"))
+    newest = max(sets, key=lambda status: status["epoch"], default=None)
     return {} if newest is None else {member["name"]: member["voter"] for member in newest["members"]}
 
 
-def waiting(told: Mapping[str, Any]) -> dict[str, str]:
+def waiting(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return the nodes that are still waiting for their peers, as a mapping from name to reason."""
     found = {}
-    for name, said in told.items():
-        links = said["peers"] if isinstance(said, dict) else {}
+    for name, status in statuses.items():
+        links = status["peers"] if isinstance(status, dict) else {}
         awaited = [peer for peer, link in links.items() if link.get("awaited")]
         whys = [why for link in links.values() if "raftcoord node" in (why := link.get("why", ""))]
         if awaited:

@@ -18,7 +18,7 @@ from raftcoord.types import TicketState
 # -- fields -------------------------------------------------------------------------------------------------------
 
 
-def lock_name(value: object) -> str:
+def validate_lock_name(value: object) -> str:
     """Validate and return a lock name. Raises LocalProtocolError."""
     if type(value) is str and 0 < len(value) <= limits.LOCK_NAME_LENGTH_MAX and is_printable(value) and value.strip():
         return value
@@ -32,7 +32,7 @@ def lock_names(value: Iterable[str]) -> tuple[str, ...]:
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
         raise LocalProtocolError(f"locks must be a list of names, even for a single lock, got {repr(value)[:80]}")
     names = tuple(value)
-    found = tuple(sorted(set(map(lock_name, names))))
+    found = tuple(sorted(set(map(validate_lock_name, names))))
     if len(found) < len(names):
         raise LocalProtocolError("a lock is named twice; remove the duplicate")
     if 0 < len(found) <= limits.LOCKS_TOGETHER_MAX:
@@ -40,11 +40,11 @@ def lock_names(value: Iterable[str]) -> tuple[str, ...]:
     raise LocalProtocolError(f"locks must be a list of 1 to {limits.LOCKS_TOGETHER_MAX} names, got {len(found)}")
 
 
-def _no_or_more_names(value: Iterable[str]) -> tuple[str, ...]:
+def _validate_optional_names(value: Iterable[str]) -> tuple[str, ...]:
     return () if value in ((), []) else lock_names(value)
 
 
-def _ttl_ms(value: object) -> int:
+def _validate_ttl_ms(value: object) -> int:
     if type(value) is int and limits.LOCK_TTL_MS_MIN <= value <= limits.LOCK_TTL_MS_MAX:
         return value
     low, high = limits.LOCK_TTL_MS_MIN // 1000, limits.LOCK_TTL_MS_MAX // 1000
@@ -53,7 +53,7 @@ def _ttl_ms(value: object) -> int:
     )
 
 
-def _flag(name: str) -> Callable[[object], bool]:
+def _make_flag_validator(name: str) -> Callable[[object], bool]:
     def check(value: object) -> bool:
         if type(value) is bool:
             return value
@@ -62,26 +62,26 @@ def _flag(name: str) -> Callable[[object], bool]:
     return check
 
 
-def _number(value: object) -> int:
+def _validate_ticket_number(value: object) -> int:
     if type(value) is int and 0 < value <= limits.LOCK_NUMBER_MAX:
         return value
     raise LocalProtocolError(f"a ticket number must be a positive integer, got {repr(value)[:60]}")
 
 
-def _flow(value: object) -> int:
-    return 0 if type(value) is int and value == 0 else _number(value)
+def _validate_flow(value: object) -> int:
+    return 0 if type(value) is int and value == 0 else _validate_ticket_number(value)
 
 
-def _numbers(value: object) -> tuple[int, ...]:
+def _validate_ticket_numbers(value: object) -> tuple[int, ...]:
     if isinstance(value, (list, tuple)) and len(value) <= limits.LOCK_TICKETS_MAX:
-        return tuple(map(_number, value))
+        return tuple(map(_validate_ticket_number, value))
     raise LocalProtocolError(f"expected a list of at most {limits.LOCK_TICKETS_MAX} ticket numbers")
 
 
-_NAME_SCHEMA: Final = fields.line_of(limits.LOCK_NAME_LENGTH_MAX)
+_NAME_SCHEMA: Final = fields.line_schema(limits.LOCK_NAME_LENGTH_MAX)
 _NUMBER_SCHEMA: Final = {"type": "integer", "minimum": 1, "maximum": limits.LOCK_NUMBER_MAX}
-_NAME: Final = fields.checked_by(lock_name, _NAME_SCHEMA)
-_NAMES: Final = fields.checked_by(
+_NAME: Final = fields.make_field(validate_lock_name, _NAME_SCHEMA)
+_NAMES: Final = fields.make_field(
     lock_names,
     {
         "type": "array",
@@ -91,23 +91,23 @@ _NAMES: Final = fields.checked_by(
         "uniqueItems": True,
     },
 )
-_NUMBER: Final = fields.checked_by(_number, _NUMBER_SCHEMA)
-_NUMBERS: Final = fields.checked_by(
-    _numbers, {"type": "array", "items": _NUMBER_SCHEMA, "maxItems": limits.LOCK_TICKETS_MAX}
+_NUMBER: Final = fields.make_field(_validate_ticket_number, _NUMBER_SCHEMA)
+_NUMBERS: Final = fields.make_field(
+    _validate_ticket_numbers, {"type": "array", "items": _NUMBER_SCHEMA, "maxItems": limits.LOCK_TICKETS_MAX}
 )
-_TTL_MS: Final = fields.checked_by(
-    _ttl_ms, {"type": "integer", "minimum": limits.LOCK_TTL_MS_MIN, "maximum": limits.LOCK_TTL_MS_MAX}
+_TTL_MS: Final = fields.make_field(
+    _validate_ttl_ms, {"type": "integer", "minimum": limits.LOCK_TTL_MS_MIN, "maximum": limits.LOCK_TTL_MS_MAX}
 )
-_YES_OR_NO: Final = {"type": "boolean"}
-_SHARED: Final = fields.checked_by(_flag("shared"), _YES_OR_NO)
-_WOUNDS: Final = fields.checked_by(_flag("wounds"), _YES_OR_NO)
-_IS_TRANSACTION: Final = fields.checked_by(_flag("is_transaction"), _YES_OR_NO)
-LOCK_NAMES: Final = fields.checked_by(
-    _no_or_more_names,
+_BOOLEAN_SCHEMA: Final = {"type": "boolean"}
+_SHARED: Final = fields.make_field(_make_flag_validator("shared"), _BOOLEAN_SCHEMA)
+_WOUNDS: Final = fields.make_field(_make_flag_validator("wounds"), _BOOLEAN_SCHEMA)
+_IS_TRANSACTION: Final = fields.make_field(_make_flag_validator("is_transaction"), _BOOLEAN_SCHEMA)
+LOCK_NAMES: Final = fields.make_field(
+    _validate_optional_names,
     {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
 )
 """A possibly empty list of lock names."""
-FLOW: Final = fields.checked_by(_flow, {**_NUMBER_SCHEMA, "minimum": 0})
+FLOW: Final = fields.make_field(_validate_flow, {**_NUMBER_SCHEMA, "minimum": 0})
 """The id of the waiting thread or task, or 0 if the caller supplied none."""
 _Lease = Annotated[str, fields.IDENTITY]
 
@@ -136,7 +136,7 @@ class LockRequest(NamedTuple):
     number: Annotated[int, _NUMBER]
     names: Annotated[tuple[str, ...], _NAMES]
     shared: Annotated[bool, _SHARED]
-    program: Annotated[str, fields.WHO]
+    program: Annotated[str, fields.ACTOR_NAME]
     flow: Annotated[int, _NUMBER]
     ttl_ms: Annotated[int, _TTL_MS]
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
@@ -173,7 +173,7 @@ class BreakLockRequest(NamedTuple):
     """Take a lock away from its holders."""
 
     name: Annotated[str, _NAME]
-    who: Annotated[str, fields.WHO]
+    who: Annotated[str, fields.ACTOR_NAME]
     why: Annotated[str, fields.WHY]
 
 
@@ -212,34 +212,34 @@ class LockRow(NamedTuple):
 _STATES: Final = frozenset(TicketState)
 
 
-def _answer(result: Any) -> LockAnswer:
+def _read_answer(result: Any) -> LockAnswer:
     match result:
         case [int(number), int(state), int(token), str(why)] if state in _STATES:
             return LockAnswer(number, TicketState(state), token, why)
     raise UnreadableAnswer(result)
 
 
-def _answers(result: Any) -> list[LockAnswer]:
+def _read_answers(result: Any) -> list[LockAnswer]:
     if type(result) is not list:
         raise UnreadableAnswer(result)
-    return list(map(_answer, result))
+    return list(map(_read_answer, result))
 
 
-def _row(result: Any) -> LockRow:
+def _read_row(result: Any) -> LockRow:
     match result:
         case [[*names], str(), int(), bool(), int(), int(), str(), str()] if all(type(name) is str for name in names):
             return LockRow(*result)
     raise UnreadableAnswer(result)
 
 
-def _page(result: Any) -> Page[LockRow]:
+def _read_page(result: Any) -> Page[LockRow]:
     match result:
         case [[*rows], bool(is_cut)]:
-            return Page(list(map(_row, rows)), is_cut)
+            return Page(list(map(_read_row, rows)), is_cut)
     raise UnreadableAnswer(result)
 
 
-LOCK_ANSWER: Final[Codec[LockAnswer]] = Codec(_answer, lambda answer: answer)
-LOCK_ANSWERS: Final[Codec[list[LockAnswer]]] = Codec(_answers, lambda answers: answers)
+LOCK_ANSWER: Final[Codec[LockAnswer]] = Codec(_read_answer, lambda answer: answer)
+LOCK_ANSWERS: Final[Codec[list[LockAnswer]]] = Codec(_read_answers, lambda answers: answers)
 """The codec for renewal and release responses, which list the tickets that were lost."""
-LOCK_ROWS: Final[Codec[Page[LockRow]]] = Codec(_page, lambda page: page)
+LOCK_ROWS: Final[Codec[Page[LockRow]]] = Codec(_read_page, lambda page: page)

@@ -57,7 +57,7 @@ class HomeRow(NamedTuple):
     changed_ms: Annotated[int, fields.TIME_MS] = 0
 
 
-_ROWS: Final = fields.rows_of(HomeRow, ROWS_MAX)
+_ROWS: Final = fields.make_rows_field(HomeRow, ROWS_MAX)
 
 
 class LookUpRequest(NamedTuple):
@@ -103,19 +103,19 @@ def merged(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
     return HomeRows(searched, sorted({name for each in found for name in each.silent} - searched.keys()))
 
 
-def _texts(value: Any) -> list[str]:
+def _read_strings(value: Any) -> list[str]:
     if type(value) is list and all(type(each) is str for each in value):
         return value
     raise UnreadableAnswer(value)
 
 
-def _home_rows(value: Any) -> HomeRows:
+def _read_home_rows(value: Any) -> HomeRows:
     try:
         searched, silent = value
-        return HomeRows({str(name): _ROWS.read(rows) for name, rows in searched.items()}, _texts(silent))
+        return HomeRows({str(name): _ROWS.read(rows) for name, rows in searched.items()}, _read_strings(silent))
     except (LocalProtocolError, TypeError, ValueError, AttributeError):
         raise UnreadableAnswer(value) from None
 
 
-TEXTS: Final[Codec[list[str]]] = Codec(_texts, list)
-HOME_ROWS: Final[Codec[HomeRows]] = Codec(_home_rows, list)
+TEXTS: Final[Codec[list[str]]] = Codec(_read_strings, list)
+HOME_ROWS: Final[Codec[HomeRows]] = Codec(_read_home_rows, list)

@@ -8,13 +8,13 @@ from importlib.util import find_spec
 from pathlib import Path
 from typing import Final
 
-MAIN: Final = ("__main__", "__mp_main__")
+MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
 """The names of the main script, in a process and in its children from ``multiprocessing``."""
 
 
-def importable(module: str) -> str:
+def get_import_name(module: str) -> str:
     """Return the name under which another process imports ``module``. A main script without a file stays "__main__"."""
-    if module not in MAIN:
+    if module not in MAIN_MODULE_NAMES:
         return module
     main = sys.modules.get(module)
     if spec := getattr(main, "__spec__", None):
@@ -25,14 +25,14 @@ def importable(module: str) -> str:
 
 def is_loaded(module: str) -> bool:
     """Return whether this process has run the module with this importable name."""
-    return module not in MAIN and (module in sys.modules or module == importable("__main__"))
+    return module not in MAIN_MODULE_NAMES and (module in sys.modules or module == get_import_name("__main__"))
 
 
-def path_of(module: str) -> Path | None:
+def find_module_path(module: str) -> Path | None:
     """Return the module's file or namespace package directory, or None if it is not found."""
     top, *parts = module.split(".")
     try:
-        spec = None if top in MAIN else find_spec(top)  # a name with a dot would import the parent
+        spec = None if top in MAIN_MODULE_NAMES else find_spec(top)  # a name with a dot would import the parent
         if spec is None:
             return None
         if not parts and spec.origin:
@@ -44,12 +44,14 @@ def path_of(module: str) -> Path | None:
         return None
 
 
-def loaded_from(path: Path) -> list[str]:
+def find_loaded_names(path: Path) -> list[str]:
     """Return the importable names under which this process has loaded the file at ``path``."""
     real = path.resolve()
     files = {name: str(namespace(each).get("__file__")) for name, each in sys.modules.copy().items()}
     return [
-        importable(name) for name, file in files.items() if file.endswith(path.name) and Path(file).resolve() == real
+        get_import_name(name)
+        for name, file in files.items()
+        if file.endswith(path.name) and Path(file).resolve() == real
     ]
 
 
@@ -64,7 +66,7 @@ def may_define(path: Path, name: str) -> bool:
         return True
 
 
-def is_of_application(module: str, *known: str) -> bool:
+def is_application_module(module: str, *known: str) -> bool:
     """Return whether a loaded module shares its top package with one of ``known``, or is not part of an installed
     library.
     """

@@ -27,11 +27,11 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raftcoord.api import modules, subclasses
-from raftcoord.api.plain import LEAVES, is_model, is_struct
+from raftcoord.api.plain import SCALAR_TYPES, is_model, is_struct
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 
-EXACT_LEAVES: Final = frozenset(LEAVES) - {bytearray, memoryview}
+EXACT_LEAVES: Final = frozenset(SCALAR_TYPES) - {bytearray, memoryview}
 """The types that MessagePack restores."""
 
 _REPEATED_ITEMS_MAX: Final = 1 << 22
@@ -39,15 +39,22 @@ _REPEATED_ITEMS_MAX: Final = 1 << 22
 _REUSED_ITEMS_MIN: Final = 64
 
 _COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
-_AS_TEXT: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
+_TEXT_ENCODED_TYPES: Final[dict[str, tuple[type, Callable[[str], Any]]]] = {
     "int": (int, int),
     "Decimal": (Decimal, Decimal),
     "UUID": (UUID, UUID),
     "date": (date, date.fromisoformat),
     "time": (time, time.fromisoformat),
 }
-_EXACT: Final = frozenset(
-    {*EXACT_LEAVES, *_COLLECTIONS.values(), *(kind for kind, _ in _AS_TEXT.values()), dict, datetime, timedelta}
+_LOSSLESS_TYPES: Final = frozenset(
+    {
+        *EXACT_LEAVES,
+        *_COLLECTIONS.values(),
+        *(kind for kind, _ in _TEXT_ENCODED_TYPES.values()),
+        dict,
+        datetime,
+        timedelta,
+    }
 )
 _UNSTORED: Final = ["unstored"]
 """The placeholder for an unsupported value, such as a URL, in a typed payload.
@@ -92,7 +99,7 @@ class Detail(Enum):
 
 
 @dataclasses.dataclass
-class _Copied:
+class _CopiedValue:
     value: Any
 
 
@@ -127,7 +134,7 @@ class Snapshots:
         exceeded.
         """
         if id(value) in self._enclosing:  # such as a reference to the parent that __post_init__ has set
-            return self._unstored(value)
+            return self._handle_unsupported(value)
         if id(value) in self._reusable:
             _, snapshot, items, text_bytes = self._reusable[id(value)]
             self._repeated_items += items
@@ -137,7 +144,9 @@ class Snapshots:
         self._count(1, 0)
         self._enclosing.add(id(value))
         try:
-            snapshot = self._of_class(value) if type(value) not in _EXACT else self._of_builtin(value)
+            snapshot = (
+                self._encode_instance(value) if type(value) not in _LOSSLESS_TYPES else self._encode_builtin(value)
+            )
         finally:
             self._enclosing.discard(id(value))
         if self._items - items >= _REUSED_ITEMS_MIN:  # storing the value prevents reuse of its id
@@ -157,93 +166,103 @@ class Snapshots:
                 "instead"
             )
 
-    def _of_class(self, value: Any) -> Payload:
+    def _encode_instance(self, value: Any) -> Payload:
         kind = type(value)
         name = f"{kind.__module__}:{kind.__qualname__}"
         has_names = self._detail is Detail.TYPES and not self._is_payload
-        if _has_fields(kind) and (self._is_payload or _class_named(name) is kind):
+        if _has_fields(kind) and (self._is_payload or _find_class(name) is kind):
             if isinstance(value, Enum):
-                return ["enum", _with_members(name, value) if has_names else name, self.of(value.value)]
+                return ["enum", _append_member_names(name, value) if has_names else name, self.of(value.value)]
             if _is_named_tuple(kind):
-                snapshot = ["instance", name, self._of_each(value._asdict())]
-                if subclasses.attributes_of(value):
-                    return self._inexact(value, snapshot, "without its other attributes; use a dataclass")
+                snapshot = ["instance", name, self._encode_attributes(value._asdict())]
+                if subclasses.get_attributes(value):
+                    return self._handle_lossy_value(value, snapshot, "without its other attributes; use a dataclass")
                 return snapshot
             if is_model(kind):
-                private = self._of_each(value.__pydantic_private__ or {})
-                snapshot = ["instance", name, self._of_each(vars(value)), private, sorted(value.model_fields_set)]
+                private = self._encode_attributes(value.__pydantic_private__ or {})
+                snapshot = [
+                    "instance",
+                    name,
+                    self._encode_attributes(vars(value)),
+                    private,
+                    sorted(value.model_fields_set),
+                ]
                 if value.__pydantic_extra__ and self._detail is not Detail.RELEASE_0_3:
                     self.has_more_data = True
-                    snapshot.append(self._of_each(value.__pydantic_extra__))
+                    snapshot.append(self._encode_attributes(value.__pydantic_extra__))
                 return snapshot
-            fields = {field: getattr(value, field) for field in _fields(kind) if hasattr(value, field)}
-            attributes = self._of_each(fields | getattr(value, "__dict__", {}))
+            fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
+            attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
             if is_struct(kind) and self._detail is Detail.COPY:
-                return _Copied(Restorer().instance(kind, [attributes], value.__copy__))
+                return _CopiedValue(Restorer().instance(kind, [attributes], value.__copy__))
             snapshot = ["instance", name, attributes]
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
                 snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
-            if subclasses.base_of(kind) is None or self._detail is Detail.RELEASE_0_3:
+            if subclasses.find_builtin_base(kind) is None or self._detail is Detail.RELEASE_0_3:
                 return snapshot
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
-        if self._is_payload and kind not in LEAVES:
+        if self._is_payload and kind not in SCALAR_TYPES:
             return _UNSTORED
         if self._detail is Detail.RELEASE_0_3:
-            return self._of_builtin(value)
-        return self._data_of_subclass(value) if self._detail is Detail.DATA else self._of_subclass(value, name)
+            return self._encode_builtin(value)
+        return self._encode_subclass_data(value) if self._detail is Detail.DATA else self._encode_subclass(value, name)
 
-    def _of_subclass(self, value: Any, name: str) -> Payload:
+    def _encode_subclass(self, value: Any, name: str) -> Payload:
         kind = type(value)
         has_access = subclasses.has_attribute_access(value)
-        if subclasses.base_of(kind):
-            content, state = subclasses.content_of(value), subclasses.state_of(value)
+        if subclasses.find_builtin_base(kind):
+            content, state = subclasses.get_content(value), subclasses.get_state(value)
             if self._detail is Detail.COPY:
                 # Other attributes, such as an SDK's connection, are shared with the original.
                 state = state and {
                     at: each.copy() if type(each) in (dict, list, set) else each for at, each in state.items()
                 }
-                return _Copied(subclasses.rebuilt(kind, Restorer().value(self._of_builtin(content), None), state))
-            if _class_named(name) is kind and _is_public(state):
+                return _CopiedValue(
+                    subclasses.rebuild(kind, Restorer().value(self._encode_builtin(content), None), state)
+                )
+            if _find_class(name) is kind and _is_public(state):
                 with suppress(LocalProtocolError):  # after TooLarge, the next value raises it again
-                    attributes = state and {at: self._of_attribute(each) for at, each in state.items()}
-                    return ["subclass", [name, self._of_builtin(content), attributes, has_access]]
-        snapshot = self._of_builtin(value)
+                    attributes = state and {at: self._encode_attribute(each) for at, each in state.items()}
+                    return ["subclass", [name, self._encode_builtin(content), attributes, has_access]]
+        snapshot = self._encode_builtin(value)
         if has_access:
             snapshot = ["subclass", ["", snapshot, {}, True]]
-        return self._inexact(value, snapshot, f"as its built-in type, without its methods and attributes; {_fix(kind)}")
+        return self._handle_lossy_value(
+            value, snapshot, f"as its built-in type, without its methods and attributes; {_suggest_fix(kind)}"
+        )
 
-    def _of_attribute(self, value: Any) -> Payload:
+    def _encode_attribute(self, value: Any) -> Payload:
         is_factory = type(value) is type and value in subclasses.FACTORIES.values()
         return ["factory", value.__name__] if is_factory else self.of(value)
 
-    def _data_of_subclass(self, value: Any) -> Payload:
-        snapshot = self._of_builtin(value)
-        if not subclasses.base_of(type(value)):
+    def _encode_subclass_data(self, value: Any) -> Payload:
+        snapshot = self._encode_builtin(value)
+        if not subclasses.find_builtin_base(type(value)):
             return snapshot
-        state = subclasses.state_of(value)
+        state = subclasses.get_state(value)
         more = state if state and _is_public(state) else {}
         if isinstance(value, defaultdict):
             more.pop("default_factory", None)
         if isinstance(value, dict):
-            content = subclasses.content_of(value)
+            content = subclasses.get_content(value)
             more = {name: each for name, each in more.items() if name not in content or content[name] is not each}
             if content != dict(value.items()):  # a form's dict shows one of several values for each key
                 more[""] = content
         if more:
             with suppress(LocalProtocolError):
-                snapshot = ["data", [snapshot, self._of_each(more)]]
+                snapshot = ["data", [snapshot, self._encode_attributes(more)]]
                 self.has_more_data = True
         return snapshot
 
-    def _inexact(self, value: object, snapshot: Payload, how: str) -> Payload:
+    def _handle_lossy_value(self, value: object, snapshot: Payload, how: str) -> Payload:
         """Handle a lossy ``snapshot``: keep the original value for Detail.COPY, and warn for Detail.TYPES."""
         if self._detail is Detail.COPY and not isinstance(value, memoryview):
-            return _Copied(value)
+            return _CopiedValue(value)
         if self._detail is Detail.TYPES:
             warn_once(f"a value of type {type(value).__module__}.{type(value).__qualname__} is stored {how}")
         return snapshot
 
-    def _of_time(self, value: datetime | time) -> Payload:
+    def _encode_time(self, value: datetime | time) -> Payload:
         zone = value.tzinfo
         key = zone.key if isinstance(zone, ZoneInfo) else None
         snapshot: Payload
@@ -254,29 +273,29 @@ class Snapshots:
             snapshot = ["zoned_time", [value.isoformat(), key, value.fold]]
         else:
             snapshot = ["time", str(value)]
-        if zone is None or key or _is_only_an_offset(zone):
+        if zone is None or key or _is_fixed_offset(zone):
             return snapshot
-        return self._inexact(
+        return self._handle_lossy_value(
             value, snapshot, "without the name and rules of its time zone; use zoneinfo.ZoneInfo or UTC"
         )
 
-    def _of_each(self, attributes: dict[str, Any]) -> dict[str, Payload]:
+    def _encode_attributes(self, attributes: dict[str, Any]) -> dict[str, Payload]:
         return {name: self.of(each) for name, each in attributes.items()}
 
-    def _of_builtin(self, value: Any) -> Payload:
-        if isinstance(value, LEAVES) and (type(value) is not int or value.bit_length() < 64):
+    def _encode_builtin(self, value: Any) -> Payload:
+        if isinstance(value, SCALAR_TYPES) and (type(value) is not int or value.bit_length() < 64):
             if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
-                return self._of_builtin(int(value))
+                return self._encode_builtin(int(value))
             if isinstance(value, str | bytes | bytearray | memoryview):
                 self._count(0, len(value))
             return bytes(value) if isinstance(value, memoryview) else value
         if isinstance(value, dict):
             return ["dict", *([self.of(key), self.of(each)] for key, each in value.items())]
         if isinstance(value, datetime | time):
-            return self._of_time(value)
+            return self._encode_time(value)
         if isinstance(value, timedelta):
             return ["timedelta", value.days, value.seconds, value.microseconds]
-        for tag, (kind, _) in _AS_TEXT.items():
+        for tag, (kind, _) in _TEXT_ENCODED_TYPES.items():
             if isinstance(value, kind):
                 self._count(0, len(text := str(value)))
                 return [tag, text]
@@ -285,25 +304,27 @@ class Snapshots:
                 items = [self.of(each) for each in value]  # type: ignore[attr-defined]
                 # Set items have no position, so an omitted item could not be looked up in the payload.
                 return _UNSTORED if isinstance(value, set | frozenset) and _UNSTORED in items else [tag, *items]
-        return self._unstored(value)
+        return self._handle_unsupported(value)
 
-    def _unstored(self, value: object) -> Payload:
+    def _handle_unsupported(self, value: object) -> Payload:
         if self._is_payload:
             return _UNSTORED
         kind = type(value)
-        raise LocalProtocolError(f"a value of type {kind.__name__} cannot be stored{self._purpose}; {_fix(kind)}")
+        raise LocalProtocolError(
+            f"a value of type {kind.__name__} cannot be stored{self._purpose}; {_suggest_fix(kind)}"
+        )
 
 
-def _with_members(name: str, value: Enum) -> str:
+def _append_member_names(name: str, value: Enum) -> str:
     """Append the enum member names to the class path if ``auto()`` could renumber them in a later deploy."""
     members: list[Any] = list(value) if isinstance(value, Flag) else [value]
     if type(value.value) is not int or not members or reduce(or_, members) != value:
         return name
     path = name + "".join(f".{each.name}{_CLASS_OF_MEMBER}" for each in members)
-    return path if _class_named(path) is type(value) else name
+    return path if _find_class(path) is type(value) else name
 
 
-def _fix(kind: type) -> str:
+def _suggest_fix(kind: type) -> str:
     is_local = "<locals>" in kind.__qualname__
     return "define its class at the top level of a module" if is_local else "use text, an id or a dataclass"
 
@@ -313,7 +334,7 @@ def _is_public(state: dict[str, Any] | None) -> bool:
     return not any(str(name).startswith("_") for name in state or ())
 
 
-def _is_only_an_offset(zone: tzinfo) -> bool:
+def _is_fixed_offset(zone: tzinfo) -> bool:
     try:
         offset = zone.utcoffset(None)
     except (AttributeError, TypeError):  # the class requires a date
@@ -337,22 +358,27 @@ class Restorer:
             case ["unstored"] if fallback:
                 return fallback()
             case ["instance", name, *state]:
-                return self.instance(self._class_of(name, fallback, state[0]), state, fallback)
+                return self.instance(self._resolve_class(name, fallback, state[0]), state, fallback)
             case ["enum", name, value]:
-                return self._enum(name, self.value(value, _part(fallback, getattr, "value")), fallback)
-            case _Copied(value):
+                return self._restore_enum(
+                    name, self.value(value, _make_child_fallback(fallback, getattr, "value")), fallback
+                )
+            case _CopiedValue(value):
                 return value
             case ["subclass", [name, content, state, has_access]]:
-                return self._subclass(name, self.value(content, None), state, has_access)
+                return self._restore_subclass(name, self.value(content, None), state, has_access)
             case ["factory", name]:
                 return subclasses.FACTORIES[name]
             case ["zoned_time", [text, zone, fold]]:
                 clock = time.fromisoformat(text).replace(fold=fold)
                 return clock.replace(tzinfo=ZoneInfo(zone)) if zone else clock
             case ["dict", *pairs]:
-                keys = [self.value(key, _part(fallback, _at, at)) for at, (key, _) in enumerate(pairs)]
+                keys = [
+                    self.value(key, _make_child_fallback(fallback, _get_item_at, at))
+                    for at, (key, _) in enumerate(pairs)
+                ]
                 return {
-                    key: self.value(each, _part(fallback, dict.get, key))
+                    key: self.value(each, _make_child_fallback(fallback, dict.get, key))
                     for key, (_, each) in zip(keys, pairs, strict=True)
                 }
             case ["datetime", text, zone, fold]:
@@ -361,18 +387,23 @@ class Restorer:
             case ["timedelta", *numbers]:
                 return timedelta(*numbers)
             case [tag, *items] if tag in _COLLECTIONS:
-                return _COLLECTIONS[tag](self.value(each, _part(fallback, _at, at)) for at, each in enumerate(items))
+                return _COLLECTIONS[tag](
+                    self.value(each, _make_child_fallback(fallback, _get_item_at, at)) for at, each in enumerate(items)
+                )
             case [tag, text]:
-                return _AS_TEXT[tag][1](text)
+                return _TEXT_ENCODED_TYPES[tag][1](text)
         return snapshot
 
     def instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
         def each_restored(snapshots: dict[str, Payload]) -> dict[str, Any]:
-            return {name: self.value(each, _part(fallback, getattr, name)) for name, each in snapshots.items()}
+            return {
+                name: self.value(each, _make_child_fallback(fallback, getattr, name))
+                for name, each in snapshots.items()
+            }
 
         attributes = each_restored(state[0])
         extra = each_restored(state[3]) if state[3:] else {}
-        for name, default in _fields(kind).items():
+        for name, default in _get_field_defaults(kind).items():
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
             if name not in attributes:  # the field is new
@@ -412,14 +443,14 @@ class Restorer:
                 raise DoesNotFit(f"{kind.__name__} has no field {name!r}; keep the old field") from None
         return made
 
-    def _enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:
+    def _restore_enum(self, path: str, value: Any, fallback: _Fallback | None) -> Any:
         name, *members = path.replace(_CLASS_OF_MEMBER, "").rsplit(".", path.count(_CLASS_OF_MEMBER))
-        kind = self._class_of(name, fallback, None)
+        kind = self._resolve_class(name, fallback, None)
         try:
             by_value = kind(value)  # a removed value may have been an amount, so check more than the name
             if not members:
                 return by_value
-            if _is_respelled(by_value, value, members):
+            if _is_renamed_member(by_value, value, members):
                 warn_once(f"the enum {kind.__name__} lacks a stored name, so the member with the same value is used")
                 return by_value
             return reduce(or_, (kind[each] for each in members))
@@ -436,31 +467,32 @@ class Restorer:
             attributes = attributes | {name: copier.value(each, None) for name, each in snapshots.items()}
         return kind(**{name: attributes[name] for name in kind.__struct_fields__})
 
-    def _subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
+    def _restore_subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
         def fits(kind: type) -> bool:
-            return bool(subclasses.base_of(kind)) and issubclass(
+            return bool(subclasses.find_builtin_base(kind)) and issubclass(
                 kind, bytes | bytearray if type(content) is bytes else type(content)
             )
 
         if kind := self._find(name, fits) if name else None:
-            return subclasses.rebuilt(
+            return subclasses.rebuild(
                 kind, content, state and {at: self.value(each, None) for at, each in state.items()}
             )
         if name:  # an SDK may import its classes only when it needs them
             warn_once(f"the class {name} was not found, so its value is restored as a built-in type; import its module")
         return subclasses.AttributeDict(content) if has_access else content
 
-    def _class_of(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
+    def _resolve_class(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
         """Find the class for an instance with these ``attributes``, or the enum class if they are None."""
 
         def fits(kind: type) -> bool:
             if attributes is None or issubclass(kind, Enum):
                 return attributes is None and issubclass(kind, Enum)
             return _has_fields(kind) and (
-                attributes.keys() <= _fields(kind).keys() or _fields(kind).keys() <= attributes.keys()
+                attributes.keys() <= _get_field_defaults(kind).keys()
+                or _get_field_defaults(kind).keys() <= attributes.keys()
             )
 
-        if (found := _class_named(name)) and _has_fields(found):
+        if (found := _find_class(name)) and _has_fields(found):
             return found
         if fallback:
             return type(fallback())
@@ -472,14 +504,14 @@ class Restorer:
         )
 
     def _find(self, name: str, fits: Callable[[type], bool]) -> type | None:
-        if (found := _class_named(name)) and fits(found):
+        if (found := _find_class(name)) and fits(found):
             return found
         if name not in self._moved:
-            self._moved[name] = _moved_class(name, self._near, fits)
+            self._moved[name] = _find_moved_class(name, self._near, fits)
         return self._moved[name]
 
 
-def _is_respelled(found: Enum, number: int, names: list[str]) -> bool:
+def _is_renamed_member(found: Enum, number: int, names: list[str]) -> bool:
     """Return whether ``found`` matches the stored ``number`` and ``names`` except for a renamed member."""
     known = type(found).__members__
     members: list[Enum] = list(found) if isinstance(found, Flag) else [found]
@@ -491,23 +523,27 @@ def _is_respelled(found: Enum, number: int, names: list[str]) -> bool:
     return not may_be_automatic
 
 
-def _part(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:
+def _make_child_fallback(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:
     return fallback and (lambda: get(fallback(), key))
 
 
-def _at(collection: Any, position: int) -> Any:
+def _get_item_at(collection: Any, position: int) -> Any:
     return list(collection)[position]
 
 
-def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
+def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
     """Return the fields of a class, each with a function that returns its default or raises DoesNotFit."""
 
     def default(name: str) -> Any:
         if is_model(kind):
             field = kind.model_fields[name]
-            return _missing(kind, name) if field.is_required() else field.get_default(call_default_factory=True)
+            return (
+                _raise_missing_field(kind, name)
+                if field.is_required()
+                else field.get_default(call_default_factory=True)
+            )
         if _is_named_tuple(kind):
-            return kind._field_defaults[name] if name in kind._field_defaults else _missing(kind, name)
+            return kind._field_defaults[name] if name in kind._field_defaults else _raise_missing_field(kind, name)
         absent: object = dataclasses.MISSING
         if is_struct(kind):
             import msgspec
@@ -518,7 +554,7 @@ def _fields(kind: Any) -> dict[str, Callable[[], Any]]:
         field = next(each for each in fields if each.name == name)
         if field.default_factory is not absent:
             return field.default_factory()
-        return _missing(kind, name) if field.default is absent else field.default
+        return _raise_missing_field(kind, name) if field.default is absent else field.default
 
     if is_model(kind):
         names = kind.model_fields
@@ -533,7 +569,7 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
     """Raise DoesNotFit if a stored field is gone, because its value may belong to the field ``new``."""
     # Release 0.3.0 did not record which attributes are fields, and __post_init__ can set others.
     stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
-    fields = _fields(kind)
+    fields = _get_field_defaults(kind)
     for old in stored:
         if old in state[0] and old not in fields and not hasattr(kind, old):
             raise DoesNotFit(
@@ -542,7 +578,7 @@ def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
             )
 
 
-def _missing(kind: type, name: str) -> NoReturn:
+def _raise_missing_field(kind: type, name: str) -> NoReturn:
     raise DoesNotFit(f"the field {name!r} of {kind.__name__} is missing; give it a default")
 
 
@@ -561,7 +597,7 @@ def _has_fields(kind: type) -> bool:
     )
 
 
-def _class_named(name: str) -> type | None:
+def _find_class(name: str) -> type | None:
     """Return the class ``module:name``, if its module is imported."""
     module, _, path = name.partition(":")
     is_script = module not in sys.modules and modules.is_loaded(module)
@@ -571,16 +607,16 @@ def _class_named(name: str) -> type | None:
     return found if issubclass(type(found), type) else None
 
 
-def _moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
+def _find_moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
     """Find a class that has moved from ``module:name``: first in ``near``, then as a unique application match."""
     module, _, path = name.partition(":")
-    file = None if modules.is_loaded(module) else modules.path_of(module)
+    file = None if modules.is_loaded(module) else modules.find_module_path(module)
     if file and modules.may_define(file, path.partition(".")[0]):
         # The class has not moved, but its file may be loaded under another module name.
-        same = (_class_named(f"{each}:{path}") for each in modules.loaded_from(file))
+        same = (_find_class(f"{each}:{path}") for each in modules.find_loaded_names(file))
         return next((kind for kind in same if kind and fits(kind)), None)
-    if (nearest := _class_named(f"{near}:{path}")) and fits(nearest):
+    if (nearest := _find_class(f"{near}:{path}")) and fits(nearest):
         return nearest
-    kinds = {kind for each in list(sys.modules) if (kind := _class_named(f"{each}:{path}"))}
-    found = [kind for kind in kinds if modules.is_of_application(kind.__module__, module, near) and fits(kind)]
+    kinds = {kind for each in list(sys.modules) if (kind := _find_class(f"{each}:{path}"))}
+    found = [kind for kind in kinds if modules.is_application_module(kind.__module__, module, near) and fits(kind)]
     return found[0] if len(found) == 1 else None

@@ -47,7 +47,7 @@ class OverdueWork(NamedTuple):
     txid: Annotated[str, fields.PREFIX] = ""
 
 
-OVERDUE: Final = fields.rows_of(OverdueWork, NAMES_MAX * len(WorkKind))
+OVERDUE: Final = fields.make_rows_field(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
 def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
@@ -65,23 +65,23 @@ def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]
     return tuple(rows)
 
 
-_WHAT: Final[dict[str, tuple[str, str, str]]] = {
+_MESSAGE_TEMPLATES: Final[dict[str, tuple[str, str, str]]] = {
     WorkKind.BRANCHES: ("branch", "branches", "of the participant {branch} {verb} still prepared"),
     WorkKind.UNDOS: ("undo", "undos", "of the step {name} in {branch} {verb} overdue"),
     WorkKind.TASKS: ("call", "calls", "of the task {name} in {branch} {verb} overdue"),
     WorkKind.MESSAGES: ("outbox message", "outbox messages", "of the topic {name} in {branch} {verb} not sent"),
 }
-_FAILING_JOB: Final = (
+_FAILING_JOB_ADVICE: Final = (
     "A worker retries each job that is not held.",
     "Correct the cause, and then retry, release or give up the jobs. To list them:",
     "raftcoord job ls",
 )
-_SLOW_JOB: Final = (
+_SLOW_JOB_ADVICE: Final = (
     "A worker is running this function, but it is behind or a call hangs.",
     "To list the jobs:",
     "raftcoord job ls",
 )
-_NO_WORKER: Final = (
+_NO_WORKER_ADVICE: Final = (
     "No worker is running this function, or the workers cannot keep up.",
     "In Django, run manage.py raftcoord_worker, or send the restarted site a request. Otherwise run:",
     "raftcoord worker MODULE",
@@ -97,10 +97,10 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
         "Start it again, and then check:",
         "raftcoord txn why {txid}",
     ),
-    (WorkKind.UNDOS, True): _FAILING_JOB,
-    (WorkKind.UNDOS, False): _NO_WORKER,
-    (WorkKind.TASKS, True): _FAILING_JOB,
-    (WorkKind.TASKS, False): _NO_WORKER,
+    (WorkKind.UNDOS, True): _FAILING_JOB_ADVICE,
+    (WorkKind.UNDOS, False): _NO_WORKER_ADVICE,
+    (WorkKind.TASKS, True): _FAILING_JOB_ADVICE,
+    (WorkKind.TASKS, False): _NO_WORKER_ADVICE,
     (WorkKind.MESSAGES, True): (
         "The relay keeps trying.",
         "Check its target. To see the backlog:",
@@ -114,13 +114,13 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 }
 
 
-def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
+def describe_overdue_work(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
     """Return the problem, its cause, the recommended action, and the command to run."""
     age = span_text(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
     if work.kind == WorkKind.UNKNOWN and work.items:
         what = f"No worker has recorded the committed steps in {branch} for {age}."
-        return what, "This backlog can hide overdue undos.", *_NO_WORKER[1:]
+        return what, "This backlog can hide overdue undos.", *_NO_WORKER_ADVICE[1:]
     if work.kind == WorkKind.UNKNOWN:
         return (
             f"The resolver has not been able to check the {work.name} in {branch} for {age}.",
@@ -128,7 +128,7 @@ def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
             "Grant its user SELECT on the tables rc_*, or end the lock on them. Then check:",
             "raftcoord status",
         )
-    one, many, rest = _WHAT[work.kind]
+    one, many, rest = _MESSAGE_TEMPLATES[work.kind]
     is_one = work.items == 1
     words = {"branch": branch, "name": work.name, "txid": work.txid, "verb": "is" if is_one else "are"}
     number = f"{'At least ' * (work.items == COUNT_MAX)}{work.items:,}"
@@ -136,7 +136,7 @@ def described(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
         f"{number} {one if is_one else many} {rest.format(**words)}; {'it' if is_one else 'the oldest'} is {age} old."
     )
     advice = _ADVICE[work.kind, work.is_served]
-    why, todo, run = _SLOW_JOB if advice is _FAILING_JOB and not error else advice
+    why, todo, run = _SLOW_JOB_ADVICE if advice is _FAILING_JOB_ADVICE and not error else advice
     if work.name == OTHERS:
         words["name"] = "TOPIC"
     return what, why + error, todo, run.format(**words)

@@ -20,11 +20,11 @@ from raftcoord.rpc.frames import check_shape
 from raftcoord.types import Payload, checked_name
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
-_ANY: Final = "any"
+_PLACEHOLDER_PARTICIPANT: Final = "any"
 """A placeholder participant name for measuring a single payload."""
 
 
-_INSTEAD: Final = (
+_CONVERSION_HINTS: Final = (
     (timedelta, "value.total_seconds()"),
     ((set, frozenset), "sorted(value)"),
 )
@@ -38,21 +38,21 @@ def checked_payloads(value: object) -> dict[str, Payload]:
     made = dict(value)
     _check_participants(made)
     for name, payload in made.items():
-        made[name] = _sendable(payload, f"the payload for {name!r}")
+        made[name] = _validate_and_convert(payload, f"the payload for {name!r}")
     _check_packed(made)
     return made
 
 
-def checked_payload(value: Payload) -> Payload:
+def validate_payload(value: Payload) -> Payload:
     """Validate a single payload, and return it as plain values."""
-    value = _sendable(value, "the payload")
-    _check_packed({_ANY: value})
+    value = _validate_and_convert(value, "the payload")
+    _check_packed({_PLACEHOLDER_PARTICIPANT: value})
     return value
 
 
 def read_payload(value: object) -> Payload:
     """Validate a single payload received over the wire."""
-    return read_payloads({_ANY: value})[_ANY]
+    return read_payloads({_PLACEHOLDER_PARTICIPANT: value})[_PLACEHOLDER_PARTICIPANT]
 
 
 def _check_packed(payloads: dict[str, Payload]) -> None:
@@ -75,18 +75,18 @@ def read_payloads(value: object) -> dict[str, Payload]:
 
 def digest_of(value: Payload) -> str:
     """Return a hash of the payload as 16 hex digits, ignoring key order."""
-    return blake2b(frames.packer()(_in_one_order(value)), digest_size=8).hexdigest()
+    return blake2b(frames.packer()(_sort_keys(value)), digest_size=8).hexdigest()
 
 
-def _in_one_order(value: Payload) -> Payload:
+def _sort_keys(value: Payload) -> Payload:
     if isinstance(value, dict):
-        return {key: _in_one_order(value[key]) for key in sorted(value)}
-    return [_in_one_order(each) for each in value] if isinstance(value, list | tuple) else value
+        return {key: _sort_keys(value[key]) for key in sorted(value)}
+    return [_sort_keys(each) for each in value] if isinstance(value, list | tuple) else value
 
 
 def checked_steps(value: object) -> dict[str, Payload]:
     """Validate saga steps, given as one mapping or as a list of single-entry mappings. Return them in order."""
-    steps = checked_payloads(_in_order(value) if isinstance(value, list | tuple) else value)
+    steps = checked_payloads(_steps_to_dict(value) if isinstance(value, list | tuple) else value)
     check_references(steps)
     return steps
 
@@ -98,7 +98,7 @@ def read_steps(value: object) -> dict[str, Payload]:
     return steps
 
 
-def _in_order(value: Iterable[object]) -> dict[Any, Payload]:
+def _steps_to_dict(value: Iterable[object]) -> dict[Any, Payload]:
     made: dict[Any, Payload] = {}
     for step in value:
         if not isinstance(step, Mapping) or len(step) != 1:
@@ -147,7 +147,7 @@ def payload_with_token(payload: Payload, token: int) -> Payload:
 def checked_result(value: object, participant: str) -> Payload:
     """Validate a saga step's result, and return it as plain values. Raises LocalProtocolError."""
     where = f"the result of {participant!r}"
-    value = _sendable(value, where)
+    value = _validate_and_convert(value, where)
     packed = frames.packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
@@ -161,7 +161,7 @@ def checked_result(value: object, participant: str) -> Payload:
 def _check_participants(value: dict[Any, Any]) -> None:
     if not value:
         raise LocalProtocolError("a transaction needs at least one participant; pass {participant: payload}")
-    check_count(len(value))
+    check_branch_count(len(value))
     for name in value:
         checked_name(name, "participant")
 
@@ -187,7 +187,7 @@ class _NotPlain(LocalProtocolError):
     """A payload contains a key or value that the wire format does not support."""
 
 
-def _sendable(value: Any, where: str) -> Payload:
+def _validate_and_convert(value: Any, where: str) -> Payload:
     """Validate ``value`` and convert it to plain values. A payload that is already plain is not copied."""
     try:
         _check_payload(value, where)
@@ -209,7 +209,7 @@ def _check_payload(payload: Any, where: str) -> None:
         inner: list[Any] = []
         for item in level:
             if isinstance(item, (list, tuple, dict)):
-                inner += _items(item, where)
+                inner += _get_children(item, where)
                 if len(inner) > limits.PAYLOAD_BYTES_MAX:
                     raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less data")
             else:
@@ -220,13 +220,13 @@ def _check_payload(payload: Any, where: str) -> None:
     raise LocalProtocolError(f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; reduce the nesting")
 
 
-def _items(container: Any, where: str) -> Iterable[Any]:
+def _get_children(container: Any, where: str) -> Iterable[Any]:
     if not isinstance(container, dict):
         return container  # type: ignore[no-any-return]
     for key in container:
         if not isinstance(key, str):
             raise _NotPlain(f"{where} has a dict with the key {key!r}; keys must be text")
-        checked_text(key, where)
+        validate_text(key, where)
     return container.values()
 
 
@@ -234,10 +234,10 @@ def _check_leaf(item: Any, where: str) -> None:
     if item is None or isinstance(item, (bool, float, bytes, bytearray, memoryview)):
         return
     if isinstance(item, str):
-        checked_text(item, where)
+        validate_text(item, where)
     elif not isinstance(item, int):
         fix = next(
-            (f"send {how} instead" for kind, how in _INSTEAD if isinstance(item, kind)),
+            (f"send {how} instead" for kind, how in _CONVERSION_HINTS if isinstance(item, kind)),
             "convert it to a supported type",
         )
         raise _NotPlain(
@@ -249,7 +249,7 @@ def _check_leaf(item: Any, where: str) -> None:
         raise LocalProtocolError(f"{where} contains an integer of more than 64 bits; send it as text")
 
 
-def checked_text(value: str, where: str) -> str:
+def validate_text(value: str, where: str) -> str:
     """Return ``value``, or raise LocalProtocolError if it cannot be encoded as UTF-8."""
     try:
         value.encode()
@@ -260,7 +260,7 @@ def checked_text(value: str, where: str) -> str:
     return value
 
 
-def check_count(count: int) -> None:
+def check_branch_count(count: int) -> None:
     """Raise LocalProtocolError if ``count`` exceeds the branch limit."""
     if count > limits.BRANCHES_MAX:
         raise LocalProtocolError(f"a transaction can have at most {limits.BRANCHES_MAX} branches, got {count}")

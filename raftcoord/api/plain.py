@@ -23,7 +23,7 @@ from raftcoord import limits
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 
-LEAVES: Final = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
+SCALAR_TYPES: Final = (type(None), bool, int, float, str, bytes, bytearray, memoryview)
 """The scalar types that the wire format supports."""
 
 
@@ -39,10 +39,10 @@ def is_struct(kind: type) -> bool:
 
 def plain(value: Any, where: str) -> Payload:
     """Convert ``value`` to plain values. Unsupported types are left unchanged for the caller to reject."""
-    return _plain(value, where, itertools.count(), 0, False)
+    return _convert_value(value, where, itertools.count(), 0, False)
 
 
-def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: bool) -> Payload:
+def _convert_value(value: Any, where: str, items: Iterator[int], depth: int, in_model: bool) -> Payload:
     if next(items) > limits.PAYLOAD_BYTES_MAX:  # a small list can repeat its sublists millions of times
         raise LocalProtocolError(f"{where} has more than {limits.PAYLOAD_BYTES_MAX} items; send less data")
     if depth > limits.PAYLOAD_NESTING_MAX:
@@ -50,15 +50,16 @@ def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: b
             f"{where} is nested deeper than {limits.PAYLOAD_NESTING_MAX} levels; reduce the nesting"
         )
     if isinstance(value, Enum):
-        return _plain(value.value, where, items, depth, in_model)
-    if isinstance(value, LEAVES):
+        return _convert_value(value.value, where, items, depth, in_model)
+    if isinstance(value, SCALAR_TYPES):
         return value
     if isinstance(value, dict):
         return {
-            _key(key, where, in_model): _plain(each, where, items, depth + 1, in_model) for key, each in value.items()
+            _convert_key(key, where, in_model): _convert_value(each, where, items, depth + 1, in_model)
+            for key, each in value.items()
         }
     if isinstance(value, list | tuple):
-        return [_plain(each, where, items, depth + 1, in_model) for each in value]
+        return [_convert_value(each, where, items, depth + 1, in_model) for each in value]
     if isinstance(value, Decimal | UUID):
         return str(value)
     if isinstance(value, date | time):  # a datetime is a date
@@ -66,19 +67,19 @@ def _plain(value: Any, where: str, items: Iterator[int], depth: int, in_model: b
     kind = type(value)
     if dataclasses.is_dataclass(kind):
         fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(kind) if field.init}
-        return _plain(fields, where, items, depth, in_model)
+        return _convert_value(fields, where, items, depth, in_model)
     if not (is_model(kind) or is_struct(kind) or in_model) or hasattr(value, "get_secret_value"):
         return value  # pydantic would replace a secret by asterisks
     try:
-        dumped = _dumped(value)
+        dumped = _dump_model(value)
     except (TypeError, ValueError) as error:
         raise LocalProtocolError(
             f"{where} contains a value of type {kind.__name__} that cannot be sent: {error}"
         ) from None
-    return _plain(dumped, where, items, depth, in_model or is_model(kind))
+    return _convert_value(dumped, where, items, depth, in_model or is_model(kind))
 
 
-def _dumped(value: Any) -> Any:
+def _dump_model(value: Any) -> Any:
     """Serialize a Struct, a model or a model's field value with msgspec or pydantic."""
     if is_struct(type(value)):
         import msgspec
@@ -91,7 +92,7 @@ def _dumped(value: Any) -> Any:
     return to_jsonable_python(value)
 
 
-def _key(key: Any, where: str, in_model: bool) -> Any:
+def _convert_key(key: Any, where: str, in_model: bool) -> Any:
     if isinstance(key, Enum | Decimal | UUID | date | time):
         key = plain(key, where)
     return str(key) if in_model and type(key) is int else key

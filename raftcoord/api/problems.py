@@ -15,18 +15,20 @@ from typing import Annotated, Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.api.answers import NodeStatus
-from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, described
+from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, describe_overdue_work
 from raftcoord.api.times import span_text
 
 DATABASE_TAG: Final = "da7aba5e"
 """Distinguishes the reporter ids that identify a database from random ones."""
 
-_NAMES_SHOWN: Final = 5
+_LISTED_NAMES_MAX: Final = 5
 
-_RESOLVER_GONE: Final = (
+_NO_RESOLVER_WARNING: Final = (
     "If a program crashes, its prepared branches there keep their locks, and overdue work is not reported."
 )
-_NONE_SEEN: Final = "Either none is running, or it runs an earlier release that sends no reports and must be upgraded."
+_NO_REPORTS_HINT: Final = (
+    "Either none is running, or it runs an earlier release that sends no reports and must be upgraded."
+)
 
 
 def database_prefix(named_ms: int) -> str:
@@ -112,32 +114,32 @@ class Problem(NamedTuple):
         return {**self._asdict(), "kind": self.kind.value, "work": self.work and self.work._asdict()}
 
 
-def problems_of(told: Mapping[str, Any]) -> list[Problem]:
+def problems_of(statuses: Mapping[str, Any]) -> list[Problem]:
     """Return the current database and participant problems, given each node's NodeStatus or error.
 
     Nodes of earlier releases receive no reports, so they are ignored here.
     """
-    answering: list[Any] = [said for said in told.values() if isinstance(said, dict) and "reports" in said]
+    answering: list[Any] = [status for status in statuses.values() if isinstance(status, dict) and "reports" in status]
     if not answering:
         return []
-    received = _newest(answering)
-    resources = sorted({name for said in answering for name in said["resources"]})
+    received = _collect_latest_reports(answering)
+    resources = sorted({name for status in answering for name in status["resources"]})
     return [
-        *_without_resolver(resources, received, int(1000 * max(said["uptime_s"] for said in answering))),
-        *_of_databases(resources, received),
-        *_in_trouble({name: its for name, its in received.items() if name not in resources}),
-        *_not_connected(told, answering),
-        *_overdue(received),
+        *_find_missing_resolvers(resources, received, int(1000 * max(status["uptime_s"] for status in answering))),
+        *_find_database_problems(resources, received),
+        *_find_participant_problems({name: its for name, its in received.items() if name not in resources}),
+        *_find_disconnected_participants(statuses, answering),
+        *_find_overdue_work(received),
     ]
 
 
-def _newest(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
+def _collect_latest_reports(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
     """Return each reporter's latest report across all nodes, grouped by branch."""
     found: dict[tuple[str, str], ReceivedReport] = {}
-    connected = {name for said in answering for name in said["participants"]}
-    for said, row in ((each, row) for each in answering for row in each["reports"]):
+    connected = {name for status in answering for name in status["participants"]}
+    for status, row in ((each, row) for each in answering for row in each["reports"]):
         match row:
-            case {"branch": str(branch)} if branch in connected and branch in said["absent"]:
+            case {"branch": str(branch)} if branch in connected and branch in status["absent"]:
                 pass  # only that node has lost the participant, and its report is out of date
             case {"branch": str(branch), "reporter": str(reporter), "ago_ms": int(ago_ms)}:
                 known = found.get((branch, reporter))
@@ -150,11 +152,11 @@ def _newest(answering: Sequence[NodeStatus]) -> dict[str, list[ReceivedReport]]:
     return by_branch
 
 
-def _live(received: Iterable[ReceivedReport]) -> list[ReportRequest]:
+def _filter_recent(received: Iterable[ReceivedReport]) -> list[ReportRequest]:
     return [each.report for each in received if each.ago_ms < limits.REPORT_SILENT_MS]
 
 
-def _without_resolver(
+def _find_missing_resolvers(
     resources: Iterable[str], received: Mapping[str, list[ReceivedReport]], listened_ms: int
 ) -> Iterator[Problem]:
     """Yield problems for databases with no live resolver. ``listened_ms`` is the longest node uptime."""
@@ -163,28 +165,32 @@ def _without_resolver(
     for name in resources:
         if name not in received:
             never.append(name)
-        elif not _live(received[name]):
+        elif not _filter_recent(received[name]):
             silent[name] = min(each.ago_ms for each in received[name])
     if silent:
-        what = f"No resolver has reported on {_listed(silent)} for {span_text(min(silent.values()))}."
-        yield _no_resolver(silent, what, _RESOLVER_GONE)
+        what = f"No resolver has reported on {_format_names(silent)} for {span_text(min(silent.values()))}."
+        yield _make_no_resolver_problem(silent, what, _NO_RESOLVER_WARNING)
     if never and listened_ms >= limits.REPORT_SILENT_MS:
-        what = f"No resolver has reported on {_listed(never)} since the nodes started {span_text(listened_ms)} ago."
-        yield _no_resolver(never, what, f"{_NONE_SEEN} {_RESOLVER_GONE}")
+        what = (
+            f"No resolver has reported on {_format_names(never)} since the nodes started {span_text(listened_ms)} ago."
+        )
+        yield _make_no_resolver_problem(never, what, f"{_NO_REPORTS_HINT} {_NO_RESOLVER_WARNING}")
 
 
-def _no_resolver(names: Iterable[str], what: str, why: str) -> Problem:
+def _make_no_resolver_problem(names: Iterable[str], what: str, why: str) -> Problem:
     todo = "Start one with raftcoord up -d, or on the machine that has the database passwords:"
     return Problem(ProblemKind.NO_RESOLVER, list(names), what, why, todo, "raftcoord resolver run")
 
 
-def _of_databases(resources: Iterable[str], received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
+def _find_database_problems(
+    resources: Iterable[str], received: Mapping[str, list[ReceivedReport]]
+) -> Iterator[Problem]:
     """Yield the problems that resolvers report. A database counts as reachable if any resolver can reach it."""
     for name in resources:
-        live = _live(received.get(name, ()))
+        live = _filter_recent(received.get(name, ()))
         reaching = [report for report in live if not report.trouble]
         if live and not reaching:
-            yield _unreachable("The resolver has", name, min(live, key=lambda report: report.trouble_ms))
+            yield _make_unreachable_problem("The resolver has", name, min(live, key=lambda report: report.trouble_ms))
         if not reaching:
             continue
         left = next((report.left for report in reaching if report.left), "")
@@ -199,39 +205,43 @@ def _of_databases(resources: Iterable[str], received: Mapping[str, list[Received
             yield Problem(ProblemKind.LEFT_PREPARED, [name], what, why, todo, "raftcoord resource ls")
 
 
-def _unreachable(who: str, name: str, report: ReportRequest) -> Problem:
+def _make_unreachable_problem(who: str, name: str, report: ReportRequest) -> Problem:
     what = f"{who} had no access to {name} for {span_text(report.trouble_ms)}."
     return Problem(
         ProblemKind.UNREACHABLE,
         [name],
         what,
-        _sentence(report.trouble),
+        _format_sentence(report.trouble),
         "Correct that, and check it with:",
         "raftcoord doctor",
     )
 
 
-def _in_trouble(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
+def _find_participant_problems(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
     """Yield a problem for each participant that cannot access its database."""
     for name, its in sorted(received.items()):
-        troubled = [report for report in _live(its) if report.trouble]
+        troubled = [report for report in _filter_recent(its) if report.trouble]
         if troubled:
-            yield _unreachable("The participant has", f"the database of {name}", troubled[0])._replace(branches=[name])
+            yield _make_unreachable_problem("The participant has", f"the database of {name}", troubled[0])._replace(
+                branches=[name]
+            )
 
 
-def _overdue(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
+def _find_overdue_work(received: Mapping[str, list[ReceivedReport]]) -> Iterator[Problem]:
     """Yield problems for overdue work. If several processes report the same work, the greatest age wins."""
     for branch, its in sorted(received.items()):
-        found = [OverdueWork(*row) for report in _live(its) for row in report.overdue if row[0] in WORK_PROBLEMS]
+        found = [
+            OverdueWork(*row) for report in _filter_recent(its) for row in report.overdue if row[0] in WORK_PROBLEMS
+        ]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
-            yield Problem(WORK_PROBLEMS[work.kind], [branch], *described(branch, work), work)
+            yield Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work), work)
 
 
-def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:
+def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:
     """Yield a problem for each participant that is not connected to any node."""
-    connected = {name for said in told.values() if isinstance(said, dict) for name in said["participants"]}
-    absent = set.intersection(*(set(said["absent"]) for said in answering))
+    connected = {name for status in statuses.values() if isinstance(status, dict) for name in status["participants"]}
+    absent = set.intersection(*(set(status["absent"]) for status in answering))
     for name in sorted(absent - connected):
         yield Problem(
             ProblemKind.NOT_CONNECTED,
@@ -244,11 +254,11 @@ def _not_connected(told: Mapping[str, Any], answering: Iterable[NodeStatus]) -> 
         )
 
 
-def _listed(names: Iterable[str]) -> str:
+def _format_names(names: Iterable[str]) -> str:
     every = list(names)
-    more = f" and {len(every) - _NAMES_SHOWN} more" if len(every) > _NAMES_SHOWN else ""
-    return f"{', '.join(every[:_NAMES_SHOWN])}{more}"
+    more = f" and {len(every) - _LISTED_NAMES_MAX} more" if len(every) > _LISTED_NAMES_MAX else ""
+    return f"{', '.join(every[:_LISTED_NAMES_MAX])}{more}"
 
 
-def _sentence(text: str) -> str:
+def _format_sentence(text: str) -> str:
     return f"{text[:1].upper()}{text[1:].rstrip('.')}."

@@ -80,7 +80,7 @@ class LearnedMembers:
         """Store a roster from the node at ``host``, which must belong to our cluster. Invalid rosters are ignored."""
         match roster:
             case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
-                usable = [each for row in rows if (each := self._usable(row, host)) is not None]
+                usable = [each for row in rows if (each := self._parse_member(row, host)) is not None]
                 names = [row[0] for row in rows if isinstance(row, list) and row]
                 holding(self._changing, lambda: self._store((recovery, epoch), usable, names))
         self.stamp = object()
@@ -104,7 +104,7 @@ class LearnedMembers:
                 members[address.node] = address
         self._version, self._members, self._names = version, members, names
 
-    def _usable(self, row: Any, host: str) -> tuple[NodeAddress, bool] | None:
+    def _parse_member(self, row: Any, host: str) -> tuple[NodeAddress, bool] | None:
         from raftcoord.config import Address  # it brings PyYAML, which `import raftcoord` does not need
 
         match row:

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftcoord.api.modules import namespace
 
-_CONTENT: Final[dict[type, Callable[[Any], Any]]] = {
+_CONTENT_GETTERS: Final[dict[type, Callable[[Any], Any]]] = {
     OrderedDict: lambda value: dict(OrderedDict.items(value)),
     defaultdict: lambda value: dict(dict.items(value)),
     dict: lambda value: dict(dict.items(value)),
@@ -31,7 +31,7 @@ _CONTENT: Final[dict[type, Callable[[Any], Any]]] = {
     Decimal: Decimal,
 }
 
-FACTORIES: Final[dict[str, type]] = {kind.__name__: kind for kind in _CONTENT}
+FACTORIES: Final[dict[str, type]] = {kind.__name__: kind for kind in _CONTENT_GETTERS}
 """The defaultdict factories that can be stored, keyed by name."""
 
 
@@ -45,11 +45,11 @@ class AttributeDict(dict[Any, Any]):
             raise AttributeError(f"the stored dict has no item {name!r}") from None
 
 
-def base_of(kind: type) -> Any:
+def find_builtin_base(kind: type) -> Any:
     """Return the built-in type from which instances of ``kind`` can be rebuilt, or None."""
     if issubclass(kind, Enum) or hasattr(kind, "__del__"):
         return None
-    base: Any = next((each for each in _CONTENT if issubclass(kind, each)), None)
+    base: Any = next((each for each in _CONTENT_GETTERS if issubclass(kind, each)), None)
     try:
         if base:
             base.__new__(kind)
@@ -58,12 +58,12 @@ def base_of(kind: type) -> Any:
     return base
 
 
-def content_of(value: object) -> Any:
+def get_content(value: object) -> Any:
     """Return the contents of ``value`` as an instance of its built-in base type."""
-    return _CONTENT[base_of(type(value))](value)
+    return _CONTENT_GETTERS[find_builtin_base(type(value))](value)
 
 
-def attributes_of(value: object) -> dict[str, Any]:
+def get_attributes(value: object) -> dict[str, Any]:
     """Return an object's ``__dict__`` and slot attributes without calling any of its methods."""
     found = dict(namespace(value))
     for kind in type(value).__mro__:
@@ -75,12 +75,12 @@ def attributes_of(value: object) -> dict[str, Any]:
     return found
 
 
-def state_of(value: object) -> dict[str, Any] | None:
+def get_state(value: object) -> dict[str, Any] | None:
     """Return the attributes of ``value``, including a defaultdict's factory, or None if it is its own ``__dict__``."""
     if namespace(value) is value:
         return None
     factory = {"default_factory": value.default_factory} if isinstance(value, defaultdict) else {}
-    return attributes_of(value) | factory
+    return get_attributes(value) | factory
 
 
 def has_attribute_access(value: object) -> bool:
@@ -90,9 +90,9 @@ def has_attribute_access(value: object) -> bool:
     )
 
 
-def rebuilt(kind: type, content: Any, state: dict[str, Any] | None) -> Any:
-    """Rebuild an instance of ``kind`` from the results of ``content_of`` and ``state_of``."""
-    base = base_of(kind)
+def rebuild(kind: type, content: Any, state: dict[str, Any] | None) -> Any:
+    """Rebuild an instance of ``kind`` from the results of ``get_content`` and ``get_state``."""
+    base = find_builtin_base(kind)
     made = base.__new__(kind, content)
     if issubclass(base, dict):
         for key, each in content.items():

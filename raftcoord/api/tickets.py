@@ -17,12 +17,16 @@ RECEIPT_HEADER: Final = "Raftcoord-Receipt"
 NO_CALL: Final = "-"
 """The call id in the receipt for a missing or malformed ticket."""
 
-_ID: Final = "[0-9a-f]{16}"
-_NAME: Final = f"[a-z0-9](?:[a-z0-9-]{{0,{limits.NAME_LENGTH_MAX - 2}}}[a-z0-9])?"
-_USED: Final = rf"(?:{_NAME}(?:\+{_NAME}){{0,{limits.TICKET_NAMES_MAX - 2}}})?"
-_TIMES: Final = r"(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,5})"
-_TICKET: Final = re.compile(rf"1\.({_ID})\.([0-9a-f]{{32}})\.({_ID})\.({_NAME})\.{_TIMES}\.({_USED})\.([0-9a-f]{{64}})")
-_RECEIPT: Final = re.compile(rf"({_ID}|{NO_CALL}) ([a-z-]+)((?: {_NAME}){{0,{limits.TICKET_NAMES_MAX}}})")
+_ID_PATTERN: Final = "[0-9a-f]{16}"
+_NAME_PATTERN: Final = f"[a-z0-9](?:[a-z0-9-]{{0,{limits.NAME_LENGTH_MAX - 2}}}[a-z0-9])?"
+_USED_NAMES_PATTERN: Final = rf"(?:{_NAME_PATTERN}(?:\+{_NAME_PATTERN}){{0,{limits.TICKET_NAMES_MAX - 2}}})?"
+_TIMES_PATTERN: Final = r"(0|[1-9][0-9]{0,14})\.([1-9][0-9]{0,5})"
+_TICKET_PATTERN: Final = re.compile(
+    rf"1\.({_ID_PATTERN})\.([0-9a-f]{{32}})\.({_ID_PATTERN})\.({_NAME_PATTERN})\.{_TIMES_PATTERN}\.({_USED_NAMES_PATTERN})\.([0-9a-f]{{64}})"
+)
+_RECEIPT_PATTERN: Final = re.compile(
+    rf"({_ID_PATTERN}|{NO_CALL}) ([a-z-]+)((?: {_NAME_PATTERN}){{0,{limits.TICKET_NAMES_MAX}}})"
+)
 
 
 @dataclass(frozen=True)
@@ -41,7 +45,7 @@ class Ticket:
     @classmethod
     def parse(cls, header: object) -> Ticket | None:
         """Return None if the header is malformed. The signature is not checked."""
-        if (found := _match(_TICKET, header)) is None:
+        if (found := _match(_TICKET_PATTERN, header)) is None:
             return None
         key_id, txid, call_id, resource, sent_ms, left_ms, used, signature = found.groups()
         names = tuple(used.split("+")) if used else ()
@@ -93,7 +97,7 @@ class Receipt(NamedTuple):
     @classmethod
     def parse(cls, header: object) -> Receipt | None:
         """Return None if the header is malformed."""
-        if (found := _match(_RECEIPT, header)) is None or found[2] not in tuple(ReceiptState):
+        if (found := _match(_RECEIPT_PATTERN, header)) is None or found[2] not in tuple(ReceiptState):
             return None
         return cls(found[1], ReceiptState(found[2]), tuple(found[3].split()))
 

@@ -81,7 +81,7 @@ class Trace(NamedTuple):
     unseen: Sequence[tuple[int, int]] = ()
 
 
-def _step(value: Any) -> TraceStep:
+def _read_step(value: Any) -> TraceStep:
     match value:
         case [str(kind), str(branch), first_ms, last_ms, int(times), str(detail)] if (
             kind in _KINDS and is_time_ms(first_ms) and is_time_ms(last_ms)
@@ -90,27 +90,27 @@ def _step(value: Any) -> TraceStep:
     raise UnreadableAnswer(value)
 
 
-def _leadership(value: Any) -> Leadership:
+def _read_leadership(value: Any) -> Leadership:
     match value:
         case [at_ms, str(leader), int(term)] if is_time_ms(at_ms):
             return Leadership(at_ms, leader, term)
     raise UnreadableAnswer(value)
 
 
-def _span(value: Any) -> tuple[int, int]:
+def _read_span(value: Any) -> tuple[int, int]:
     match value:
         case [from_ms, until_ms] if is_time_ms(from_ms) and is_time_ms(until_ms):
             return from_ms, until_ms
     raise UnreadableAnswer(value)
 
 
-def _text(value: Any) -> str:
+def _read_text(value: Any) -> str:
     if type(value) is str:
         return value
     raise UnreadableAnswer(value)
 
 
-def _clocks(value: dict[Any, Any]) -> dict[str, int]:
+def _read_clocks(value: dict[Any, Any]) -> dict[str, int]:
     if all(type(name) is str and type(ahead) is int and is_time_ms(abs(ahead)) for name, ahead in value.items()):
         return value
     raise UnreadableAnswer(value)
@@ -135,14 +135,14 @@ def _read(result: Any) -> Trace:
                 node,
                 now_ms,
                 since_ms,
-                list(map(_step, steps)),
-                list(map(_leadership, leaders)),
-                _clocks(clocks),
+                list(map(_read_step, steps)),
+                list(map(_read_leadership, leaders)),
+                _read_clocks(clocks),
                 ROW_OR_NONE.read(row),
                 list(map(DAMAGE.read, damages)),
-                list(map(_text, connected)),
-                list(map(_text, resources)),
-                list(map(_span, unseen)),
+                list(map(_read_text, connected)),
+                list(map(_read_text, resources)),
+                list(map(_read_span, unseen)),
             )
     raise UnreadableAnswer(result)
 
@@ -157,7 +157,7 @@ TRACE: Final[Codec[Trace]] = Codec(_read, _write)
 
 # -- votes --------------------------------------------------------------------------------------------------------
 
-NOT_KNOWN: Final = "not known"
+UNKNOWN_VOTE: Final = "not known"
 
 
 class BranchVote(NamedTuple):
@@ -172,19 +172,19 @@ class BranchVote(NamedTuple):
 
     def text(self) -> str:
         """Format the vote for display."""
-        if self.vote == NOT_KNOWN and self.reason:
+        if self.vote == UNKNOWN_VOTE and self.reason:
             return f"caused the abort: {self.reason}"
-        return f"{self.vote}: {self.reason}" if self.reason else _CALLED.get(self.vote, self.vote)
+        return f"{self.vote}: {self.reason}" if self.reason else _VOTE_LABELS.get(self.vote, self.vote)
 
 
-_CALLED: Final = {
+_VOTE_LABELS: Final = {
     "none": "no answer",
     "not asked": "not asked: the transaction was already decided",
-    NOT_KNOWN: "no longer known",
+    UNKNOWN_VOTE: "no longer known",
 }
 
 
-def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
+def collect_votes(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
     """Return the vote of every known branch, given the decision (if any) and all nodes' traces.
 
     The coordinating node records every vote. The ledger records only the yes voters for a COMMIT, and the reason, the
@@ -201,13 +201,13 @@ def votes_of(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
         submitted = next((step for step in trace.steps if step.kind is StepKind.SUBMITTED), None)
         if submitted is not None:
             yes = row["branches"] if row and row["state"] is State.COMMITTED else ()
-            return list(_remembered(trace, submitted, yes, causes))
-    recorded = {} if row is None else {each.branch: each for each in _recorded(row, causes)}
-    proven = {name: each for name, each in recorded.items() if each.vote != NOT_KNOWN}
+            return list(_votes_from_trace(trace, submitted, yes, causes))
+    recorded = {} if row is None else {each.branch: each for each in _votes_from_ledger(row, causes)}
+    proven = {name: each for name, each in recorded.items() if each.vote != UNKNOWN_VOTE}
     return list((recorded | called | proven).values())
 
 
-def _remembered(
+def _votes_from_trace(
     trace: Trace, submitted: TraceStep, yes: Collection[str], causes: dict[str, str]
 ) -> Iterator[BranchVote]:
     """Yield the votes in the coordinating node's trace. ``yes`` lists the branches in the recorded COMMIT."""
@@ -220,13 +220,13 @@ def _remembered(
             vote, _, reason = voted[branch].partition(NO_VOTE[-2:])
             yield BranchVote(branch, vote, reason)
         elif was_killed:
-            yield BranchVote(branch, "yes" if branch in yes else NOT_KNOWN, causes.get(branch, ""))
+            yield BranchVote(branch, "yes" if branch in yes else UNKNOWN_VOTE, causes.get(branch, ""))
         else:
             yield BranchVote(branch, "none" if branch in asked else "not asked", causes.get(branch, ""))
 
 
-def _recorded(row: Row, causes: dict[str, str]) -> Iterator[BranchVote]:
+def _votes_from_ledger(row: Row, causes: dict[str, str]) -> Iterator[BranchVote]:
     """Yield the votes that can be inferred from the ledger."""
     committed = row["state"] is State.COMMITTED
     for branch in dict.fromkeys((*row["branches"], *causes)):
-        yield BranchVote(branch, "yes" if committed else NOT_KNOWN, causes.get(branch, ""))
+        yield BranchVote(branch, "yes" if committed else UNKNOWN_VOTE, causes.get(branch, ""))

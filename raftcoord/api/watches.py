@@ -72,7 +72,7 @@ class WatchPosition:
         self.after = after
 
     @contextmanager
-    def asking(self) -> Iterator[None]:
+    def annotate_errors(self) -> Iterator[None]:
         """Add the cursor position to errors, so that the caller can resume without missing outcomes."""
         try:
             yield
@@ -88,7 +88,7 @@ class WatchPosition:
         return [*missed, *page.outcomes]
 
 
-def _outcome(value: Any) -> WatchedOutcome:
+def _read_outcome(value: Any) -> WatchedOutcome:
     match value:
         case [bytes(raw), int(state), list(branches), str(reason), str(branch), at_ms, int(term), int(index)] if (
             is_time_ms(at_ms) and all(type(name) is str for name in branches)
@@ -100,11 +100,11 @@ def _outcome(value: Any) -> WatchedOutcome:
     raise UnreadableAnswer(value)
 
 
-def _page(result: Any) -> WatchPage:
+def _read_page(result: Any) -> WatchPage:
     match result:
         case [int(after), int(upto), list(outcomes)] if after <= upto:
-            return WatchPage(after, upto, list(map(_outcome, outcomes)))
+            return WatchPage(after, upto, list(map(_read_outcome, outcomes)))
     raise UnreadableAnswer(result)
 
 
-WATCH_PAGE: Final[Codec[WatchPage]] = Codec(_page, lambda page: page)
+WATCH_PAGE: Final[Codec[WatchPage]] = Codec(_read_page, lambda page: page)

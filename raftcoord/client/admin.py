@@ -13,7 +13,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.explain import Why, explained
-from raftcoord.api.explain_steps import with_steps
+from raftcoord.api.explain_steps import add_job_history
 from raftcoord.api.leader import leader_among
 from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
@@ -67,7 +67,7 @@ class AsyncAdmin:
                 await asyncio.gather(*(link.destination.look_up() for link in links if link.conn is None))
                 deadline = loop.time() + seconds
                 found.update(zip(links, await asyncio.gather(*(ask(link, deadline) for link in links)), strict=True))
-        return {nodes.name_of(link): found[link] for link in nodes.links if link in found}
+        return {nodes.get_node_name(link): found[link] for link in nodes.links if link in found}
 
     async def transactions(
         self,
@@ -120,9 +120,9 @@ class AsyncAdmin:
         seconds = fields.seconds(timeout)
         loop = self._requests.bind()
         deadline = loop.time() + seconds
-        if self._requests.nodes.named(node_name) is None:
+        if self._requests.nodes.find_link(node_name) is None:
             await self.nodes(timeout=seconds)  # names are learned from hellos
-        link = self._requests.nodes.named(node_name)
+        link = self._requests.nodes.find_link(node_name)
         if link is None:
             names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
             raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
@@ -152,7 +152,7 @@ class AsyncAdmin:
         checked = fields.txid(txid)
         looking = asyncio.ensure_future(self._look_up(str(checked), timeout))
         try:
-            return with_steps(await self._why_of_nodes(checked, timeout), await looking)
+            return add_job_history(await self._why_of_nodes(checked, timeout), await looking)
         finally:
             looking.cancel()
             await asyncio.gather(looking, return_exceptions=True)
@@ -438,13 +438,13 @@ class AsyncAdmin:
         args = operation.given(*values)
         deadline = asyncio.get_running_loop().time() + fields.seconds(timeout)
         leader = leader_among(await self.nodes(timeout=min(timeout, 2.0)))
-        link = None if leader is None else self._requests.nodes.named(leader.name)
+        link = None if leader is None else self._requests.nodes.find_link(leader.name)
         if link is None:
             raise Unavailable("there is no leader, so nothing was changed; start the nodes that are down")
         return await self._requests.executor().ask_at(link, deadline, operation, *args)
 
 
-def _blocking(
+def _make_blocking(
     method: Callable[Concatenate[AsyncAdmin, _P], Coroutine[Any, Any, _T]],
 ) -> Callable[Concatenate[Admin, _P], _T]:
     """Return the synchronous version of ``method``, with the same parameters and docstring."""
@@ -490,29 +490,29 @@ class Admin:
         """
         return self._request(lambda executor: executor.ask(operation, args, timeout))
 
-    ask_each = _blocking(AsyncAdmin.ask_each)
-    transactions = _blocking(AsyncAdmin.transactions)
-    show = _blocking(AsyncAdmin.show)
-    node_info = _blocking(AsyncAdmin.node_info)
-    nodes = _blocking(AsyncAdmin.nodes)
-    why = _blocking(AsyncAdmin.why)
-    add_node = _blocking(AsyncAdmin.add_node)
-    remove_node = _blocking(AsyncAdmin.remove_node)
-    replace_node = _blocking(AsyncAdmin.replace_node)
-    lower_horizon = _blocking(AsyncAdmin.lower_horizon)
-    raise_version = _blocking(AsyncAdmin.raise_version)
-    acts = _blocking(AsyncAdmin.acts)
-    participants = _blocking(AsyncAdmin.participants)
-    replace_participant = _blocking(AsyncAdmin.replace_participant)
-    forget_participant = _blocking(AsyncAdmin.forget_participant)
-    damages = _blocking(AsyncAdmin.damages)
-    report_damage = _blocking(AsyncAdmin.report_damage)
-    acknowledge = _blocking(AsyncAdmin.acknowledge)
-    acknowledge_all = _blocking(AsyncAdmin.acknowledge_all)
-    close_branches = _blocking(AsyncAdmin.close_branches)
-    record_outcome = _blocking(AsyncAdmin.record_outcome)
-    held_locks = _blocking(AsyncAdmin.held_locks)
-    break_lock = _blocking(AsyncAdmin.break_lock)
+    ask_each = _make_blocking(AsyncAdmin.ask_each)
+    transactions = _make_blocking(AsyncAdmin.transactions)
+    show = _make_blocking(AsyncAdmin.show)
+    node_info = _make_blocking(AsyncAdmin.node_info)
+    nodes = _make_blocking(AsyncAdmin.nodes)
+    why = _make_blocking(AsyncAdmin.why)
+    add_node = _make_blocking(AsyncAdmin.add_node)
+    remove_node = _make_blocking(AsyncAdmin.remove_node)
+    replace_node = _make_blocking(AsyncAdmin.replace_node)
+    lower_horizon = _make_blocking(AsyncAdmin.lower_horizon)
+    raise_version = _make_blocking(AsyncAdmin.raise_version)
+    acts = _make_blocking(AsyncAdmin.acts)
+    participants = _make_blocking(AsyncAdmin.participants)
+    replace_participant = _make_blocking(AsyncAdmin.replace_participant)
+    forget_participant = _make_blocking(AsyncAdmin.forget_participant)
+    damages = _make_blocking(AsyncAdmin.damages)
+    report_damage = _make_blocking(AsyncAdmin.report_damage)
+    acknowledge = _make_blocking(AsyncAdmin.acknowledge)
+    acknowledge_all = _make_blocking(AsyncAdmin.acknowledge_all)
+    close_branches = _make_blocking(AsyncAdmin.close_branches)
+    record_outcome = _make_blocking(AsyncAdmin.record_outcome)
+    held_locks = _make_blocking(AsyncAdmin.held_locks)
+    break_lock = _make_blocking(AsyncAdmin.break_lock)
 
     def _request(self, request: Request[_T]) -> _T:
         """Run a request in the calling thread."""

@@ -41,15 +41,15 @@ class Submitter(Protocol):
     def saga(self) -> Callable[..., Awaitable[Outcome]]: ...
 
 
-class _Pending(Protocol):
+class _FutureLike(Protocol):
     def done(self) -> bool:
         """Return whether the submission has finished."""
 
 
-_B = TypeVar("_B", bound=_Pending)
+_B = TypeVar("_B", bound=_FutureLike)
 
 
-class Submissions:
+class BatchSubmitter:
     """Submits transactions, at most ``concurrency`` at a time."""
 
     def __init__(self, client: Submitter, locks: ClientLocks, concurrency: int, timeout: float, wait: str) -> None:
@@ -68,20 +68,22 @@ class Submissions:
         begun: deque[asyncio.Task[Outcome | NoOutcome]] = deque()
         flow = self._locks.flow()
         try:
-            for task in self._in_order(transactions, lambda each: asyncio.create_task(self._submit(each, flow)), begun):
+            for task in self._start_in_order(
+                transactions, lambda each: asyncio.create_task(self._submit(each, flow)), begun
+            ):
                 yield await task
         finally:
             for task in begun:
                 task.cancel()
             await asyncio.gather(*begun, return_exceptions=True)
 
-    def results_from(
+    def iter_results_blocking(
         self, background: BackgroundLoop, transactions: Transactions, flow: LockOwner
     ) -> Iterator[Outcome | NoOutcome]:
         """Yield the results in input order, for Client. ``flow`` identifies the calling thread."""
         begun: deque[Future[Outcome | NoOutcome]] = deque()
         try:
-            for future in self._in_order(
+            for future in self._start_in_order(
                 transactions, lambda each: background.begin(lambda: self._submit(each, flow)), begun
             ):
                 yield future.result()
@@ -89,12 +91,12 @@ class Submissions:
             for future in begun:
                 future.cancel()
 
-    def _in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
+    def _start_in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
         """Start the items, and yield their futures oldest first. Each stays in ``begun`` until the caller resumes."""
         failed = None
         try:
             for item in items:
-                begun.append(begin(_as_it_is_now(item)))
+                begun.append(begin(_copy_item(item)))
                 while len(begun) == self._concurrency or (begun and begun[0].done()):
                     yield begun[0]
                     begun.popleft()
@@ -117,13 +119,13 @@ class Submissions:
                     "a saga cannot hold locks; call saga(..., wait='completed') inside a client.locks() block instead"
                 )
             if named:
-                self._locks.work_for(flow, named["locks"])
+                self._locks.share_lock_owner(flow, named["locks"])
             return await submit(payloads, txid=txid, timeout=self._timeout, wait=self._wait, **named)
         except RaftcoordError as error:
             return NoOutcome(error)
 
 
-def _as_it_is_now(item: Any) -> Any:
+def _copy_item(item: Any) -> Any:
     """Return a deep copy, because the caller may modify the item before it is sent."""
     try:
         return deepcopy(item)

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _C = TypeVar("_C", Client, AsyncClient)
 
 
-class _Clients(Generic[_C]):
+class _ClustersBase(Generic[_C]):
     """The base class of Clusters and AsyncClusters. ``make`` creates the client for one cluster."""
 
     def __init__(self, files: Iterable[str | Path | Config], make: Callable[[Config], _C]) -> None:
@@ -84,7 +84,7 @@ class _Clients(Generic[_C]):
             self._clients[cluster] = self._make(self._configs[cluster])
         return self._clients[cluster]
 
-    def _end(self) -> list[_C]:
+    def _detach_clients(self) -> list[_C]:
         """Mark this object as closed, and return the open clients for the caller to close."""
 
         def take() -> list[_C]:
@@ -95,7 +95,7 @@ class _Clients(Generic[_C]):
         return holding(self._lock, take)
 
 
-class Clusters(_Clients[Client]):
+class Clusters(_ClustersBase[Client]):
     """A set of clients that distributes keys over several clusters.
 
     The object is thread-safe. Each client is opened on first use. To close the clients, use ``with`` or call ``close``.
@@ -127,11 +127,11 @@ class Clusters(_Clients[Client]):
     def close(self) -> None:
         """Close all clients. Calls in progress raise InDoubt or Unavailable."""
         with ExitStack() as ends:
-            for client in self._end():
+            for client in self._detach_clients():
                 ends.callback(client.close)
 
 
-class AsyncClusters(_Clients[AsyncClient]):
+class AsyncClusters(_ClustersBase[AsyncClient]):
     """A set of clients that distributes keys over several clusters.
 
     It must be used in a single event loop. Each client is opened on first use. To close the clients, use ``async with``
@@ -164,5 +164,5 @@ class AsyncClusters(_Clients[AsyncClient]):
     async def close(self) -> None:
         """Close all clients. Calls in progress raise InDoubt or Unavailable."""
         async with AsyncExitStack() as ends:
-            for client in self._end():
+            for client in self._detach_clients():
                 ends.push_async_callback(client.close)

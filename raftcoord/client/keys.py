@@ -19,9 +19,9 @@ from typing import Final
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
-_MS_MIN: Final = 100_000_000_000
+_TIMESTAMP_MS_MIN: Final = 100_000_000_000
 """March 1973. A smaller value is probably in seconds, and would produce an expired txid."""
-_MS_MAX: Final = (1 << 48) - 1
+_TIMESTAMP_MS_MAX: Final = (1 << 48) - 1
 
 
 def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
@@ -39,7 +39,7 @@ def txid_for(key: str, created_ms: int, attempt: int = 0) -> TxId:
     """
     if type(key) is not str or not key:
         raise LocalProtocolError(f"key must be a non-empty string that identifies the work, got {key!r:.60}")
-    if type(created_ms) is not int or not _MS_MIN <= created_ms <= _MS_MAX:
+    if type(created_ms) is not int or not _TIMESTAMP_MS_MIN <= created_ms <= _TIMESTAMP_MS_MAX:
         raise LocalProtocolError(
             f"created_ms must be the key's creation time in Unix milliseconds, got {created_ms!r:.60}"
         )

@@ -25,7 +25,7 @@ def warn_of_expiry(config: Config) -> None:
         log.warning("%s; %s", each.what, each.fix)
 
 
-class LocalFile:
+class ConfigReloader:
     """Tracks changes to the cluster.yaml at ``path``. ``config`` is its content when the client was created."""
 
     def __init__(self, path: Path, config: Config) -> None:

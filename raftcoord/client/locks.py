@@ -25,7 +25,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import LockAnswer, lock_names
-from raftcoord.client.transport.runtime import OneProcess
+from raftcoord.client.transport.runtime import ForkGuard
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
 from raftcoord.types import TicketState
@@ -33,13 +33,13 @@ from raftcoord.types import TicketState
 TTL_S: Final = 10.0
 """The default ttl: how long a lease lasts without a renewal (s)."""
 
-_RELEASE_S: Final = 2.0
+_RELEASE_TIMEOUT_S: Final = 2.0
 """How long a release waits for the cluster (s). After that, the next renewal releases the lock."""
 
-_CLOSE_S: Final = 1.0
+_CLOSE_TIMEOUT_S: Final = 1.0
 """How long closing a client waits for the cluster to clear its unused tickets (s)."""
 
-Ask = Callable[..., Coroutine[Any, Any, Any]]
+SendRequest = Callable[..., Coroutine[Any, Any, Any]]
 """The type of ``AsyncClient.ask``."""
 
 
@@ -74,10 +74,10 @@ class AsyncLock:
     @property
     def lost(self) -> bool:
         """Whether the lock was lost, in which case another program may hold it."""
-        return bool(self._token) and (bool(self._why) or self._is_of_parent or self._locking.now() >= self._until)
+        return bool(self._token) and (bool(self._why) or self._is_inherited or self._locking.now() >= self._until)
 
     @property
-    def _is_of_parent(self) -> bool:
+    def _is_inherited(self) -> bool:
         """Whether the lock was acquired before a fork. Only the parent process holds and renews it."""
         return os.getpid() != self._pid
 
@@ -85,16 +85,16 @@ class AsyncLock:
         """Raise LockLost if the lock was lost, or LocalProtocolError if it was never acquired."""
         if not self._token:
             raise LocalProtocolError(f"the lock {', '.join(self.names)} is not held; acquire it in a `with` block")
-        if self._is_of_parent:
-            raise self._lost(
+        if self._is_inherited:
+            raise self._make_lost_error(
                 "it was acquired before a fork, and only the parent process holds it; acquire it again in the child"
             )
         if self.lost:
-            raise self._lost(
+            raise self._make_lost_error(
                 self._why or "its lease was not renewed in time, because this program or the cluster stalled"
             )
 
-    def _lost(self, why: str) -> LockLost:
+    def _make_lost_error(self, why: str) -> LockLost:
         return LockLost(f"the lock {', '.join(self.names)} was lost, and another program may hold it: {why}")
 
     async def acquire(self, flow: LockOwner | None = None) -> Self:
@@ -112,7 +112,7 @@ class AsyncLock:
         lease, now, flow = self._lease, self._locking.now, flow or self._locking.flow()
         deadline = now() + self._timeout
         while not self._token:
-            self._until, sent_at, number = 0.0, now(), lease.enter(self)
+            self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
             self._number = number
             try:
                 answer = await self._wait(flow, deadline)
@@ -125,7 +125,7 @@ class AsyncLock:
                 self._token, self._why, self._flow, self._pid = answer.token, "", flow, os.getpid()
                 return self
             self._number = 0
-            await lease.leave(number, flow)
+            await lease.release_ticket(number, flow)
             names = ", ".join(self.names)
             if answer.state == TicketState.DEADLOCK:
                 raise Deadlock(
@@ -159,9 +159,9 @@ class AsyncLock:
             self.check()
         finally:
             self._token = 0
-            why = await self._lease.leave(number, self._flow)
+            why = await self._lease.release_ticket(number, self._flow)
         if why:  # the lock was lost after the last renewal
-            raise self._lost(why)
+            raise self._make_lost_error(why)
 
     def renewed(self, sent_at: float) -> None:
         """Extend the lock's expiry after the cluster confirms a request sent at ``sent_at``.
@@ -193,7 +193,7 @@ class AsyncLock:
                 raise
 
 
-class _Leaving(NamedTuple):
+class _ReleaseBatch(NamedTuple):
     """A batch of tickets to release in one request.
 
     ``lost`` resolves to the reasons for already lost tickets, keyed by number, or to None if no node responded.
@@ -214,26 +214,26 @@ class _Lease:
         self._locking = locking
         self._next = 1
         self._locks: dict[int, AsyncLock] = {}
-        self._parting: set[int] = set()
+        self._releasing: set[int] = set()
         """The tickets that are being released."""
         self._clear_until = 0.0
         """The time until which the cluster may hold an orphaned ticket from a request with an unknown result."""
         self._hurry = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
-        self._leaving: _Leaving | None = None
+        self._release_batch: _ReleaseBatch | None = None
         """The tickets that the next request releases."""
         self._is_closed = False
 
-    def enter(self, lock: AsyncLock) -> int:
+    def add_ticket(self, lock: AsyncLock) -> int:
         """Register a new ticket for ``lock``, start renewing, and return the ticket number."""
         if (
-            taken := len(self._locks) + len(self._parting)
+            taken := len(self._locks) + len(self._releasing)
         ) >= limits.LOCK_TICKETS_MAX:  # more do not fit into a renewal
             raise Overloaded(f"this client is at its limit of {taken} held or pending locks; release some first")
         self.id = self.id or self._locking.env.rng.randbytes(16).hex()
         self._next += 1
         self._locks[self._next - 1] = lock
-        self._go_on()
+        self._start_renewing()
         return self._next - 1
 
     def held_by(self, flow: LockOwner) -> Iterator[str]:
@@ -242,51 +242,53 @@ class _Lease:
             if lock.held and lock._flow is flow:
                 yield from lock.names
 
-    def _named(self) -> tuple[int, ...]:
+    def _list_tickets(self) -> tuple[int, ...]:
         """Return the ticket numbers to list in a renewal.
 
         Tickets being released are included, so that a retried release can still report why a lock was lost.
         """
-        return (*self._locks, *self._parting)
+        return (*self._locks, *self._releasing)
 
-    def _go_on(self) -> None:
+    def _start_renewing(self) -> None:
         if self._renewing is None and not self._is_closed:
             self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="renew a lease")
 
-    async def leave(self, number: int, flow: LockOwner) -> str:
+    async def release_ticket(self, number: int, flow: LockOwner) -> str:
         """Release the ticket. Returns the reason if the cluster has reported it as lost, otherwise "".
 
         Tickets that are released in the same pass of the event loop share one request.
         """
         del self._locks[number]
-        self._parting.add(number)
-        is_first = self._leaving is None
-        leaving = self._leaving = self._leaving or _Leaving([], asyncio.get_running_loop().create_future())
+        self._releasing.add(number)
+        is_first = self._release_batch is None
+        leaving = self._release_batch = self._release_batch or _ReleaseBatch(
+            [], asyncio.get_running_loop().create_future()
+        )
         leaving.numbers.append(number)
         lost: dict[int, str] | None = None
         try:
             lost = await (self._release(leaving) if is_first else asyncio.shield(leaving.lost))
         finally:
-            self._parting.discard(number)
+            self._releasing.discard(number)
             if lost is None:
                 self.abandon(number, flow)
             elif number in lost:
-                self._clear()
+                self._clear_orphaned_tickets()
         return (lost or {}).get(number, "")
 
-    async def _release(self, leaving: _Leaving) -> dict[int, str] | None:
+    async def _release(self, leaving: _ReleaseBatch) -> dict[int, str] | None:
         lost: dict[int, str] | None = None
         try:
             await asyncio.sleep(0)
-            self._leaving = None
+            self._release_batch = None
             with contextlib.suppress(RaftcoordError):
                 answers: list[LockAnswer] = await self._locking.ask(
-                    operations.UNLOCK, self.id, tuple(leaving.numbers), timeout=_RELEASE_S
+                    operations.UNLOCK, self.id, tuple(leaving.numbers), timeout=_RELEASE_TIMEOUT_S
                 )
                 lost = {answer.number: answer.why for answer in answers}
         finally:
-            if self._leaving is leaving:
-                self._leaving = None
+            if self._release_batch is leaving:
+                self._release_batch = None
             leaving.lost.set_result(lost)
         return lost
 
@@ -297,13 +299,13 @@ class _Lease:
         """
         self._locks.pop(number, None)
         flow.number = self._locking.new_number()
-        self._clear()
+        self._clear_orphaned_tickets()
 
-    def _clear(self) -> None:
+    def _clear_orphaned_tickets(self) -> None:
         """Trigger an immediate renewal, which clears all tickets that it does not list."""
         self._clear_until = self._locking.now() + self.ttl_ms / 1000
         self._hurry.set()
-        self._go_on()
+        self._start_renewing()
 
     def check_open(self) -> None:
         """Raise Unavailable if the client is closed."""
@@ -311,7 +313,7 @@ class _Lease:
             raise Unavailable("this client was closed while waiting for a lock; the lock was not acquired") from None
 
     async def close(self) -> None:
-        """Cancel the waiting tickets within ``_CLOSE_S``. Held locks are released when the lease expires."""
+        """Cancel the waiting tickets within ``_CLOSE_TIMEOUT_S``. Held locks are released when the lease expires."""
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
@@ -321,7 +323,7 @@ class _Lease:
             return
         try:
             if self._clear_until:
-                await asyncio.wait((renewing,), timeout=_CLOSE_S)
+                await asyncio.wait((renewing,), timeout=_CLOSE_TIMEOUT_S)
         finally:  # stop renewing even after a cancellation, or the locks would never expire
             renewing.cancel()
             await asyncio.gather(renewing, return_exceptions=True)
@@ -329,9 +331,9 @@ class _Lease:
     async def _renew(self) -> None:
         every_s, now = self.ttl_ms / 3000, self._locking.now
         try:
-            await self._pause(every_s)
-            while self._named() or now() < self._clear_until:
-                sent_at, clear_until, numbers = now(), self._clear_until, self._named()
+            await self._sleep_until_renewal(every_s)
+            while self._list_tickets() or now() < self._clear_until:
+                sent_at, clear_until, numbers = now(), self._clear_until, self._list_tickets()
                 held = {number for number, lock in self._locks.items() if lock.held}
                 try:
                     lost: list[LockAnswer] = await self._locking.ask(
@@ -342,13 +344,13 @@ class _Lease:
                     continue
                 if self._clear_until == clear_until:  # no ticket was abandoned since
                     self._clear_until = 0.0
-                self._renewed(sent_at, numbers, held, {answer.number: answer.why for answer in lost})
-                if self._named():
-                    await self._pause(sent_at + every_s - now())
+                self._apply_renewal(sent_at, numbers, held, {answer.number: answer.why for answer in lost})
+                if self._list_tickets():
+                    await self._sleep_until_renewal(sent_at + every_s - now())
         finally:
             self._renewing = None
 
-    def _renewed(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
+    def _apply_renewal(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
         """Apply a renewal response.
 
         Tickets that are not in ``held`` may have been granted after the renewal was sent.
@@ -360,7 +362,7 @@ class _Lease:
             elif lock is not None and number in held:
                 lock.lose(lost[number])
 
-    async def _pause(self, seconds: float) -> None:
+    async def _sleep_until_renewal(self, seconds: float) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
                 await self._hurry.wait()
@@ -373,7 +375,7 @@ class ClientLocks:
     ``program`` is the client name shown to waiters. ``on_use`` is called before each lock request.
     """
 
-    def __init__(self, ask: Ask, env: Env, program: str, on_use: Callable[[], None]) -> None:
+    def __init__(self, ask: SendRequest, env: Env, program: str, on_use: Callable[[], None]) -> None:
         self._on_use = on_use
         self.ask = ask
         self.env = env
@@ -388,7 +390,7 @@ class ClientLocks:
         if type(ttl) not in (int, float) or not low <= ttl <= high:
             raise LocalProtocolError(f"ttl must be a number of seconds from {low:g} to {high:g}, got {ttl!r}")
         self._on_use()
-        ttl_ms = fields.milliseconds(ttl)
+        ttl_ms = fields.to_milliseconds(ttl)
         return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # thread-safe
 
     def flow(self) -> LockOwner:
@@ -398,14 +400,14 @@ class ClientLocks:
             raise LocalProtocolError("an asynchronous lock must be acquired inside an asyncio task")
         return self._flows.setdefault(task, LockOwner(self.new_number()))
 
-    def of_transaction(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:
+    def make_transaction_locks(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:
         """Return a transaction's locks, or None if ``names`` is empty. ``flow`` defaults to the current task."""
         if names in ((), []):
             return None
         self._on_use()
         return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
 
-    def work_for(self, flow: LockOwner, names: Iterable[str]) -> None:
+    def share_lock_owner(self, flow: LockOwner, names: Iterable[str]) -> None:
         """Attribute the current task to ``flow`` if ``flow`` already holds any of ``names``.
 
         The task is about to acquire ``names`` while ``flow`` waits for it. Sharing the flow lets the nodes detect the
@@ -430,7 +432,7 @@ class ClientLocks:
 _Call = Callable[[], Coroutine[Any, Any, Any]]
 
 
-class Lock(OneProcess):
+class Lock(ForkGuard):
     """A cluster-wide lock, as returned by ``Client.lock`` and ``Client.locks``.
 
     Use it as a context manager, or call ``acquire`` and ``release``. Any thread can use the lock. Deadlock detection
@@ -468,7 +470,7 @@ class Lock(OneProcess):
             NotLocked: The lock was not acquired within its timeout.
             Deadlock: The wait was cancelled to break a deadlock.
         """
-        flow, taken = flow_of_thread(), list[AsyncLock]()
+        flow, taken = current_lock_owner(), list[AsyncLock]()
 
         async def take() -> None:
             taken.append(await self._lock.acquire(flow))
@@ -477,12 +479,12 @@ class Lock(OneProcess):
             for lock in taken:
                 await lock.release()
 
-        self._run_whole(take, give_back)
+        self._run_with_cleanup(take, give_back)
         return self
 
     def release(self) -> None:
         """Release the lock. Raises LockLost if another program may have acquired it."""
-        self._run_whole(self._lock.release, self._lock.release)
+        self._run_with_cleanup(self._lock.release, self._lock.release)
 
     def __enter__(self) -> Self:
         return self.acquire()
@@ -490,9 +492,9 @@ class Lock(OneProcess):
     def __exit__(self, *raised: Any) -> None:
         if raised[0] is not None and self.is_child():
             return
-        self._run_whole(lambda: self._lock.__aexit__(*raised), self._lock.release)
+        self._run_with_cleanup(lambda: self._lock.__aexit__(*raised), self._lock.release)
 
-    def _run_whole(self, call: _Call, afterwards: _Call) -> None:
+    def _run_with_cleanup(self, call: _Call, afterwards: _Call) -> None:
         """Run ``call``. If Ctrl-C interrupts the wait, run ``afterwards`` to clean up.
 
         Otherwise the lock could stay held, and be renewed, for as long as the client lives.
@@ -511,7 +513,7 @@ _flow: ContextVar[tuple[int, int, LockOwner] | None] = ContextVar("raftcoord_flo
 """The current process id, thread id and LockOwner."""
 
 
-def flow_of_thread() -> LockOwner:
+def current_lock_owner() -> LockOwner:
     """Return the LockOwner for the calling thread and context.
 
     Frameworks run each request in a copied context, and may reuse its thread while the request still holds a lock. Each

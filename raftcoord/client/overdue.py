@@ -28,19 +28,19 @@ class LateDecisions(NamedTuple):
 async def waiting(client: AsyncClient, rows_max: int = ROWS) -> LateDecisions:
     """Return the unacknowledged decisions that are older than LATE_MS. Raises Unavailable."""
     late_ms = TxId.new().ms - LATE_MS
-    newest = await _open_before(client, late_ms, rows_max)
+    newest = await _list_open_before(client, late_ms, rows_max)
     is_all = len(newest) < rows_max
-    oldest = newest if is_all else await _oldest(client, newest[-1]["txid"].ms, rows_max)
+    oldest = newest if is_all else await _find_oldest(client, newest[-1]["txid"].ms, rows_max)
     rows = {row["txid"]: row for row in (*reversed(oldest), *reversed(newest)) if row["at_ms"] <= late_ms}
     return LateDecisions(list(rows.values()), is_all)
 
 
-async def _oldest(client: AsyncClient, until_ms: int, rows_max: int) -> list[Row]:
+async def _find_oldest(client: AsyncClient, until_ms: int, rows_max: int) -> list[Row]:
     """Return the oldest open transactions, bisecting on time until fewer than ``rows_max`` match."""
     none_ms, found = 0, list[Row]()
     while until_ms - none_ms > 1:
         middle_ms = (none_ms + until_ms) // 2
-        rows = await _open_before(client, middle_ms, rows_max)
+        rows = await _list_open_before(client, middle_ms, rows_max)
         if not rows:
             none_ms = middle_ms
             continue
@@ -50,5 +50,5 @@ async def _oldest(client: AsyncClient, until_ms: int, rows_max: int) -> list[Row
     return found
 
 
-async def _open_before(client: AsyncClient, ms: int, rows_max: int) -> list[Row]:
+async def _list_open_before(client: AsyncClient, ms: int, rows_max: int) -> list[Row]:
     return await client.transactions("open", limit=rows_max, before=TxId.new(ms, bytes(10)))

@@ -22,16 +22,16 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.watches import OutcomesMissed, WatchedOutcome, WatchPosition
 from raftcoord.client.admin import Admin
-from raftcoord.client.asynchronous import RELEASED_POLL_S, WATCH_S, AsyncClient, not_an_address
-from raftcoord.client.batch import CONCURRENCY, Submissions, Transactions
-from raftcoord.client.locks import TTL_S, Lock, flow_of_thread
+from raftcoord.client.asynchronous import CLOSE_POLL_INTERVAL_S, WATCH_TIMEOUT_S, AsyncClient, make_constructor_error
+from raftcoord.client.batch import CONCURRENCY, BatchSubmitter, Transactions
+from raftcoord.client.locks import TTL_S, Lock, current_lock_owner
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.client.transport.thread_requests import ThreadRequests
 from raftcoord.client.txn.context import warn_inside
 from raftcoord.client.txn.locks import TransactionLocks
-from raftcoord.client.txn.services import ClientServices, deciding
+from raftcoord.client.txn.services import ClientServices, bind_decide
 from raftcoord.errors import AbortCause
 from raftcoord.telemetry.events import Observers
 from raftcoord.types import Answer, NoOutcome, Outcome, Payload, TxId, Verdict
@@ -67,7 +67,7 @@ class Client(Admin):
     def __init__(self, asynchronous: AsyncClient) -> None:
         """Wrap an unused AsyncClient. Most programs call ``from_config`` or ``from_addresses`` instead."""
         if not isinstance(asynchronous, AsyncClient):
-            raise not_an_address("Client")
+            raise make_constructor_error("Client")
         self._settings = asynchronous._settings
         self._side_channel = asynchronous._side_channel
         self._locking = asynchronous._locking
@@ -282,7 +282,7 @@ class Client(Admin):
         self._requests.stop()
         until = monotonic() + limits.RELEASE_WAIT_MS / 1000
         while self._side_channel.is_busy and monotonic() < until:
-            sleep(RELEASED_POLL_S)
+            sleep(CLOSE_POLL_INTERVAL_S)
         self._settings.stop_supervisor()
         self._side_channel.close()
         self._requests.close()
@@ -325,16 +325,16 @@ class Client(Admin):
                 print(outcome.cause, outcome.reason)
         """
         warn_inside(self, "submit")
-        wanted = self._locks_of_transaction(locks)
+        wanted = self._make_transaction_locks(locks)
         if wanted is None:
             return self._request(lambda executor: executor.submit(payloads, timeout, txid, wait, self.grace))
-        with wanted.submitted() as held:
+        with wanted.attach_to_submit() as held:
             return self._request(
                 lambda executor: executor.submit(payloads, timeout, txid, wait, self.grace, locks=held)
             )
 
-    def _locks_of_transaction(self, names: Iterable[str]) -> TransactionLocks | None:
-        return self._locking.of_transaction(names, flow_of_thread())
+    def _make_transaction_locks(self, names: Iterable[str]) -> TransactionLocks | None:
+        return self._locking.make_transaction_locks(names, current_lock_owner())
 
     def saga(
         self,
@@ -390,8 +390,8 @@ class Client(Admin):
         """
         warn_inside(self, "submit_many")
         self._requests.check_usable()
-        submissions = Submissions(self._client, self._locking, concurrency, timeout, wait)
-        return submissions.results_from(self._background, transactions, flow_of_thread())
+        submissions = BatchSubmitter(self._client, self._locking, concurrency, timeout, wait)
+        return submissions.iter_results_blocking(self._background, transactions, current_lock_owner())
 
     def status(self, txid: TxId | str, *, timeout: float = TIMEOUT_S) -> Answer:
         """Return the current state of a transaction without affecting it.
@@ -436,8 +436,8 @@ class Client(Admin):
         """
         watched = WatchPosition(after)
         while True:
-            with watched.asking():
-                page = self.ask(operations.WATCH, watched.after, prefix, timeout=WATCH_S)
+            with watched.annotate_errors():
+                page = self.ask(operations.WATCH, watched.after, prefix, timeout=WATCH_TIMEOUT_S)
             yield from watched.take(page)
 
     def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
@@ -527,7 +527,7 @@ class Client(Admin):
         warn_inside(self, "transaction")
         from raftcoord.client.txn.transaction import Transaction
 
-        return Transaction(self, timeout, locks=self._locks_of_transaction(locks), wait=wait)
+        return Transaction(self, timeout, locks=self._make_transaction_locks(locks), wait=wait)
 
     def snapshot(self, *, timeout: float = TIMEOUT_S, **connections: Any) -> Snapshot:
         """Return a context manager for a consistent read across several databases.
@@ -690,10 +690,10 @@ class Client(Admin):
 
     def _services(self) -> ClientServices:
         requests = self._requests
-        decide = deciding(self, _DECIDE, requests)
+        decide = bind_decide(self, _ORIGINAL_DECIDE, requests)
         return ClientServices(
             self._settings, requests, decide, self._side_channel, self._events, requests.complete_later
         )
 
 
-_DECIDE: Final = Client.decide
+_ORIGINAL_DECIDE: Final = Client.decide

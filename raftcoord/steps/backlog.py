@@ -18,11 +18,11 @@ from raftcoord.steps.jobs import DueRows, Function, Jobs
 from raftcoord.steps.states import Job, JobState, Stage
 
 _SWEEP_ROWS: Final = 2_000
-_SWEEP_PAGE_S: Final = 0.1
+_SWEEP_PAGE_DELAY_S: Final = 0.1
 """The delay between two pages of a sweep (s)."""
-_SWEEP_REST_S: Final = 1.0
+_SWEEP_INTERVAL_S_MIN: Final = 1.0
 """The minimum delay between sweeps (s)."""
-_CHOICE_ROWS: Final = 32
+_EXTRA_CANDIDATE_ROWS: Final = 32
 """The number of extra candidate rows to choose from at random, so that workers rarely try to lease the same row."""
 
 
@@ -70,13 +70,13 @@ class Backlog:
 
     def probes(self, now_ms: int) -> list[str]:
         """Return cheap queries, at least one of which returns a row if any job is due."""
-        return [self.jobs.table.first_due(self.jobs.due_between(state, 0, now_ms)) for state in self._states]
+        return [self.jobs.table.first_due(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states]
 
     def survey(self, now_ms: int) -> None:
         """Look for rows that have become due."""
         for state in self._states:
             found = self.jobs.count_due(state, 0, now_ms, limits.JOB_PAGE_ROWS, newest=True)
-            if self._note(state, found, now_ms) < limits.JOB_PAGE_ROWS:
+            if self._update_spans(state, found, now_ms) < limits.JOB_PAGE_ROWS:
                 self._sweeps.pop(state, None)
             elif state not in self._sweeps:
                 self._sweeps[state] = _Sweep(monotonic(), monotonic())
@@ -86,18 +86,18 @@ class Backlog:
         for state, sweep in self._sweeps.items():
             if monotonic() < sweep.next_at:
                 continue
-            sweep.next_at = monotonic() + _SWEEP_PAGE_S
+            sweep.next_at = monotonic() + _SWEEP_PAGE_DELAY_S
             found = self.jobs.count_due(state, sweep.from_ms, now_ms, _SWEEP_ROWS)
-            if self._note(state, found, now_ms) < _SWEEP_ROWS:
-                sweep.began_at = sweep.next_at = monotonic() + max(_SWEEP_REST_S, monotonic() - sweep.began_at)
+            if self._update_spans(state, found, now_ms) < _SWEEP_ROWS:
+                sweep.began_at = sweep.next_at = monotonic() + max(_SWEEP_INTERVAL_S_MIN, monotonic() - sweep.began_at)
                 sweep.from_ms = 0
             elif (last_ms := max(each.last_ms for each in found)) > sweep.from_ms:
                 sweep.from_ms = last_ms
             else:  # more than a page of rows share one due_ms, as after `raftcoord job retry --all`
-                count = self._note(state, self.jobs.count_due(state, last_ms, last_ms, None), now_ms)
-                sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_S * count / _SWEEP_ROWS
+                count = self._update_spans(state, self.jobs.count_due(state, last_ms, last_ms, None), now_ms)
+                sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_DELAY_S * count / _SWEEP_ROWS
 
-    def _note(self, state: JobState, found: list[DueRows], now_ms: int) -> int:
+    def _update_spans(self, state: JobState, found: list[DueRows], now_ms: int) -> int:
         """Merge ``found`` into the spans, and return its total row count."""
         for name, source, stage, first_ms, last_ms, _ in found:
             if self._can_run(name, source):
@@ -105,7 +105,10 @@ class Backlog:
                 span.first_ms, span.last_ms = min(span.first_ms, first_ms), max(span.last_ms, last_ms)
                 span.sources.add(source)
             elif first_ms <= (late_ms := min(last_ms, now_ms - limits.JOB_UNSERVED_MS)):
-                due = f"{self.jobs.due_between(state, first_ms, late_ms)} AND {self.jobs.of_function(name, source)}"
+                due = (
+                    f"{self.jobs.where_due_between(state, first_ms, late_ms)} "
+                    f"AND {self.jobs.where_function(name, source)}"
+                )
                 self.unserved[name, source] = due
         return sum(each.rows for each in found)
 
@@ -114,23 +117,23 @@ class Backlog:
         condition = self._remove(span)
         receive(leased := self.jobs.lease_oldest(condition, count))
         if len(leased) >= count and (following := self.jobs.oldest(condition, 1)):
-            self._keep(span, following[0].due_ms)
+            self._restore_span(span, following[0].due_ms)
         return bool(leased)
 
     def choose(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
         """Return a random sample of the oldest rows in ``span``, without loading their values or leasing them."""
-        rows = self.jobs.oldest(self._remove(span), count + _CHOICE_ROWS)
+        rows = self.jobs.oldest(self._remove(span), count + _EXTRA_CANDIDATE_ROWS)
         new = [job for job in rows if not is_known(job)]
-        if len(new) > count or len(rows) == count + _CHOICE_ROWS:
-            self._keep(span, new[0].due_ms if new else max(rows[-1].due_ms, span.first_ms + 1))
+        if len(new) > count or len(rows) == count + _EXTRA_CANDIDATE_ROWS:
+            self._restore_span(span, new[0].due_ms if new else max(rows[-1].due_ms, span.first_ms + 1))
         return random.sample(new, min(count, len(new)))
 
     def _remove(self, span: Span) -> str:
         """Remove ``span`` and return its SQL condition. If the fetch fails, a later survey finds the rows again."""
         del self._spans[span.state, span.name, span.stage]
-        due = self.jobs.due_between(span.state, span.first_ms, span.last_ms)
-        return f"{due} AND {self.jobs.of_function(span.name, *span.sources)} AND {span.stage.condition}"
+        due = self.jobs.where_due_between(span.state, span.first_ms, span.last_ms)
+        return f"{due} AND {self.jobs.where_function(span.name, *span.sources)} AND {span.stage.condition}"
 
-    def _keep(self, span: Span, first_ms: int) -> None:
+    def _restore_span(self, span: Span, first_ms: int) -> None:
         span.first_ms = first_ms
         self._spans[span.state, span.name, span.stage] = span

@@ -29,7 +29,7 @@ from uuid import UUID
 
 from raftcoord._internal.user_code import name_of
 from raftcoord.api import modules
-from raftcoord.api.subclasses import attributes_of, base_of, content_of
+from raftcoord.api.subclasses import find_builtin_base, get_attributes, get_content
 from raftcoord.errors import LocalProtocolError
 
 if TYPE_CHECKING:
@@ -47,8 +47,8 @@ _DEPTH_MAX: Final = 6
 _HELPER_DEPTH_MAX: Final = 2
 _VALUES_MAX: Final = 2_000
 """A captured object can refer to the whole application. Only the nearest values are read."""
-_USED_MAX: Final = 16
-_CREDENTIAL: Final = re.compile(
+_USED_VALUES_MAX: Final = 16
+_CREDENTIAL_PATTERN: Final = re.compile(
     r"(api|access|private|signing|\b)_?keys?\b|secret|token|passw|credential", re.IGNORECASE
 )
 """The names of values that a deploy may rotate."""
@@ -56,7 +56,7 @@ _COOKIE_SECRET: Final = "SECRET_KEY"
 """Flask signs cookies with this setting. Any other secret may select an account at a provider."""
 
 
-class Decorated:
+class DecoratedFunction:
     """A step or task. If a function captures one, only its ``function`` is compared."""
 
     function: Callable[..., Any]
@@ -76,10 +76,13 @@ class Captures:
 
     def add(self, function: Callable[..., Any], role: str = "") -> None:
         """Record a function's captured values. ``role`` is "undo", "lookup", or "" for the main function."""
-        used = {name: each if _CREDENTIAL.search(name) else _frozen(each) for name, each in _used(function).items()}
-        self._read(function, role, _parts(function), used)
+        used = {
+            name: each if _CREDENTIAL_PATTERN.search(name) else _freeze(each)
+            for name, each in _get_captured_values(function).items()
+        }
+        self._read(function, role, _get_referents(function), used)
         if type(inner := _python_function(function)) is FunctionType:
-            assigned = _parts(inner)
+            assigned = _get_referents(inner)
             for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
                 if name not in assigned:
                     self._unassigned[role, name] = cell, function
@@ -97,7 +100,7 @@ class Captures:
             has_read = True
         return has_read
 
-    def added_to(self, source: Source) -> Source:
+    def extend_source(self, source: Source) -> Source:
         captured = _hash(sorted(self._hashes), 8) if self._hashes else ""
         return source._replace(
             captured=captured, used=self._used.copy() or None, measures=sorted(self._measures) or None
@@ -109,22 +112,24 @@ class Captures:
             return False
         # The current settings are compared too, because an account can be configured after the decorator has run.
         ours, theirs = ([{**config, _COOKIE_SECRET: None} for config in each._flask_configs] for each in (self, other))
-        return ours == theirs and list(map(_additions, self._flask_apps)) == list(map(_additions, other._flask_apps))
+        return ours == theirs and list(map(_get_flask_extras, self._flask_apps)) == list(
+            map(_get_flask_extras, other._flask_apps)
+        )
 
     def _read(self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]) -> None:
         visited: dict[str, Any] = {}
-        named = {} if role else dict(_plain_values(used, _words_of(function), visited))
-        for path, text in _plain_values(used, _words_with_helpers(function), visited, with_properties=True):
-            if not _CREDENTIAL.search(path.rpartition(".")[2]):
+        named = {} if role else dict(_iter_plain_values(used, _get_symbols(function), visited))
+        for path, text in _iter_plain_values(used, _get_symbols_with_helpers(function), visited, with_properties=True):
+            if not _CREDENTIAL_PATTERN.search(path.rpartition(".")[2]):
                 named.setdefault(path, text)
-        nearest = list(islice(named.items(), _USED_MAX))
+        nearest = list(islice(named.items(), _USED_VALUES_MAX))
         for path, text in nearest:
             short = _hash(text, 3)
             name = path if self._used.get(path, short) == short else f"{role}.{path}"
             self._used[name] = short
-            if _is_measure(visited[path]):
+            if _is_float_or_time(visited[path]):
                 self._measures.add(name)
-        reachable = list(_plain_values(parts, None, visited))
+        reachable = list(_iter_plain_values(parts, None, visited))
         config_class = getattr(sys.modules.get("flask"), "Config", ())
         configs = {path: each for path, each in visited.items() if issubclass(type(each), config_class)}
         secrets = {f"{path}.{_COOKIE_SECRET}" for path in configs}
@@ -139,12 +144,14 @@ class Captures:
         self._hashes.update([_hash(sorted(each), 8) for each in by_variable.values()])
 
 
-def _additions(app: Any) -> list[tuple[str, str]]:
+def _get_flask_extras(app: Any) -> list[tuple[str, str]]:
     """Return the current plain values in a Flask application's extensions, and in the attributes that the program has
     set.
     """
     standard, visited = _flask_attributes(), dict[str, Any]()
-    values = list(_plain_values({at: each for at, each in _parts(app).items() if at not in standard}, None, visited))
+    values = list(
+        _iter_plain_values({at: each for at, each in _get_referents(app).items() if at not in standard}, None, visited)
+    )
     cycles = tuple(f"{path}." for path, each in visited.items() if each is app or each is app.config)
     return [each for each in values if not each[0].startswith(cycles)]
 
@@ -164,7 +171,7 @@ def check_schedulable(function: _Registered) -> None:
     read_assigned(function)
     kept = function._definitions.get((function._identity.module, function._identity.captured))
     if kept is None:  # newer definitions have displaced it
-        keep(function)
+        register_definition(function)
     elif kept is not function and not all(map(_are_interchangeable, function._callables(), kept._callables())):
         raise LocalProtocolError(
             f"the {function._KIND} {function.name} at {location(function.function)} was defined again, and the new "
@@ -177,7 +184,7 @@ def check_schedulable(function: _Registered) -> None:
 def update(function: _Registered) -> None:
     """Register ``function`` again after its captured values were extended."""
     definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
-    function._identity = function._captures.added_to(function._identity)
+    function._identity = function._captures.extend_source(function._identity)
     if function._identity.captured == earlier[1]:
         return
     if definitions.get(earlier) is function:
@@ -186,12 +193,12 @@ def update(function: _Registered) -> None:
             definitions[earlier] = replaced
         else:
             definitions.pop(earlier, None)
-    keep(function)
+    register_definition(function)
 
 
-def source_of(function: _Registered) -> Source:
+def build_source(function: _Registered) -> Source:
     """Return the source for a new job, which records whether the name has other definitions."""
-    own, others = function._identity, _others(function)
+    own, others = function._identity, _find_other_definitions(function)
     return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
 
 
@@ -201,7 +208,7 @@ def read_assigned(function: _Registered) -> None:
             update(each)
 
 
-def keep(new: _Registered) -> None:
+def register_definition(new: _Registered) -> None:
     definitions, key = new._definitions, (new._identity.module, new._identity.captured)
     new._replaced = replaced = definitions.get(key)
     if replaced is not None:
@@ -217,7 +224,7 @@ def choose(name: str, job: Source | None, newest: _F) -> _F | str:
     definitions = {each._identity.captured: each for each in newest._definitions.copy().values()}
     if job and job.captured in definitions:
         return definitions[job.captured]
-    is_sole = not _others(newest)
+    is_sole = not _find_other_definitions(newest)
     if is_sole and job is None:
         return newest
     changed = job.changed_in(newest._identity) if job else []
@@ -248,7 +255,7 @@ def choose(name: str, job: Source | None, newest: _F) -> _F | str:
     )
 
 
-def _others(function: _Registered) -> list[Source]:
+def _find_other_definitions(function: _Registered) -> list[Source]:
     """Return the other definitions of the name that may belong to another account."""
     own = function._identity
     return [
@@ -264,7 +271,7 @@ def _warn_if_unnamed(function: _Registered) -> None:
     if own.is_named or key in _warned:
         return
     names = [each for each in own.used or () if each not in (own.measures or ())]
-    if names or _others(function):
+    if names or _find_other_definitions(function):
         _warned.add(key)
         _log.warning(
             "the %s %s at %s has captured values%s. Its pending jobs will not run in a process where these values "
@@ -287,12 +294,12 @@ def location(function: Callable[..., Any]) -> str:
 
 def code_hash(function: Callable[..., Any]) -> str:
     """Return a hash of the names and constants in the code of ``function``."""
-    return _hash(sorted(map(repr, _words_of(function))), 4)
+    return _hash(sorted(map(repr, _get_symbols(function))), 4)
 
 
-def used_hash(function: Callable[..., Any]) -> str:
+def hash_used_values(function: Callable[..., Any]) -> str:
     """Return a hash of the captured values that ``function`` refers to by name."""
-    return _hash(sorted(_plain_values(_used(function), _words_of(function))), 4)
+    return _hash(sorted(_iter_plain_values(_get_captured_values(function), _get_symbols(function))), 4)
 
 
 def wrapped_names(function: Any, depth: int = 0) -> set[str]:
@@ -303,10 +310,10 @@ def wrapped_names(function: Any, depth: int = 0) -> set[str]:
         return set()
     if "<locals>" not in function.__qualname__:
         return {function.__qualname__}
-    return {name for each in _parts(function).values() for name in wrapped_names(each, depth + 1)}
+    return {name for each in _get_referents(function).values() for name in wrapped_names(each, depth + 1)}
 
 
-def innermost(function: Any) -> Any:
+def unwrap_callable(function: Any) -> Any:
     """Return the function inside any partials, or the class of a callable object."""
     while isinstance(function, partial):
         function = function.func
@@ -317,7 +324,7 @@ def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
     """Return whether two functions have the same code, and have captured the same objects or equal plain values."""
     if one is other:
         return True
-    if depth == 0 and _globals_of(one) is not _globals_of(other):  # the module was imported twice
+    if depth == 0 and _get_globals(one) is not _get_globals(other):  # the module was imported twice
         return True
     kind = type(one)
     if kind is not type(other) or issubclass(kind, type):
@@ -328,11 +335,11 @@ def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
         return False
     if depth == _DEPTH_MAX or not (_is_frozen(kind) or kind in (FunctionType, MethodType, partial, tuple)):
         return False
-    ours, theirs = _parts(one), _parts(other)
+    ours, theirs = _get_referents(one), _get_referents(other)
     return ours.keys() == theirs.keys() and all(_are_interchangeable(ours[at], theirs[at], depth + 1) for at in ours)
 
 
-def _is_measure(value: Any) -> bool:
+def _is_float_or_time(value: Any) -> bool:
     """Return whether a plain value consists of floats, times or durations, which do not identify an account."""
     kinds = list(map(type, value)) if type(value) in (tuple, frozenset) and value else [type(value)]
     return all(issubclass(each, float | date | timedelta) and not issubclass(each, Enum) for each in kinds)
@@ -342,7 +349,7 @@ def _is_frozen(kind: type) -> bool:
     return getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
 
 
-def _frozen(value: Any) -> Any:
+def _freeze(value: Any) -> Any:
     """Convert a small list or set to its immutable form, so that it can count as a plain value."""
     if type(value) in (list, set) and len(value) <= _VALUES_MAX:
         return tuple(value) if type(value) is list else frozenset(value)
@@ -350,42 +357,44 @@ def _frozen(value: Any) -> Any:
 
 
 def _python_function(function: Any) -> Any:
-    inner = innermost(function)
+    inner = unwrap_callable(function)
     return inspect.unwrap(inner.__call__ if isinstance(inner, type) else inner)
 
 
-def _code_of(function: Any) -> CodeType | None:
+def _get_code(function: Any) -> CodeType | None:
     return getattr(_python_function(function), "__code__", None)
 
 
-def _globals_of(function: Any) -> object:
+def _get_globals(function: Any) -> object:
     return getattr(_python_function(function), "__globals__", None)
 
 
-def _words_of(function: Any) -> set[object]:
-    code = _code_of(function)
-    return set(_words(code)) - {innermost(function).__doc__} if code else set()
+def _get_symbols(function: Any) -> set[object]:
+    code = _get_code(function)
+    return set(_iter_symbols(code)) - {unwrap_callable(function).__doc__} if code else set()
 
 
-def _words_with_helpers(function: Any) -> set[object]:
+def _get_symbols_with_helpers(function: Any) -> set[object]:
     """Return the names and constants in ``function`` and in the application helpers to which it may pass objects."""
     words: set[object] = set()
-    level = {_python_function(function)} if _code_of(function) else set()
-    package = str(getattr(innermost(function), "__module__", ""))
+    level = {_python_function(function)} if _get_code(function) else set()
+    package = str(getattr(unwrap_callable(function), "__module__", ""))
     for _ in range(_HELPER_DEPTH_MAX + 1):
         found: list[Any] = []
         for each in level:
-            words |= (own := _words_of(each))
+            words |= (own := _get_symbols(each))
             names = [word for word in own if type(word) is str]
-            near = [*map(getattr(each, "__globals__", {}).get, names), *_parts(each).values()]
+            near = [*map(getattr(each, "__globals__", {}).get, names), *_get_referents(each).values()]
             found += near
             found += [modules.namespace(one).get(name) for one in near if type(one) is ModuleType for name in names]
         helpers = {each for each in found if type(each) is FunctionType}
-        level = {inspect.unwrap(each) for each in helpers if modules.is_of_application(str(each.__module__), package)}
+        level = {
+            inspect.unwrap(each) for each in helpers if modules.is_application_module(str(each.__module__), package)
+        }
     return words
 
 
-def _words_with_properties(kind: type, words: set[object]) -> set[object]:
+def _add_property_symbols(kind: type, words: set[object]) -> set[object]:
     """Extend ``words`` with the names and constants in the referenced properties.
 
     Methods are included only for frozen classes, because other methods may use mutable state.
@@ -393,39 +402,43 @@ def _words_with_properties(kind: type, words: set[object]) -> set[object]:
     for _ in range(_HELPER_DEPTH_MAX):
         for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
             if type(member) in (property, cached_property):
-                words = words | _words_of(member.fget if type(member) is property else member.func)
+                words = words | _get_symbols(member.fget if type(member) is property else member.func)
             elif type(member) is FunctionType and _is_frozen(kind):
-                words = words | _words_of(member)
+                words = words | _get_symbols(member)
     return words
 
 
-def _words(code: CodeType) -> Iterator[object]:
+def _iter_symbols(code: CodeType) -> Iterator[object]:
     """Yield the names and constants in ``code``. Unlike bytecode, they are stable across Python versions."""
     yield from code.co_names
     for each in code.co_consts:
         if isinstance(each, CodeType):
-            yield from _words(each)
+            yield from _iter_symbols(each)
         elif each is not None and not isinstance(each, frozenset | slice):  # these have no stable text, or no hash
             yield each
 
 
-def _used(function: Any) -> dict[str, Any]:
+def _get_captured_values(function: Any) -> dict[str, Any]:
     """Return the values that a factory gave to ``function``.
 
     Settings of decorators and defaults of top-level functions are left out, because deploys change them.
     """
     if isinstance(function, partial):
-        return _used(function.func) | {str(at): each for at, each in enumerate(function.args)} | function.keywords
+        return (
+            _get_captured_values(function.func)
+            | {str(at): each for at, each in enumerate(function.args)}
+            | function.keywords
+        )
     if isinstance(function, MethodType):
-        return _used(function.__func__) | {"self": function.__self__}
+        return _get_captured_values(function.__func__) | {"self": function.__self__}
     if hasattr(function, "__wrapped__"):
-        return _used(function.__wrapped__)
+        return _get_captured_values(function.__wrapped__)
     if isinstance(function, FunctionType):
-        return _parts(function) if "<locals>" in function.__code__.co_qualname else {}
+        return _get_referents(function) if "<locals>" in function.__code__.co_qualname else {}
     return {"self": function}
 
 
-def _parts(value: Any) -> dict[str, Any]:
+def _get_referents(value: Any) -> dict[str, Any]:
     """Return the values that ``value`` refers to. ``isinstance`` and ``getattr`` would load a lazy proxy, so avoid
     them.
     """
@@ -442,27 +455,27 @@ def _parts(value: Any) -> dict[str, Any]:
         return {"self": value.__self__, "function": value.__func__}
     if issubclass(kind, partial):
         return {"<function>": value.func, "<args>": value.args, **value.keywords}
-    if issubclass(kind, Decorated):
+    if issubclass(kind, DecoratedFunction):
         return {"function": value.function}
     if kind in (set, frozenset) and len(value) <= _VALUES_MAX:
         return {"<items>": frozenset(map(_item_text, list(value)))}
     if issubclass(kind, dict):
         items = list(islice(dict.items(value), _VALUES_MAX))
         return {key if type(key) is str else str(_plain_text(key)): each for key, each in items}
-    if issubclass(kind, list | tuple) and base_of(kind):
+    if issubclass(kind, list | tuple) and find_builtin_base(kind):
         names = getattr(kind, "_fields", map(str, range(_VALUES_MAX)))
-        return dict(zip(names, content_of(value), strict=False))
-    return {} if issubclass(kind, Logger) else attributes_of(value)
+        return dict(zip(names, get_content(value), strict=False))
+    return {} if issubclass(kind, Logger) else get_attributes(value)
 
 
 def _item_text(item: Any) -> str:
     """Return a stable string for a set item, which has no position to use as its path."""
     if (text := _plain_text(item)) is not None:
         return text
-    return repr([_plain_text(each) for each in _parts(item).values()])
+    return repr([_plain_text(each) for each in _get_referents(item).values()])
 
 
-def _plain_values(
+def _iter_plain_values(
     roots: dict[str, Any],
     words: set[object] | None,
     visited: dict[str, Any] | None = None,
@@ -483,14 +496,14 @@ def _plain_values(
         if (text := _plain_text(value)) is not None:
             yield path, text
             if words is None and issubclass(type(value), type):  # not a used value, because a class can move
-                yield path, modules.importable(str(value.__module__))
+                yield path, modules.get_import_name(str(value.__module__))
         elif id(value) not in seen:
             seen[id(value)] = value
             if words is None:
                 yield path, (value if type(value) is FunctionType else type(value)).__qualname__
             if depth < _DEPTH_MAX and room:
-                names = _words_with_properties(type(value), words) if words and with_properties else words
-                parts = [each for each in _parts(value).items() if names is None or each[0] in names][:room]
+                names = _add_property_symbols(type(value), words) if words and with_properties else words
+                parts = [each for each in _get_referents(value).items() if names is None or each[0] in names][:room]
                 room -= len(parts)
                 queue.extend((f"{path}.{name}", each, depth + 1) for name, each in parts)
 
@@ -502,8 +515,8 @@ def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
         return str(value)
     if issubclass(kind, Enum):
         return f"{kind.__name__}.{value.name}"
-    if issubclass(kind, str | bytes | int | float | Decimal) and base_of(kind):
-        return hex(value) if issubclass(kind, int) else repr(content_of(value))
+    if issubclass(kind, str | bytes | int | float | Decimal) and find_builtin_base(kind):
+        return hex(value) if issubclass(kind, int) else repr(get_content(value))
     if issubclass(kind, type):
         return str(value.__qualname__)
     if issubclass(kind, ModuleType):

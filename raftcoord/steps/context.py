@@ -13,7 +13,7 @@ from raftcoord.steps import values
 
 _T = TypeVar("_T")
 
-_SYNCHRONOUS: Final = "pass plain functions to job_context"
+_SYNC_ONLY_ADVICE: Final = "pass plain functions to job_context"
 
 
 class _Hook(NamedTuple):
@@ -58,7 +58,9 @@ def has_required_hook() -> bool:
 
 def saved() -> str | None:
     """Serialize the current context values. Return None if there are none."""
-    found = [(name, hook.is_required, call_blocking(hook.save, advice=_SYNCHRONOUS)) for name, hook in HOOKS.items()]
+    found = [
+        (name, hook.is_required, call_blocking(hook.save, advice=_SYNC_ONLY_ADVICE)) for name, hook in HOOKS.items()
+    ]
     present = [each for each in found if each[2] is not None]
     return values.dump(present, "the job context", limits.STEP_VALUE_BYTES_MAX) if present else None
 
@@ -75,7 +77,7 @@ def restoring(stored: str | None) -> Iterator[None]:
     with ExitStack() as stack:
         for name, is_required, value in values.load(stored) if stored else ():
             if name in HOOKS:
-                stack.enter_context(call_blocking(HOOKS[name].restore, value, advice=_SYNCHRONOUS))
+                stack.enter_context(call_blocking(HOOKS[name].restore, value, advice=_SYNC_ONLY_ADVICE))
             elif is_required:
                 raise LocalProtocolError(
                     f"the job needs the context {name!r}, which is not registered in this worker; import the module "

@@ -28,7 +28,7 @@ from raftcoord.steps.backlog import Backlog
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.scheduler import Kind, Lane, Scheduler
-from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, RequestId, Stage
 from raftcoord.steps.store import Store
 from raftcoord.steps.tries import Tries
@@ -36,15 +36,15 @@ from raftcoord.steps.undo import Undoer
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_AGAIN_S: Final = 0.2
+_RESELECT_DELAY_S: Final = 0.2
 """The minimum delay before a row that is still due is selected again (s)."""
 _DELAY_MS_MAX: Final = 60_000
 """The longest that a function's backoff may delay a retry, since only some of its jobs may be failing (ms)."""
-_RECORD_S: Final = 0.05
+_RECORD_INTERVAL_S: Final = 0.05
 """How long a busy worker collects finished tasks for one statement (s)."""
-_GRACE_SHARE: Final = 0.1
+_LEASE_GRACE_FRACTION: Final = 0.1
 """The fraction of the lease duration that an owner gets to renew an expired lease once the table is writable."""
-_STOPPED: Final = "its worker was stopped during a try"
+_WORKER_STOPPED_MESSAGE: Final = "its worker was stopped during a try"
 
 
 class Dispatcher(Tries):
@@ -56,7 +56,7 @@ class Dispatcher(Tries):
     def __init__(
         self,
         store: Store,
-        siblings: Siblings,
+        siblings: SiblingDatabases,
         around: Callable[[], AbstractContextManager[None]],
         scheduler: Scheduler,
     ) -> None:
@@ -90,7 +90,7 @@ class Dispatcher(Tries):
         """Whether jobs are running, or were found and have not started."""
         return self.is_busy or any(each.is_long or each.spans for each in self.backlogs.values())
 
-    def finds_nothing(self) -> bool:
+    def probe_idle(self) -> bool:
         """Return True if a single query shows that no job is due and no claim needs processing."""
         store = self._store
         if self.has_work or store.file is not None or monotonic() < self._probe_at:
@@ -116,12 +116,14 @@ class Dispatcher(Tries):
             lane = self._scheduler.lane(kind, span.name)
             lane.is_suspect |= span.stage is Stage.EXPIRED
             can_pause = span.stage is Stage.REPEAT and span.first_ms > store.now_ms() - _DELAY_MS_MAX
-            if not (count := self._scheduler.wanted(lane, can_pause=can_pause)):
+            if not (count := self._scheduler.count_jobs_to_fetch(lane, can_pause=can_pause)):
                 continue
             if kind == "task" and span.stage is not Stage.EXPIRED:
                 has_more |= backlog.lease(span, count, partial(self._add_leased, lane))
             else:
-                chosen = {_unit(job): job for job in backlog.choose(span, count, partial(self._is_known, kind))}
+                chosen = {
+                    _get_work_unit(job): job for job in backlog.choose(span, count, partial(self._is_known, kind))
+                }
                 self._chosen.update(dict.fromkeys(chosen, math.inf))
                 self._scheduler.add(lane, list(chosen.values()))
                 has_more |= bool(chosen)
@@ -134,7 +136,7 @@ class Dispatcher(Tries):
         self._scheduler.add(lane, jobs)
 
     def _is_known(self, kind: Kind, job: Job) -> bool:
-        return job.id in self._leased[kind] or _unit(job) in self._chosen
+        return job.id in self._leased[kind] or _get_work_unit(job) in self._chosen
 
     def record(self, *, is_last: bool = False) -> None:
         """Record the completed tasks, and release the jobs that no thread has started in time."""
@@ -143,7 +145,7 @@ class Dispatcher(Tries):
             if leased.get(job.id) is job:
                 self._unstarted.append(job)
             else:
-                self._chosen.pop(_unit(job), None)
+                self._chosen.pop(_get_work_unit(job), None)
         for unit in [unit for unit, again_at in self._chosen.copy().items() if again_at <= now]:
             del self._chosen[unit]
         if self._done and (is_last or now >= self._record_at or len(self._done) >= limits.JOB_PAGE_ROWS):
@@ -151,7 +153,7 @@ class Dispatcher(Tries):
             self._store.tasks.finish(ids, JobState.DONE)
             for _ in ids:
                 leased.pop(self._done.popleft(), None)
-            self._record_at = now + _RECORD_S
+            self._record_at = now + _RECORD_INTERVAL_S
         if self._unstarted:
             self._store.tasks.give_back(self._unstarted)
             while self._unstarted:
@@ -167,7 +169,7 @@ class Dispatcher(Tries):
         The jobs may run until the process exits, so their rows are not due before the leases would have expired.
         """
         jobs, running = self.backlogs[kind].jobs, list(self._leased[kind].copy().values())
-        if running and jobs.end_leases(running, last_error=_STOPPED):
+        if running and jobs.end_leases(running, last_error=_WORKER_STOPPED_MESSAGE):
             for name in {job.name for job in running}:
                 _log.warning("the worker stopped while the %s %s was running; it will be retried", jobs.noun, name)
 
@@ -195,7 +197,7 @@ class Dispatcher(Tries):
         except BaseException:  # such as SystemExit from an undo
             _log.exception("a job failed and will be retried")
         if not is_leased:
-            self._chosen[_unit(job)] = monotonic() + _AGAIN_S
+            self._chosen[_get_work_unit(job)] = monotonic() + _RESELECT_DELAY_S
         elif not is_done:
             self._forget(kind, job)
 
@@ -210,7 +212,9 @@ class Dispatcher(Tries):
 
         def call_with_lease(leased: Job) -> bool:
             self._leased[kind][job.id] = leased
-            self._chosen[_unit(job)] = monotonic() + _AGAIN_S  # if it hangs, the other steps need another thread
+            self._chosen[_get_work_unit(job)] = (
+                monotonic() + _RESELECT_DELAY_S
+            )  # if it hangs, the other steps need another thread
             try:
                 has_worked = call(leased)
             finally:
@@ -218,25 +222,25 @@ class Dispatcher(Tries):
             self._scheduler.lane(kind, job.name).record(has_failed=not has_worked)
             return has_worked
 
-        if jobs.deaths_of(job) and not self._stays_expired(kind, job):
+        if jobs.count_expired_leases(job) and not self._confirm_lease_expired(kind, job):
             return
-        is_last_try = jobs.deaths_of(job) == limits.JOB_DEATHS_MAX - 1
-        with self._scheduler.alone() if is_last_try else nullcontext(True) as may_run:
+        is_last_try = jobs.count_expired_leases(job) == limits.JOB_DEATHS_MAX - 1
+        with self._scheduler.run_isolated() if is_last_try else nullcontext(True) as may_run:
             if may_run:
                 super().run(jobs, job, call_with_lease)
 
-    def _stays_expired(self, kind: Kind, job: Job) -> bool:
+    def _confirm_lease_expired(self, kind: Kind, job: Job) -> bool:
         """Wait until the owner could have renewed an expired lease. Returns whether this worker may take it."""
-        jobs, grace_ms = self.backlogs[kind].jobs, limits.JOB_LEASE_MS * _GRACE_SHARE
+        jobs, grace_ms = self.backlogs[kind].jobs, limits.JOB_LEASE_MS * _LEASE_GRACE_FRACTION
         if self._writable_ms[kind] < job.due_ms:  # one wait serves all leases of a dead worker
             jobs.touch(job)
             self._writable_ms[kind] = self._store.now_ms()
         passed_ms = max(0, self._store.now_ms() - self._writable_ms[kind])
         sleep(max(0, grace_ms - passed_ms) / 1000)
-        is_expired = f"{jobs.unchanged(job)} AND due_ms <= {job.due_ms}"
+        is_expired = f"{jobs.where_unchanged(job)} AND due_ms <= {job.due_ms}"
         return monotonic() < self._scheduler.stop_at and bool(jobs.columns("1", is_expired))
 
 
-def _unit(job: Job) -> RequestId | str:
+def _get_work_unit(job: Job) -> RequestId | str:
     """Return the unit of work that contains ``job``: a task id, or the request that owns a step."""
     return job.id if job.state is JobState.WAITING else job.request

@@ -6,8 +6,8 @@ from typing import Final
 
 from raftcoord._internal.env import monotonic
 
-_CALLS: Final = 8
-_KEPT_S: Final = 30.0
+_SAMPLES_MAX: Final = 8
+_SAMPLE_TTL_S: Final = 30.0
 """How long a measurement is kept (s). It must expire, because a skipped step produces no new measurements."""
 
 
@@ -18,9 +18,9 @@ class StepDurations:
         self._calls: dict[object, list[tuple[float, float]]] = {}
 
     def record(self, step: object, seconds: float) -> None:
-        self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_CALLS:]
+        self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_SAMPLES_MAX:]
 
-    def least_s(self, step: object) -> float:
+    def min_duration_s(self, step: object) -> float:
         """Return the shortest recent duration, or 0. The minimum is used because durations vary by argument."""
-        oldest = monotonic() - _KEPT_S
+        oldest = monotonic() - _SAMPLE_TTL_S
         return min([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])

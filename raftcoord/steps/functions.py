@@ -15,7 +15,7 @@ from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
-from raftcoord.steps.captures import Captures, Decorated, check_schedulable, source_of, update
+from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, update
 from raftcoord.steps.identity import Source
 from raftcoord.steps.registry import Registry
 
@@ -26,7 +26,9 @@ _R = TypeVar("_R")
 _NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
 _FORMER_NAME: Final = re.compile(r"\w[\w.-]*")
 _KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
-_LOST_RESPONSE: Final = re.compile(r"(?<!Connect)(?<!Pool)Timeout|Connection(?!Refused)|^(URL|Read|Network)Error$")
+_LOST_RESPONSE_PATTERN: Final = re.compile(
+    r"(?<!Connect)(?<!Pool)Timeout|Connection(?!Refused)|^(URL|Read|Network)Error$"
+)
 """Matches errors that suggest a lost response. HTTP libraries share no base class, and urllib wraps them in URLError.
 """
 
@@ -41,7 +43,7 @@ TASKS: Final[Registry[Task[...]]] = Registry()
 """The registered functions, keyed by name."""
 
 
-class _Registered(Decorated):
+class _Registered(DecoratedFunction):
     """The base class of Step and Task."""
 
     _KIND: str
@@ -65,7 +67,7 @@ class _Registered(Decorated):
                 f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass a `name` argument of at most "
                 f"{limits.FUNCTION_NAME_LENGTH_MAX} letters, digits, '_', '.' or '-'"
             )
-        self._former_names: tuple[str, ...] = _one_or_many(former_names)
+        self._former_names: tuple[str, ...] = _as_tuple(former_names)
         for each in self._former_names:
             if not isinstance(each, str) or not _FORMER_NAME.fullmatch(each):
                 raise LocalProtocolError(
@@ -84,7 +86,9 @@ class _Registered(Decorated):
             ) from None
         self._captures = Captures()
         self._captures.add(function)
-        self._identity = self._captures.added_to(Source.of(function, is_named=name is not None, is_strict=is_strict))
+        self._identity = self._captures.extend_source(
+            Source.of(function, is_named=name is not None, is_strict=is_strict)
+        )
         self._replaced: Self | None = None
         """The earlier definition with equal captured values. It is restored if an undo or lookup here captures more.
         """
@@ -93,7 +97,7 @@ class _Registered(Decorated):
     @property
     def _source(self) -> str:
         """The text that a job stores to identify this function."""
-        return source_of(self).text
+        return build_source(self).text
 
     def _callables(self) -> tuple[object, ...]:
         return (self.function,)
@@ -109,7 +113,7 @@ class _Registered(Decorated):
             ) from None
         return list(bound.args[1:]), bound.kwargs
 
-    def _by_name(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    def _convert_to_keywords(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Convert the positional arguments from ``_bind`` to keyword arguments where possible."""
         parameters = [each for each in self._signature.parameters.values() if each.kind < each.VAR_POSITIONAL][1:]
         if len(args) > len(parameters):  # the function has *args
@@ -121,7 +125,7 @@ class _Registered(Decorated):
     def _dump_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
         check_schedulable(self)
         what = f"the arguments of {self._KIND} {self.name}"
-        return values.dump(self._by_name(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
+        return values.dump(self._convert_to_keywords(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
 
     def _load_arguments(self, text: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
         """Deserialize arguments and bind them to the current signature, by position if possible. Raises DoesNotFit."""
@@ -175,7 +179,7 @@ class Step(_Registered, Generic[_P, _R]):
             raise LocalProtocolError(f"key_lifetime must be a positive number of seconds, got {key_lifetime!r:.60}")
         self._key_lifetime_ms = math.ceil(min(key_lifetime, _KEY_LIFETIME_S_MAX) * 1000)
         self._is_strict = strict_order
-        self._refusals: tuple[type[Exception], ...] = (Refused, *map(_checked_refusal, _one_or_many(refused)))
+        self._refusals: tuple[type[Exception], ...] = (Refused, *map(_validate_refusal, _as_tuple(refused)))
         self._undo: Callable[..., Any] | None = None
         self._lookup: Callable[..., Any] | None = None
 
@@ -249,11 +253,11 @@ def _with_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> 
     return call
 
 
-def _one_or_many(given: Any) -> tuple[Any, ...]:
+def _as_tuple(given: Any) -> tuple[Any, ...]:
     return tuple(given) if isinstance(given, Iterable) and not isinstance(given, str) else (given,)
 
 
-def _checked_refusal(kind: object) -> type[Exception]:
+def _validate_refusal(kind: object) -> type[Exception]:
     if not (isinstance(kind, type) and issubclass(kind, Exception)):
         raise LocalProtocolError(f"the `refused` argument must contain only subclasses of Exception, got {kind!r:.60}")
     for unknown in (TimeoutError, ConnectionError):
@@ -270,7 +274,7 @@ def _checked_refusal(kind: object) -> type[Exception]:
 def _warn_of_timeouts(kind: type[Exception]) -> None:
     included = [kind]
     for each in included:
-        if issubclass(each, TimeoutError) or _LOST_RESPONSE.search(each.__name__):
+        if issubclass(each, TimeoutError) or _LOST_RESPONSE_PATTERN.search(each.__name__):
             _log.warning(
                 "refused=%s includes %s, which appears to cover timeouts or lost connections. The provider may have "
                 "processed such a request, but a refused step is not undone. List only exceptions that guarantee that "

@@ -18,8 +18,8 @@ from raftcoord.steps.states import UNFINISHED, Job, JobState, Value
 from raftcoord.steps.store import Store
 from raftcoord.types import TxId
 
-_NOT_COMMITTED: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHECK, JobState.NOT_CALLED)
-_STOPPED: Final = (JobState.HELD, JobState.GIVEN_UP)
+_UNCOMMITTED_STATES: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHECK, JobState.NOT_CALLED)
+_STOPPED_STATES: Final = (JobState.HELD, JobState.GIVEN_UP)
 """States that imply an abort only after a failed undo. A restored step may belong to a committed transaction."""
 
 KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
@@ -73,7 +73,9 @@ class RequestHistory(NamedTuple):
         An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
         """
         rows = [row for row in self.jobs if row.txid == attempt.txid]
-        is_undone = any(row.state in _NOT_COMMITTED or (row.state in _STOPPED and row.failures) for row in rows)
+        is_undone = any(
+            row.state in _UNCOMMITTED_STATES or (row.state in _STOPPED_STATES and row.failures) for row in rows
+        )
         if attempt.state == "unknown" and is_undone and all(row.state != JobState.OPEN for row in rows):
             return attempt._replace(state="failed", reason="its program ended before the commit")
         return attempt
@@ -87,7 +89,7 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
     """Return the rows of requests with this txid or key. Rows with the txid come first, then the newest."""
     wanted: list[dict[str, Value]] = [{"request_key": text}] if text and is_printable(text) else []
     with suppress(LocalProtocolError):  # it is not a txid
-        wanted += [request.columns() for request in store.requests_of(TxId.parse(text))]
+        wanted += [request.columns() for request in store.find_requests(TxId.parse(text))]
     rows = []
     for columns in wanted:
         key = str(columns["request_key"])
@@ -103,7 +105,7 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
     return sorted(rows, key=lambda row: (str(row.txid) != text, -row.txid.ms))[:ROWS_MAX]
 
 
-def _settled(store: Store, jobs: list[Job]) -> list[Job]:
+def _apply_committed_claims(store: Store, jobs: list[Job]) -> list[Job]:
     """Mark open steps with committed claims as committed, in case no worker has done so yet."""
     committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
@@ -115,7 +117,7 @@ def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistor
     rows = [
         row_of(store, jobs, job)
         for jobs in tables
-        for job in _settled(store, jobs.select(jobs.table.where(**columns), has_values=False))
+        for job in _apply_committed_claims(store, jobs.select(jobs.table.where(**columns), has_values=False))
         if jobs is store.steps or job.state is not JobState.NOT_CALLED  # skip rolled-back tasks
     ]
     states = {(row.scope, row.txid): ("unknown", "") for row in rows}

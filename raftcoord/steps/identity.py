@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
 
 from raftcoord.api import modules
-from raftcoord.steps.captures import code_hash, innermost
+from raftcoord.steps.captures import code_hash, unwrap_callable
 
 
 class Source(NamedTuple):
@@ -38,14 +38,14 @@ class Source(NamedTuple):
     @classmethod
     def of(cls, function: Callable[..., Any], *, is_named: bool, is_strict: bool) -> Self:
         """Build a Source without captured values. ``Captures`` adds those later."""
-        inner = innermost(function)
+        inner = unwrap_callable(function)
         module = str(getattr(inner, "__module__", ""))
         return cls(
-            module=modules.importable(module),
+            module=modules.get_import_name(module),
             function=inner.__qualname__,
             code=code_hash(function),
             is_named=is_named,
-            is_script=module in modules.MAIN,
+            is_script=module in modules.MAIN_MODULE_NAMES,
             is_strict=is_strict,
         )
 
@@ -77,11 +77,11 @@ class Source(NamedTuple):
                 return True
         if modules.is_loaded(self.module) and "." not in self.function:  # a factory may not have been called
             return True
-        if path := modules.path_of(self.module):
-            if current.module in modules.loaded_from(path):
+        if path := modules.find_module_path(self.module):
+            if current.module in modules.find_loaded_names(path):
                 return True
             return not any(modules.may_define(path, each) for each in {name, self.function.rpartition(".")[2]})
-        return self.code == current.code or modules.path_of(self.module.rpartition(".")[0]) is not None
+        return self.code == current.code or modules.find_module_path(self.module.rpartition(".")[0]) is not None
 
 
 _TYPES: Final = {name: type(each) for name, each in Source(used={}, measures=[])._asdict().items()}

@@ -18,7 +18,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.databases.programs import SqlProgram
-from raftcoord.steps.origin import ANY_ORIGIN, DUMPED, Origin
+from raftcoord.steps.origin import ANY_ORIGIN, DUMPED_MESSAGE, Origin
 from raftcoord.steps.pool import SessionPool
 from raftcoord.steps.states import (
     FINISHED,
@@ -45,10 +45,10 @@ _T = TypeVar("_T")
 Function = tuple[str, str | None]
 """The name and source of a job."""
 
-_DIED: Final = "its process ended or lost the database while the job was leased"
+_WORKER_DIED_MESSAGE: Final = "its process ended or lost the database while the job was leased"
 
 
-_GROUPS: Final = (
+_GROUP_BY_FUNCTION_SQL: Final = (
     "SELECT name, source, stage, MIN(due_ms), MAX(due_ms), COUNT(*) FROM ({}) AS page GROUP BY name, source, stage"
 )
 
@@ -92,7 +92,7 @@ class Jobs:
         """Return the matching jobs. If ``has_values`` is false, omit the arguments and the step-only fields."""
         columns = STEP_COLUMNS if self._is_step else TASK_COLUMNS
         columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
-        return _jobs(self._run(self.table.select, columns if has_values else WITHOUT_VALUES, condition))
+        return _rows_to_jobs(self._run(self.table.select, columns if has_values else WITHOUT_VALUES, condition))
 
     def columns(self, columns: str, condition: str) -> list[Any]:
         return self._run(self.table.select, columns, condition)
@@ -121,16 +121,16 @@ class Jobs:
     def get(self, job_id: str) -> Job | None:
         return next(iter(self.select(self.table.where(id=job_id))), None)
 
-    def unfinished_of(self, request: RequestId) -> list[Job]:
+    def list_unfinished(self, request: RequestId) -> list[Job]:
         """Return the unfinished and held rows of a request, oldest first."""
         rows = self.select(self.table.where(**request.columns(), state=PENDING))
         return sorted(rows, key=lambda job: (job.number, job.id))
 
-    def unchanged(self, job: Job) -> str:
+    def where_unchanged(self, job: Job) -> str:
         """Return a SQL condition that matches the row unless it has since been leased, taken over or finished."""
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
 
-    def untouched_since(self, ids: Collection[str], attempts: Collection[str]) -> str:
+    def where_owned_by(self, ids: Collection[str], attempts: Collection[str]) -> str:
         """Return a SQL condition that matches the steps in ``ids`` that ``attempts`` still own."""
         return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
 
@@ -139,13 +139,13 @@ class Jobs:
         self.apply(Transition.RESTART_GRACE, self.table.where(**step.request.columns()), due_ms=due_ms)
         self.apply(Transition.TAKE_OVER, self.table.where(id=step.id), owner=txid, txid=txid, settled_ms=settled_ms)
 
-    def why_copied(self, job: Job) -> str:
+    def get_copy_reason(self, job: Job) -> str:
         """Return the reason to hold a job that came from a dump or copy, or "". The job's values must be loaded."""
-        return DUMPED if job.is_dumped else self._origin.why_foreign(job.origin)
+        return DUMPED_MESSAGE if job.is_dumped else self._origin.get_hold_reason(job.origin)
 
     def admit(self, job: Job) -> bool:
         """Hold the row and return False if it came with a dump or copy."""
-        if reason := self.why_copied(job):
+        if reason := self.get_copy_reason(job):
             self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=ANY_ORIGIN)
             self.may_have_copies = True
         elif job.origin == ANY_ORIGIN and job.state is not JobState.OPEN:  # the release must not apply to the next copy
@@ -158,7 +158,7 @@ class Jobs:
             kind = "step" if self._is_step else "task"
             self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
-    def of_function(self, name: str, *sources: str | None) -> str:
+    def where_function(self, name: str, *sources: str | None) -> str:
         """Return a SQL condition that matches this function name and any of ``sources``."""
         listed = ", ".join(self.table.literal(each or "-") for each in sources)
         return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has("source")
@@ -167,7 +167,7 @@ class Jobs:
         """Return the functions of the rows that meet ``condition``."""
         return self.columns("DISTINCT name, source", condition)
 
-    def due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
+    def where_due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
         """Return a SQL condition for a range of the (state, due_ms) index."""
         return f"{self.table.where(state=state)} AND due_ms BETWEEN {first_ms} AND {last_ms}"
 
@@ -175,13 +175,15 @@ class Jobs:
         self, state: JobState, first_ms: int, last_ms: int, count: int | None, *, newest: bool = False
     ) -> list[DueRows]:
         """Group the oldest or newest ``count`` rows of a range by function and stage."""
-        columns, due = f"name, source, {STAGE} AS stage, due_ms", self.due_between(state, first_ms, last_ms)
-        rows: list[Any] = self._run(self.table.select_due, columns, due, count, newest=newest, around=_GROUPS)
+        columns, due = f"name, source, {STAGE} AS stage, due_ms", self.where_due_between(state, first_ms, last_ms)
+        rows: list[Any] = self._run(
+            self.table.select_due, columns, due, count, newest=newest, around=_GROUP_BY_FUNCTION_SQL
+        )
         return [DueRows(name, source, Stage(stage), *rest) for name, source, stage, *rest in rows]
 
     def oldest(self, condition: str, count: int) -> list[Job]:
-        """Return the rows that are due first, without their values. ``condition`` must include ``due_between``."""
-        return _jobs(self._run(self.table.select_due, WITHOUT_VALUES, condition, count))
+        """Return the earliest due rows without their values. ``condition`` must include ``where_due_between``."""
+        return _rows_to_jobs(self._run(self.table.select_due, WITHOUT_VALUES, condition, count))
 
     def lease_oldest(self, condition: str, count: int) -> list[Job]:
         """Lease up to ``count`` of the oldest matching tasks, skipping rows that another worker is leasing."""
@@ -190,21 +192,21 @@ class Jobs:
         leased = self.select(self.table.where(state=JobState.WAITING, due_ms=until_ms, owner=owner))
         return sorted(leased, key=lambda job: job.at_ms)
 
-    def deaths_of(self, job: Job) -> int:
+    def count_expired_leases(self, job: Job) -> int:
         """Return the number of consecutive expired leases, or 0 unless the current lease has expired."""
         return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job) -> Job | None:
         """Lease the row, unless it was leased or taken over since it was read. Returns the new row."""
-        deaths, now_ms = self.deaths_of(job), self._now_ms()
-        owner, unchanged = new_lease(deaths), self.unchanged(job)
+        deaths, now_ms = self.count_expired_leases(job), self._now_ms()
+        owner, unchanged = new_lease(deaths), self.where_unchanged(job)
         changes: dict[str, Value] = {}
         if deaths:
-            changes |= {"failures": job.failures + 1, "last_error": _DIED, "changed_ms": now_ms}
+            changes |= {"failures": job.failures + 1, "last_error": _WORKER_DIED_MESSAGE, "changed_ms": now_ms}
             unchanged += f" AND due_ms <= {now_ms}"  # its worker may have renewed it
         transition = Transition.LEASE_FIRST_UNDO if self._is_step and not job.was_tried else Transition.LEASE
         self.apply(transition, unchanged, owner=owner, due_ms=now_ms + limits.JOB_LEASE_MS, **changes)
-        return next(iter(self.select(self.unchanged(job._replace(owner=owner)))), None)
+        return next(iter(self.select(self.where_unchanged(job._replace(owner=owner)))), None)
 
     def touch(self, job: Job) -> None:
         """Write the row without changing it. This waits or fails whenever a renewal would."""
@@ -212,21 +214,21 @@ class Jobs:
 
     def renew(self, jobs: Collection[Job]) -> None:
         """Extend the leases."""
-        self.apply(Transition.RENEW, self._still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
+        self.apply(Transition.RENEW, self._where_still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
     def give_back(self, jobs: Collection[Job]) -> None:
         """Release the leases of unstarted tasks, returning them to the front of the queue."""
-        self.apply(Transition.GIVE_BACK, self._still_leased(jobs))
+        self.apply(Transition.GIVE_BACK, self._where_still_leased(jobs))
 
     def end_leases(self, jobs: Collection[Job], **columns: Value) -> int:
         """End the leases without counting a failure. By default, the rows are due when they would have expired."""
-        return self.apply(Transition.END_TRY, self._still_leased(jobs), **columns)
+        return self.apply(Transition.END_TRY, self._where_still_leased(jobs), **columns)
 
     def end_held_lease(self, job: Job) -> None:
         """Release the lease of a job that an operator held during an attempt, before any undo was sent."""
-        self.apply(Transition.END_TRY, f"{self._still_leased([job])} AND {has_state(JobState.HELD)}")
+        self.apply(Transition.END_TRY, f"{self._where_still_leased([job])} AND {has_state(JobState.HELD)}")
 
-    def _still_leased(self, jobs: Collection[Job]) -> str:
+    def _where_still_leased(self, jobs: Collection[Job]) -> str:
         return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})
 
     def fail(self, job: Job, error: str, transition: Transition = Transition.END_TRY) -> None:
@@ -236,7 +238,7 @@ class Jobs:
         pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
         self.apply(
             transition,
-            self._still_leased([job]),
+            self._where_still_leased([job]),
             due_ms=self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0)),
             failures=job.failures + 1,
             last_error=error_text(error),
@@ -253,7 +255,7 @@ class Jobs:
         return any(more)
 
 
-def _jobs(rows: list[Any]) -> list[Job]:
+def _rows_to_jobs(rows: list[Any]) -> list[Job]:
     return [Job(*(*row[:5], JobState(row[5]), *row[6:])) for row in rows]
 
 

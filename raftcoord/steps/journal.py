@@ -35,14 +35,14 @@ def connect(database: Database, home: Path) -> DriverSession:
         legacy.link_journal(partial(_open, database), home, former, path)
     except OSError as error:
         raise ConnectionLost(f"the file {error.filename or path} cannot be created: {error.strerror}") from None
-    return _with_tables(_open(database, path))
+    return _ensure_tables(_open(database, path))
 
 
 def _open(database: Database, path: Path) -> DriverSession:
     return drivers.connect(f"{database.name}:///{quote(str(path))}")
 
 
-def _with_tables(session: DriverSession) -> DriverSession:
+def _ensure_tables(session: DriverSession) -> DriverSession:
     try:
         schema.create(session, "", tables.journal_tables(session.database, ""))
     except BaseException:

@@ -12,8 +12,8 @@ from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.types import State
 
-_ANSWER_S: Final = 1.0
-_PAUSE_S: Final = 5.0
+_REQUEST_TIMEOUT_S: Final = 1.0
+_BACKOFF_S: Final = 5.0
 """The backoff after a failed request, so that each undo does not wait for the same timeout (s)."""
 
 
@@ -37,22 +37,22 @@ class Ledger:
         if monotonic() < self._ask_at:
             return None
         try:
-            return self.ask(txid, _ANSWER_S)
+            return self.ask(txid, _REQUEST_TIMEOUT_S)
         except RaftcoordError as error:
-            self._ask_at = monotonic() + _PAUSE_S
+            self._ask_at = monotonic() + _BACKOFF_S
             self._log.warning("the cluster could not be queried to confirm that steps should be undone: %s", str(error))
             return None
 
-    def why_incomplete(self, txid: str) -> str:
+    def get_wait_reason(self, txid: str) -> str:
         """Return why this committed transaction's tasks must wait, or "". This method blocks."""
         if self.outstanding is None:
             return "waits for a worker with credentials for the cluster, because its transaction has services"
         if monotonic() >= self._ask_at:
             try:
-                if (names := self.outstanding(txid, _ANSWER_S)) is not None:
+                if (names := self.outstanding(txid, _REQUEST_TIMEOUT_S)) is not None:
                     return f"waits until its transaction is committed in {', '.join(names)}" if names else ""
             except (Unavailable, Overloaded):
-                self._ask_at = monotonic() + _ANSWER_S
+                self._ask_at = monotonic() + _REQUEST_TIMEOUT_S
             except RaftcoordError as error:
                 return f"cannot check that its services have committed: {error}"
         return "waits for the cluster, to check that its services have committed"

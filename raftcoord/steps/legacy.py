@@ -23,20 +23,20 @@ from raftcoord.steps.tables import UNDO, Table
 if TYPE_CHECKING:
     from raftcoord.steps.store import Store
 
-LOST_OR_TAKEN_BACK: Final = (
+LOST_OR_ROLLED_BACK_MESSAGE: Final = (
     "the ledger records its transaction as committed, but this database has no commit of the step. A program of "
     "release 0.3 may have taken the step back. Undo the call by hand if it is unused, and use `raftcoord job give-up`"
 )
-_UNKNOWN: Final = (
+_UNKNOWN_COMMIT_MESSAGE: Final = (
     "raftcoord 0.3 used this database through a symbolic link, and may have lost the record of this step's commit. "
     "Retry the undo only if its request has failed, and otherwise give it up"
 )
-_SETTLE_MS_MAX: Final = 3_600_000
+_FINAL_LOOKUP_DELAY_MS_MAX: Final = 3_600_000
 
 
-def settled_ms(key_lifetime_ms: int, due_ms: int) -> int:
+def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
     """Return the earliest time for a final lookup of a call made before ``due_ms``. Release 0.3 waits until then."""
-    return due_ms + min(key_lifetime_ms, _SETTLE_MS_MAX)
+    return due_ms + min(key_lifetime_ms, _FINAL_LOOKUP_DELAY_MS_MAX)
 
 
 def first_undo_ms(step: Job, result: str | None) -> int | None:
@@ -47,7 +47,7 @@ def first_undo_ms(step: Job, result: str | None) -> int | None:
     return step.at_ms if result == step.result else None
 
 
-def was_taken_back(store: Store, step: Job) -> bool:
+def was_rolled_back(store: Store, step: Job) -> bool:
     """Return whether a committed transaction of release 0.3 has rolled this step back, which left no claim.
 
     The key proves that no commit was lost, except in SQLite, where the step's file may be older than the key's.
@@ -127,4 +127,4 @@ def _check_open_steps(journal: DriverSession, home: DriverSession) -> None:
             journal.run(steps.update(*commit, result=None, due_ms=now_ms + kept_ms))
         elif not has_key or home.run(keys.select("1", keys.where(request_key=key, scope=scope))):
             hold = Transition.HOLD_UNSAFE.sql(same, now_ms, is_step=True)
-            journal.run(steps.update(*hold, last_error=_UNKNOWN, changed_ms=now_ms))
+            journal.run(steps.update(*hold, last_error=_UNKNOWN_COMMIT_MESSAGE, changed_ms=now_ms))

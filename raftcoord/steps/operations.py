@@ -13,14 +13,14 @@ from types import FunctionType
 from typing import Any
 
 from raftcoord.api import modules
-from raftcoord.steps.captures import used_hash, wrapped_names
+from raftcoord.steps.captures import hash_used_values, wrapped_names
 
 
-def variant_of(function: Callable[..., Any]) -> str:
+def compute_variant(function: Callable[..., Any]) -> str:
     """Return a local function's captured-value hash and wrapped function names, or "" for other functions."""
     if "<locals>" not in getattr(function, "__qualname__", ""):
         return ""
-    return " ".join([used_hash(function), *sorted(wrapped_names(inspect.unwrap(function)))])
+    return " ".join([hash_used_values(function), *sorted(wrapped_names(inspect.unwrap(function)))])
 
 
 def are_different(qualname: str, one: str, other: str) -> bool:
@@ -29,7 +29,7 @@ def are_different(qualname: str, one: str, other: str) -> bool:
     if ours - theirs and theirs - ours:
         return True
     return {one, other} <= {
-        variant_of(each)
+        compute_variant(each)
         for module in list(sys.modules.values())
         for each in list(modules.namespace(module).values())
         if type(each) is FunctionType and each.__qualname__ == qualname

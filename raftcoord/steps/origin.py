@@ -22,15 +22,15 @@ from raftcoord.databases.programs import text_of
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps.pool import SessionPool
 
-VARIABLE: Final = "RAFTCOORD_COPY"
+COPY_ENV_VAR: Final = "RAFTCOORD_COPY"
 ANY_ORIGIN: Final = "released"
 """An origin that every worker accepts. A copied job has it from its hold until its next try, because the command that
 releases the job lacks the environment of the workers."""
 
 _ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
-DUMPED: Final = f"it was restored from a dump. {_ADVICE}"
-_COPIED: Final = f"it was copied from another database. {_ADVICE}"
-_SWITCHED: Final = f"it was not stored with this value of {VARIABLE}. {_ADVICE}"
+DUMPED_MESSAGE: Final = f"it was restored from a dump. {_ADVICE}"
+_COPIED_MESSAGE: Final = f"it was copied from another database. {_ADVICE}"
+_LABEL_CHANGED_MESSAGE: Final = f"it was not stored with this value of {COPY_ENV_VAR}. {_ADVICE}"
 
 
 class Origin:
@@ -39,30 +39,30 @@ class Origin:
     def __init__(self, pool: SessionPool, file: Path | None) -> None:
         self._pool = pool
         self._file = file
-        self._label = quote(os.fsencode(os.environ.get(VARIABLE, "")))
-        self._place = pool.run(_database_id) if file is None else _place_of(file)
+        self._label = quote(os.fsencode(os.environ.get(COPY_ENV_VAR, "")))
+        self._place = pool.run(_database_id) if file is None else _get_file_id(file)
         self.text = f"{self._label}@{self._place}"
         self.without_label = f"@{self._place}"
 
-    def why_foreign(self, origin: str | None) -> str:
+    def get_hold_reason(self, origin: str | None) -> str:
         """Return the reason to hold a job with this origin, or ""."""
         if origin in (self.text, ANY_ORIGIN):
             return ""
         label, _, place = (origin or "").partition("@")
         if label != self._label:
-            return _SWITCHED
-        return _COPIED if place and self._is_another(place) else ""
+            return _LABEL_CHANGED_MESSAGE
+        return _COPIED_MESSAGE if place and self._is_other_location(place) else ""
 
-    def _is_another(self, place: str) -> bool:
+    def _is_other_location(self, place: str) -> bool:
         if self._file is None:
             return self._pool.run(lambda session: _is_another_database(session, place))
         path = Path(unquote(place.partition(":")[2], errors="surrogateescape"))
         with suppress(OSError):
-            return _place_of(path) == place and not path.samefile(self._file)
+            return _get_file_id(path) == place and not path.samefile(self._file)
         return False
 
 
-def _place_of(file: Path) -> str:
+def _get_file_id(file: Path) -> str:
     """Identify a file by inode and path, because a new file can replace one that was moved."""
     with suppress(OSError):
         return f"{file.stat().st_ino}:{quote(bytes(file.resolve()))}"

@@ -9,7 +9,7 @@ from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import HAS_LEASE, IS_ACTIVE, Job, JobState
 from raftcoord.steps.store import Store
 
-_CLAIMED: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING, JobState.HELD)
+_NON_OPEN_STATES: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING, JobState.HELD)
 """The unfinished states that do not depend on a claim."""
 
 
@@ -61,7 +61,7 @@ def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], l
     After ``committed_max`` of those, the remaining open steps are not counted.
     """
     where, now_ms, after = jobs.table.where, store.now_ms(), ""
-    found = tallies(jobs, where(state=_CLAIMED), now_ms)
+    found = tallies(jobs, where(state=_NON_OPEN_STATES), now_ms)
     committed: list[Job] = []
     while jobs is store.steps and len(committed) < committed_max:
         is_open = f"{where(state=JobState.OPEN)} AND {is_overdue(now_ms)}{after}"
@@ -77,7 +77,7 @@ def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], l
 
 def last_error(jobs: Jobs, name: str) -> str:
     """Return the latest error among the unfinished rows of a function, or ""."""
-    failed = f"{jobs.table.where(state=(JobState.OPEN, *_CLAIMED), name=name)} AND last_error IS NOT NULL"
+    failed = f"{jobs.table.where(state=(JobState.OPEN, *_NON_OPEN_STATES), name=name)} AND last_error IS NOT NULL"
     return "".join(error for (error,) in jobs.columns("last_error", f"{failed} ORDER BY changed_ms DESC LIMIT 1"))
 
 

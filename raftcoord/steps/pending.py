@@ -18,10 +18,12 @@ def unrunnable(store: Store) -> Iterator[str]:
     for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
         pending, seen = jobs.table.where(state=PENDING), set()
         for function in jobs.functions(pending):
-            rows = jobs.select(f"{pending} AND {jobs.of_function(*function)} ORDER BY at_ms LIMIT {_SAMPLE_ROWS}")
+            rows = jobs.select(f"{pending} AND {jobs.where_function(*function)} ORDER BY at_ms LIMIT {_SAMPLE_ROWS}")
             committed = store.committed_steps([job.id for job in rows if job.state is JobState.OPEN])
             for job in rows:
-                reason = "" if job.id in committed else registry.why_not(*function, job.arguments, job.result)
+                reason = (
+                    "" if job.id in committed else registry.explain_unrunnable(*function, job.arguments, job.result)
+                )
                 if reason and (job.name, reason) not in seen:
                     seen.add((job.name, reason))
                     yield f"this program cannot run the pending {kind} {job.name} ({job.id}): {reason}"

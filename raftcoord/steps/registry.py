@@ -41,7 +41,7 @@ class Registry(dict[str, _F]):
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
         captures.read_assigned(new)
-        captures.keep(new)
+        captures.register_definition(new)
         self[new.name] = new
         return new
 
@@ -55,7 +55,7 @@ class Registry(dict[str, _F]):
         functions = self.copy()
         return tuple(dict.fromkeys([*functions, *(name for each in functions.values() for name in _aliases(each))]))
 
-    def why_not(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
+    def explain_unrunnable(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
         """Explain why this process cannot run a job, or return "" if it can. The text never includes stored values."""
         found = self._search(name, source)
         if isinstance(found, str):

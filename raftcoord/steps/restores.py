@@ -1,7 +1,7 @@
 """Holds the jobs that a restore or a copy of the home database has put in doubt.
 
 A missing claim proves an abort only in a database that has lost nothing. A transaction that commits leaves a claim for
-each of its steps, even for one that it has taken back. So if the ledger records the commit, and an open step has no
+each of its steps, even for one that it has rolled back. So if the ledger records the commit, and an open step has no
 claim, the database has lost that commit. The functions raise SqlError or ConnectionLost.
 """
 
@@ -11,16 +11,16 @@ from typing import Final
 
 from raftcoord.steps import legacy
 from raftcoord.steps.jobs import Jobs
-from raftcoord.steps.origin import ANY_ORIGIN, DUMPED
+from raftcoord.steps.origin import ANY_ORIGIN, DUMPED_MESSAGE
 from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId
 from raftcoord.steps.store import Store
 from raftcoord.types import State
 
-_LOST: Final = (
+_LOST_COMMIT_MESSAGE: Final = (
     "the ledger records its transaction as committed, but this database lacks the commit. Enter the lost changes or "
     "undo the call by hand, and use `raftcoord job give-up`"
 )
-_WAITS: Final = "waits for the cluster, to check that its transaction was not committed"
+_WAITING_MESSAGE: Final = "waits for the cluster, to check that its transaction was not committed"
 
 
 def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
@@ -29,7 +29,7 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
     ``is_own`` means that the caller ran the step. ``has_key`` means that the caller holds the request's key, so that no
     branch can hold the claim.
     """
-    if step.state is JobState.OPEN and store.steps.why_copied(step) and store.committed_steps([step.id]):
+    if step.state is JobState.OPEN and store.steps.get_copy_reason(step) and store.committed_steps([step.id]):
         return False  # clean-up finishes it
     if not store.steps.admit(step):
         return False
@@ -43,18 +43,18 @@ def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False
     # Clean-up changes the state before it deletes a claim.
     unchanged = store.steps.table.where(id=step.id, state=JobState.OPEN, txid=step.txid)
     if state is State.COMMITTED:
-        if legacy.was_taken_back(store, step):
+        if legacy.was_rolled_back(store, step):
             return True
         if has_key or store.is_unclaimed(step.id):
-            store.steps.hold(unchanged, _LOST if step.source else legacy.LOST_OR_TAKEN_BACK)
+            store.steps.hold(unchanged, _LOST_COMMIT_MESSAGE if step.source else legacy.LOST_OR_ROLLED_BACK_MESSAGE)
         return False
-    store.steps.update(unchanged, last_error=_WAITS)
+    store.steps.update(unchanged, last_error=_WAITING_MESSAGE)
     return False
 
 
-def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
+def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
     """Return a request's pending steps, and the first in-doubt step or None."""
-    found = store.steps.unfinished_of(request)
+    found = store.steps.list_unfinished(request)
     stopped = {
         each.id
         for each in found
@@ -62,7 +62,7 @@ def earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list
     }
     if stopped:
         stopped -= store.committed_steps(stopped)
-        found = store.steps.unfinished_of(request)
+        found = store.steps.list_unfinished(request)
     in_doubt = (each for each in found if each.was_held_open or (each.id in stopped and each.state is JobState.OPEN))
     return found, next(in_doubt, None)
 
@@ -74,9 +74,9 @@ def hold_copied(store: Store) -> None:
     """
     for jobs in (store.steps, store.tasks):
         if jobs.may_have_copies:
-            _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
+            _hold_all(store, jobs, jobs.table.is_dumped, DUMPED_MESSAGE)
             for _, origin in jobs.columns("DISTINCT 1, origin", jobs.table.where(state=UNFINISHED)):
-                if reason := store.origin.why_foreign(origin):
+                if reason := store.origin.get_hold_reason(origin):
                     _hold_all(store, jobs, jobs.table.where(origin=origin), reason)
                 elif origin is None:
                     legacy.add_origins(store, jobs)
@@ -86,7 +86,7 @@ def hold_copied(store: Store) -> None:
 def hold_dumped(store: Store) -> None:
     """Hold the jobs restored from a dump. Unlike ``hold_copied``, this does not need the workers' environment."""
     for jobs in (store.steps, store.tasks):
-        _hold_all(store, jobs, jobs.table.is_dumped, DUMPED)
+        _hold_all(store, jobs, jobs.table.is_dumped, DUMPED_MESSAGE)
 
 
 def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:

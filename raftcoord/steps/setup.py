@@ -13,7 +13,7 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import messages
 from raftcoord.steps import tables
-from raftcoord.steps.store import reported
+from raftcoord.steps.store import convert_database_error
 
 
 @contextmanager
@@ -26,7 +26,7 @@ def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
         finally:
             session.close()
     except (SqlError, ConnectionLost) as error:
-        raise reported(resource, error) from None
+        raise convert_database_error(resource, error) from None
 
 
 def find_tables(session: DriverSession) -> str | None:
@@ -64,7 +64,7 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
             execute(session, f"SELECT 1 FROM {prefix}{tables.KEYS} WHERE 1 = 0", reads=True)  # may be denied
         except SqlError as error:
             if error.code in database.statements.steps.denied:
-                raise _denied(session, resource, error, home_sql(database)) from None
+                raise _make_permission_error(session, resource, error, home_sql(database)) from None
             if is_last or tables.is_locked(database, error):
                 raise
     prefix = find_tables(session)
@@ -93,7 +93,9 @@ def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
         except SqlError as error:
             if error.code in session.database.statements.steps.denied:
                 database = session.database
-                raise _denied(session, resource, error, [*schema.marks_sql(database), *home_sql(database)]) from None
+                raise _make_permission_error(
+                    session, resource, error, [*schema.marks_sql(database), *home_sql(database)]
+                ) from None
             if is_last:  # such as a read-only server; the first transaction reports the missing table
                 return
 
@@ -104,7 +106,9 @@ def home_sql(database: Database) -> list[str]:
     return [*messages.table_statements(database, prefix), *tables.home_tables(database, prefix)]
 
 
-def _denied(session: DriverSession, resource: ResourceConfig, error: SqlError, statements: list[str]) -> ConfigError:
+def _make_permission_error(
+    session: DriverSession, resource: ResourceConfig, error: SqlError, statements: list[str]
+) -> ConfigError:
     dialect = session.dialect
     names = (*tables.NAMES, *messages.TABLES, dialect.marks.removeprefix(dialect.home))
     sql = schema.script([*statements, *schema.grants(session, dict.fromkeys(names, dialect.home))])

@@ -94,21 +94,21 @@ HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGT
 IS_ACTIVE: Final = "state <> 'open' AND (state <> 'recheck' OR owner <> '')"
 """The condition that a pending row waits neither for its transaction nor for its next lookup."""
 _UNTRIED: Final = f"owner IN (txid, '{_IN_LINE}')"
-_CAN_END: Final = "state <> 'held' OR owner <> ''"
+_CAN_RECORD_RESULT: Final = "state <> 'held' OR owner <> ''"
 """The SQL condition for recording an attempt's result, even if an operator held the row during the attempt."""
-_RESUMES: Final = "state IN ('recheck', 'not-called') OR (state = 'held' AND owner = '')"
+_IS_RESUMABLE: Final = "state IN ('recheck', 'not-called') OR (state = 'held' AND owner = '')"
 """The SQL condition for rows that a late result resumes. It excludes rows held by an operator."""
 
 _HELD_OWNER: Final = (
     f"CASE WHEN state = 'open' THEN '{_PAUSED_OPEN}' WHEN {_UNTRIED} THEN owner "
     f"WHEN state = 'recheck' THEN '{_PAUSED_RECHECK}' ELSE '{_PAUSED}' END"
 )
-_LAST_SECOND: Final = "{now} - (at_ms & 1023)"
+_JITTERED_NOW: Final = "{now} - (at_ms & 1023)"
 """Spreads ``due_ms`` over the last second, because workers are slow to read many rows with the same value."""
 _NO_OWNER: Final = "owner = ''"
 _END_LEASE: Final = f"owner = CASE WHEN state = 'held' THEN '{_PAUSED}' ELSE '' END"
 _CLEAR_HOLD: Final = "last_error = CASE WHEN failures > 0 THEN last_error END"
-_RELEASE: Final = (_CLEAR_HOLD, f"due_ms = {_LAST_SECOND}")
+_RELEASE: Final = (_CLEAR_HOLD, f"due_ms = {_JITTERED_NOW}")
 _ERASE: Final = (_NO_OWNER, "arguments = NULL", "changed_ms = {now}")
 
 CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
@@ -180,12 +180,13 @@ class Transition(enum.Enum):
         (*PENDING, JobState.NOT_CALLED),
         JobState.UNDOING,
         (
-            f"due_ms = CASE WHEN {_RESUMES} THEN {{now}} ELSE due_ms END",
-            f"owner = CASE WHEN {_RESUMES} THEN '{_IN_LINE}' WHEN owner = '{_PAUSED_RECHECK}' THEN txid ELSE owner END",
+            f"due_ms = CASE WHEN {_IS_RESUMABLE} THEN {{now}} ELSE due_ms END",
+            f"owner = CASE WHEN {_IS_RESUMABLE} THEN '{_IN_LINE}' "
+            f"WHEN owner = '{_PAUSED_RECHECK}' THEN txid ELSE owner END",
         ),
         only="result IS NULL",
         # MariaDB has already assigned due_ms and owner when it evaluates this.
-        when=f"{_RESUMES} OR (state = 'held' AND owner = '{_IN_LINE}' AND due_ms = {{now}})",
+        when=f"{_IS_RESUMABLE} OR (state = 'held' AND owner = '{_IN_LINE}' AND due_ms = {{now}})",
     )
 
     # After the step's claim has shown the outcome
@@ -202,24 +203,24 @@ class Transition(enum.Enum):
     LEASE = Rule(UNFINISHED)
     LEASE_FIRST_UNDO = Rule(UNFINISHED, JobState.UNDOING, ("changed_ms = {now}", "last_error = NULL"))
     """For both lease transitions, the caller supplies an owner from ``new_lease``."""
-    RENEW = Rule(PENDING, only=_CAN_END)
+    RENEW = Rule(PENDING, only=_CAN_RECORD_RESULT)
     REPEAT_EXPIRED_KEY = Rule(PENDING, sets=(f"settled_ms = {_CALLED_TWICE}",))
     SEND_UNDO = Rule(UNFINISHED, JobState.UNDOING)
     FIND_NOTHING = Rule(
         UNFINISHED, JobState.RECHECK, (_NO_OWNER, "failures = 0", "last_error = NULL"), only="result IS NULL"
     )
     END_LOOKUPS = Rule(UNFINISHED, JobState.NOT_CALLED, _ERASE, only="result IS NULL")
-    GIVE_BACK = Rule(PENDING, sets=("due_ms = at_ms", _END_LEASE), only=_CAN_END)
-    END_TRY = Rule(PENDING, sets=(_END_LEASE,), only=_CAN_END)
-    FINISH = Rule(PENDING, sets=_ERASE, only=_CAN_END)
+    GIVE_BACK = Rule(PENDING, sets=("due_ms = at_ms", _END_LEASE), only=_CAN_RECORD_RESULT)
+    END_TRY = Rule(PENDING, sets=(_END_LEASE,), only=_CAN_RECORD_RESULT)
+    FINISH = Rule(PENDING, sets=_ERASE, only=_CAN_RECORD_RESULT)
     """The caller supplies the final state."""
-    HOLD_UNSAFE = Rule(PENDING, JobState.HELD, (_NO_OWNER,), only=_CAN_END)
+    HOLD_UNSAFE = Rule(PENDING, JobState.HELD, (_NO_OWNER,), only=_CAN_RECORD_RESULT)
     HOLD_RESTORED = Rule(UNFINISHED, JobState.HELD, (f"owner = {_HELD_OWNER}",))
 
     # By an operator
     RETRY = Rule(
         UNFINISHED,
-        sets=(f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_LAST_SECOND} END",),
+        sets=(f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_JITTERED_NOW} END",),
         only="owner = '' AND (failures > 0 OR state = 'recheck')",
     )
     HOLD = Rule(
@@ -372,7 +373,7 @@ class Job(NamedTuple):
         return len(self.owner) in _LEASE_LENGTHS
 
     @property
-    def is_in_line(self) -> bool:
+    def is_queued(self) -> bool:
         """Whether the first undo attempt is waiting only for later steps to be undone."""
         return self.owner == _IN_LINE
 
@@ -398,7 +399,7 @@ class Job(NamedTuple):
 
     def has_grace(self, now_ms: int) -> bool:
         """Return whether the undo of an untried step still waits for its transaction or a retry."""
-        return not self.is_in_line and self.due_ms > now_ms
+        return not self.is_queued and self.due_ms > now_ms
 
     def is_leased(self, now_ms: int) -> bool:
         return self.has_lease and self.due_ms > now_ms

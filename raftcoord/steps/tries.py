@@ -15,15 +15,15 @@ from raftcoord.errors import RaftcoordError, Refused
 from raftcoord.steps import context
 from raftcoord.steps.functions import TASKS
 from raftcoord.steps.jobs import Jobs, error_text
-from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, Transition
 from raftcoord.steps.store import Store
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_ERROR_FAILURES: Final = 3
+_ERROR_LOG_THRESHOLD: Final = 3
 """The failure count at which a job's log level rises to ERROR."""
-_KILLS_WORKERS: Final = (
+_CRASH_LOOP_MESSAGE: Final = (
     f"its process ended during {limits.JOB_DEATHS_MAX} tries in a row; it may use too much memory, or run longer than "
     "the process lives. Correct the cause, and use `raftcoord job release`"
 )
@@ -46,8 +46,8 @@ class Tries:
 
     def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool]) -> None:
         """Lease the row, and pass it to ``call``, which returns False after a failure."""
-        if jobs.deaths_of(job) >= limits.JOB_DEATHS_MAX:
-            self.hold(jobs, job, _KILLS_WORKERS)
+        if jobs.count_expired_leases(job) >= limits.JOB_DEATHS_MAX:
+            self.hold(jobs, job, _CRASH_LOOP_MESSAGE)
         elif (leased := jobs.lease(job)) is not None:
             if leased.deaths:
                 self._log_failure(jobs, job, leased.last_error, None)
@@ -61,7 +61,7 @@ class Tries:
         _log.error("the %s %s (%s) requires manual action: %s", jobs.noun, job.name, job.id, reason)
         jobs.fail(job, reason, Transition.HOLD_UNSAFE)
 
-    def finish_task(self, store: Store, siblings: Siblings, job: Job) -> bool:
+    def finish_task(self, store: Store, siblings: SiblingDatabases, job: Job) -> bool:
         """Run a leased task, and record its result. Return False if it failed."""
         if not siblings.have_committed(store, job, monotonic()):
             return True
@@ -77,7 +77,7 @@ class Tries:
             hook.in_job(Point("before", "task", job.name, job.id))
         try:
             if (task := TASKS.find(job.name, job.source)) is None:
-                raise RaftcoordError(TASKS.why_not(job.name, job.source, None, None))
+                raise RaftcoordError(TASKS.explain_unrunnable(job.name, job.source, None, None))
             assert job.arguments is not None
             args, kwargs = task._load_arguments(job.arguments)
             with context.restoring(job.context):
@@ -98,7 +98,7 @@ class Tries:
     def _log_failure(self, jobs: Jobs, job: Job, text: str | None, error: BaseException | None) -> None:
         log = self._logs.setdefault(job.name, RateLimitedLogger(_log, monotonic))
         which, count = (jobs.noun, job.name, job.id), job.failures + 1
-        if count < _ERROR_FAILURES:
+        if count < _ERROR_LOG_THRESHOLD:
             log.warning("the %s %s (%s) failed and will be retried: %s", *which, text, exc_info=error)
         else:
             log.error("the %s %s (%s) failed %d times and will be retried: %s", *which, count, text, exc_info=error)

@@ -37,10 +37,10 @@ from raftcoord.types import TxId
 UNKNOWN: Final = object()
 """The sentinel result of a call whose response was not received."""
 
-_BLOCKED: Final = "its transaction is still open or prepared; see raftcoord resource ls"
-_ORDER_TRIES: Final = 3
+_BLOCKED_MESSAGE: Final = "its transaction is still open or prepared; see raftcoord resource ls"
+_BLOCKING_FAILURES_MAX: Final = 3
 """The number of failures after which an undo stops blocking earlier steps."""
-_LOOKUP_PAUSE_MS_MAX: Final = 3_600_000
+_LOOKUP_BACKOFF_MS_MAX: Final = 3_600_000
 _MARGIN_MS_MAX: Final = 600_000
 """The maximum safety margin before a key expires, which allows time for a retry to reach the provider (ms)."""
 
@@ -86,15 +86,15 @@ class Undoer:
 
     def undo_due(self, request: RequestId, until_ms: int) -> None:
         """Undo the request's steps that are due by ``until_ms``."""
-        jobs = self._steps.unfinished_of(request)
+        jobs = self._steps.list_unfinished(request)
         self._seen = {job.id for job in jobs}
-        for job in self._in_order(jobs, lambda job: job.due_ms <= until_ms or job.is_in_line, until_ms):
+        for job in self._undo_in_order(jobs, lambda job: job.due_ms <= until_ms or job.is_queued, until_ms):
             if job.id in self._deferred:
                 continue
-            if job.state is JobState.OPEN and self._step_of(job) is not None:  # a transaction may hold its claim
-                now_ms, unchanged = self._store.now_ms(), self._steps.unchanged(job)
+            if job.state is JobState.OPEN and self._find_step(job) is not None:  # a transaction may hold its claim
+                now_ms, unchanged = self._store.now_ms(), self._steps.where_unchanged(job)
                 # Without an error, a step that is postponed again and again would never be overdue.
-                error: dict[str, Value] = {"last_error": _BLOCKED} if job.id in self._blocked else {}
+                error: dict[str, Value] = {"last_error": _BLOCKED_MESSAGE} if job.id in self._blocked else {}
                 self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS, **error)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
@@ -102,24 +102,26 @@ class Undoer:
 
         The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
         """
-        jobs = [job for job in self._steps.unfinished_of(request) if job.id in ids]
+        jobs = [job for job in self._steps.list_unfinished(request) if job.id in ids]
         if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
             idle = [job.id for job in jobs if not self._is_running(job)]
             soon_ms = self._store.now_ms() + limits.JOB_LEASE_MS
-            ours = self._steps.untouched_since(idle, attempts)
+            ours = self._steps.where_owned_by(idle, attempts)
             self._steps.update(f"{ours} AND due_ms > {soon_ms}", due_ms=soon_ms)
-        if left := [job.id for job in self._in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)]:
-            ours = self._steps.untouched_since(left, attempts)
+        if left := [
+            job.id for job in self._undo_in_order(jobs, lambda job: not job.was_tried) if not self._is_running(job)
+        ]:
+            ours = self._steps.where_owned_by(left, attempts)
             self._steps.update(ours, due_ms=self._store.now_ms())
 
     def undo_before_call(self, request: RequestId, ids: Collection[str]) -> None:
         """Run the undos for ``ids`` immediately, ignoring any backoff. The steps must not be open."""
-        jobs, now_ms = [job for job in self._steps.unfinished_of(request) if job.id in ids], self._store.now_ms()
-        self._in_order(jobs, lambda job: not job.is_leased(now_ms), is_urgent=True)
+        jobs, now_ms = [job for job in self._steps.list_unfinished(request) if job.id in ids], self._store.now_ms()
+        self._undo_in_order(jobs, lambda job: not job.is_leased(now_ms), is_urgent=True)
 
     # -- the order ----------------------------------------------------------------------------------------------------
 
-    def _in_order(
+    def _undo_in_order(
         self, jobs: list[Job], is_chosen: Callable[[Job], bool], until_ms: int = 0, *, is_urgent: bool = False
     ) -> list[Job]:
         """Undo the jobs that satisfy ``is_chosen``, newest first. Return those that still need an undo."""
@@ -128,17 +130,17 @@ class Undoer:
             job = listed if listed is jobs[-1] else self._steps.get(listed.id)  # the last undo took time
             if job and job.state in UNFINISHED and is_chosen(job) and not self._is_running(job):
                 now_ms = max(self._store.now_ms(), until_ms)
-                blockers = [each for each in later if self._holds_up(each, job, now_ms, is_urgent=is_urgent)]
+                blockers = [each for each in later if self._blocks(each, job, now_ms, is_urgent=is_urgent)]
                 if blockers:
-                    self._wait(job, blockers)
-                elif (step := self._step_of(job)) is not None:  # otherwise it stays due for another worker
+                    self._postpone(job, blockers)
+                elif (step := self._find_step(job)) is not None:  # otherwise it stays due for another worker
                     self._undo(job, step)
                 job = self._steps.get(job.id)
             if job and job.state in (JobState.OPEN, JobState.UNDOING, JobState.HELD):
                 later.append(job)
         return later
 
-    def _holds_up(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
+    def _blocks(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
         if job.was_tried:
             return False
         if self._is_strict(later) or self._is_strict(job):
@@ -146,37 +148,42 @@ class Undoer:
         if later.state is JobState.HELD or self._is_running(later) or (is_urgent and later.has_only_failed):
             return False
         if later.failures:
-            return later.failures < _ORDER_TRIES and now_ms < later.changed_ms + limits.UNDO_ORDER_WAIT_MS
+            return later.failures < _BLOCKING_FAILURES_MAX and now_ms < later.changed_ms + limits.UNDO_ORDER_WAIT_MS
         if later.was_tried:  # its first try is running
             return now_ms < later.changed_ms + limits.JOB_LEASE_MS
         if later.has_grace(now_ms):
-            return not job.is_in_line
-        is_served = self._step_of(later) is not None and not self._tries.is_stalled(later)
+            return not job.is_queued
+        is_served = self._find_step(later) is not None and not self._tries.is_stalled(later)
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
-    def _wait(self, job: Job, blockers: list[Job]) -> None:
+    def _postpone(self, job: Job, blockers: list[Job]) -> None:
         """Postpone ``job``, and report it to operators if one of its blockers is failing."""
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
-        is_queued = any(each.id in self._deferred for each in blockers)  # their thread will also undo this job
-        if failing is None and not job.is_in_line and not is_queued and not any(each.was_tried for each in blockers):
+        has_deferred_blocker = any(each.id in self._deferred for each in blockers)  # its thread continues here
+        if (
+            failing is None
+            and not job.is_queued
+            and not has_deferred_blocker
+            and not any(each.was_tried for each in blockers)
+        ):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
-        if is_queued or (failing is not None and any(map(self._is_strict, (job, *blockers)))):
+        if has_deferred_blocker or (failing is not None and any(map(self._is_strict, (job, *blockers)))):
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
         self._steps.apply(
-            Transition.WAIT_IN_LINE, self._steps.unchanged(job), due_ms=now_ms + pause_ms, last_error=reason
+            Transition.WAIT_IN_LINE, self._steps.where_unchanged(job), due_ms=now_ms + pause_ms, last_error=reason
         )
 
     def _may_commit(self, job: Job) -> bool:
         """Return whether the undo is waiting only for a transaction to finish."""
-        return job.state is JobState.OPEN and not job.is_in_line and self._step_of(job) is not None
+        return job.state is JobState.OPEN and not job.is_queued and self._find_step(job) is not None
 
-    def _step_of(self, job: Job) -> Step[..., Any] | None:
+    def _find_step(self, job: Job) -> Step[..., Any] | None:
         return self._known[job.id].step if job.id in self._known else STEPS.find(job.name, job.source)
 
     def _is_strict(self, job: Job) -> bool:
-        step = self._step_of(job)
+        step = self._find_step(job)
         return is_strict(job.source) if step is None else step._is_strict
 
     def _is_running(self, job: Job) -> bool:
@@ -214,7 +221,7 @@ class Undoer:
 
     def _has_new_steps(self, request: RequestId) -> bool:
         """Return whether a transaction added steps while the worker was waiting for a claim."""
-        return self._seen is not None and any(job.id not in self._seen for job in self._steps.unfinished_of(request))
+        return self._seen is not None and any(job.id not in self._seen for job in self._steps.list_unfinished(request))
 
     def _call_undo(self, job: Job, step: Step[..., Any], *, was_tried: bool, is_forced: bool) -> None:
         """Determine the step's result, and call its undo. ``is_forced`` allows this even with an expired key."""
@@ -230,7 +237,7 @@ class Undoer:
         if result is UNKNOWN and (result := self._find_result(job, step, is_forced=is_forced)) is UNKNOWN:
             self._steps.end_held_lease(job)
             return
-        first_ms, key = self._note_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
+        first_ms, key = self._record_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
         if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
             raise _NeedsOperator(
                 "the undo may have taken effect, and cannot be repeated safely because its key has expired. Look for "
@@ -257,7 +264,7 @@ class Undoer:
             )
         self._steps.finish([job.id], JobState.UNDONE)
 
-    def _note_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
+    def _record_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
         """Store the result and the time before the undo is sent. Returns when it may have been sent before, or None."""
         if job.undo_ms is not None:
             return job.undo_ms
@@ -280,12 +287,12 @@ class Undoer:
                 )
             self._steps.apply(Transition.REPEAT_EXPIRED_KEY, self._steps.table.where(id=job.id))
         if hook := failure_points.hook:
-            hook.in_job(_asking("before", step, job))
-        result = _ask(step, job, job.id)
+            hook.in_job(_make_failure_point("before", step, job))
+        result = _query_provider(step, job, job.id)
         if hook := failure_points.hook:
-            hook.in_job(_asking("after", step, job))
+            hook.in_job(_make_failure_point("after", step, job))
         if result is UNKNOWN:
-            self._not_found(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
+            self._handle_empty_lookup(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         elif step._lookup is not None and not is_forced:
             self._check_own_result(job, step, result)
         return result
@@ -294,7 +301,7 @@ class Undoer:
         """Hold the step if the result may belong to a retry, as when a lookup searches by order number."""
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
             others, whose = [], "a later retry, whose records have expired"
-        elif (other := self._similar_step(job)) is not None:
+        elif (other := self._find_similar_step(job)) is not None:
             others, whose = [other.id], f"step {other.id}"
         else:
             return
@@ -304,7 +311,7 @@ class Undoer:
                 "by key and use `raftcoord job retry`, or check the provider's records and use `raftcoord job give-up`"
             )
 
-    def _similar_step(self, job: Job) -> Job | None:
+    def _find_similar_step(self, job: Job) -> Job | None:
         """Find a possibly committed call of the same function, in the same request or with the same arguments."""
         where = self._steps.table.where
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
@@ -313,13 +320,13 @@ class Undoer:
                 return other
         return None
 
-    def _not_found(self, job: Job, asked_ms: int, last_ms: int) -> None:
+    def _handle_empty_lookup(self, job: Job, asked_ms: int, last_ms: int) -> None:
         """Schedule another lookup, or stop after ``last_ms``. Skip the row if a stalled application stored a result."""
         row = self._steps.table.where(id=job.id)
         if asked_ms >= last_ms:
             self._steps.apply(Transition.END_LOOKUPS, row)
             return
-        pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_PAUSE_MS_MAX)
+        pause_ms = min(max((asked_ms - job.at_ms) // 2, limits.JOB_RETRY_MS_MIN), _LOOKUP_BACKOFF_MS_MAX)
         self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
 
 
@@ -329,32 +336,32 @@ def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[st
     The other step's result comes from the lookup too: its stored one is erased, and may have had another form. Equal
     results prove nothing, because two reservations can both return the same item and quantity.
     """
-    own = _comparable(result)
+    own = _hash_result(result)
     for key in (*others, unused := str(TxId.new())):
         try:
-            found = _ask(step, job, key)
+            found = _query_provider(step, job, key)
         except UnknownResult:
             if key == unused:
                 raise
             continue  # the lookup may reject another call's key with this call's arguments
-        differs = (key == unused) if found is UNKNOWN else (_comparable(found) != own)
+        differs = (key == unused) if found is UNKNOWN else (_hash_result(found) != own)
         if differs:
             # The key must be the cause, and not a timestamp in the result or a search that has stopped working.
-            if (again := _ask(step, job, job.id)) is UNKNOWN:
+            if (again := _query_provider(step, job, job.id)) is UNKNOWN:
                 raise UnknownResult("the lookup found the step's result, but found nothing when it was repeated")
-            if found is UNKNOWN or _comparable(again) == own:
+            if found is UNKNOWN or _hash_result(again) == own:
                 return True
     return False
 
 
-def _comparable(result: Any) -> str | None:
+def _hash_result(result: Any) -> str | None:
     """Return a hash of ``result``, or None if it cannot be stored."""
     with suppress(LocalProtocolError):
         return values.typed_digest(result)
     return None
 
 
-def _ask(step: Step[..., Any], job: Job, key: str) -> Any:
+def _query_provider(step: Step[..., Any], job: Job, key: str) -> Any:
     """Call ``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
     assert job.arguments is not None
     try:
@@ -367,7 +374,7 @@ def _ask(step: Step[..., Any], job: Job, key: str) -> Any:
         ) from error
 
 
-def _asking(when: failure_points.When, step: Step[..., Any], job: Job) -> Point:
+def _make_failure_point(when: failure_points.When, step: Step[..., Any], job: Job) -> Point:
     if step._lookup is None:
         return Point(when, "step", step.name, job.id)
     return Point(when, "lookup", _short_name(step._lookup), job.id)

@@ -11,7 +11,7 @@ import msgpack
 from raftcoord.api import modules
 from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, Snapshots, TooLarge, warn_once
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps.captures import innermost
+from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
 
 _FINGERPRINT_BYTES_MAX: Final = 1 << 30
@@ -21,9 +21,9 @@ _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 def dump(value: object, what: str, bytes_max: int) -> str:
     """Serialize ``value`` as hex. If it cannot be stored, raise a LocalProtocolError that names ``what``."""
     try:
-        return _packed(value, what, bytes_max, Detail.TYPES)[0].hex()
+        return _pack(value, what, bytes_max, Detail.TYPES)[0].hex()
     except TooLarge:  # it may fit without the names of its classes
-        packed, has_more_data = _packed(value, what, bytes_max, Detail.DATA)
+        packed, has_more_data = _pack(value, what, bytes_max, Detail.DATA)
         if has_more_data:
             raise
     warn_once(
@@ -39,7 +39,7 @@ def load(text: str, *, near: str = "") -> Any:
     The module ``near`` is searched first for classes that have moved.
     """
     try:
-        return Restorer(near).value(_unpacked(text), None)
+        return Restorer(near).value(_unpack(text), None)
     except DoesNotFit:
         raise
     except Exception as error:  # its message can contain the stored value
@@ -56,14 +56,14 @@ def digest(text: str) -> str:
 
 def fingerprints(value: object) -> tuple[str, ...]:
     """Return the value's digest, followed by the release 0.3.0 digest if it differs. Raises LocalProtocolError."""
-    pack = partial(_packed, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
+    pack = partial(_pack, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
     packed, has_more_data = pack(Detail.DATA)
     return (_digest(packed), _digest(pack(Detail.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
 def typed_digest(value: object) -> str:
     """Return a hash of ``value`` that includes the classes that can be stored. Raises LocalProtocolError."""
-    return _digest(_packed(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
+    return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
 
 
 def copy_of(value: object, stored: str) -> Any:
@@ -76,11 +76,11 @@ def copy_of(value: object, stored: str) -> Any:
 
 def importable_name(function: object) -> str:
     """Return the function's "module.qualname", which is the same in every process."""
-    named = innermost(function)
-    return f"{modules.importable(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
+    named = unwrap_callable(function)
+    return f"{modules.get_import_name(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
 
 
-def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
+def _pack(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
     """Return the packed snapshot, and whether it has data that release 0.3.0 left out."""
     snapshots = Snapshots(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:
@@ -98,21 +98,24 @@ def _packed(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[b
 
 
 def _digest(packed: bytes) -> str:
-    return sha256(msgpack.packb(_ordered(msgpack.unpackb(packed)))).hexdigest()
+    return sha256(msgpack.packb(_canonicalize(msgpack.unpackb(packed)))).hexdigest()
 
 
-def _unpacked(text: str) -> Payload:
+def _unpack(text: str) -> Payload:
     return msgpack.unpackb(bytes.fromhex(text))
 
 
-def _ordered(snapshot: Any) -> Any:
+def _canonicalize(snapshot: Any) -> Any:
     match snapshot:
         case ["dict", *pairs]:
-            return ["dict", *sorted(([_ordered(key), _ordered(value)] for key, value in pairs), key=msgpack.packb)]
+            return [
+                "dict",
+                *sorted(([_canonicalize(key), _canonicalize(value)] for key, value in pairs), key=msgpack.packb),
+            ]
         case ["set" | "frozenset" as tag, *items]:
-            return [tag, *sorted(map(_ordered, items), key=msgpack.packb)]
+            return [tag, *sorted(map(_canonicalize, items), key=msgpack.packb)]
         case list():
-            return [_ordered(each) for each in snapshot]
+            return [_canonicalize(each) for each in snapshot]
         case dict():
-            return {name: _ordered(snapshot[name]) for name in sorted(snapshot)}
+            return {name: _canonicalize(snapshot[name]) for name in sorted(snapshot)}
     return snapshot

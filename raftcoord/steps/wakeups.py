@@ -23,21 +23,21 @@ from raftcoord.steps.pool import SessionPool
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_GATHER_S: Final = 0.05
+_EVENT_INTERVAL_S: Final = 0.05
 _BURST: Final = 4
-_WAIT_S: Final = 0.5
+_LISTEN_TIMEOUT_S: Final = 0.5
 """How long a thread waits before it checks whether it is still needed (s)."""
 _RECONNECT_S: Final = 5.0
 
 
-class Pace:
+class WakeupRateLimiter:
     """A rate limiter that allows a short burst, then one event every 50 ms, to coalesce frequent wakeups."""
 
     def __init__(self) -> None:
         self.next_at = 0.0
 
     def count(self) -> None:
-        self.next_at = max(self.next_at, monotonic() - _BURST * _GATHER_S) + _GATHER_S
+        self.next_at = max(self.next_at, monotonic() - _BURST * _EVENT_INTERVAL_S) + _EVENT_INTERVAL_S
 
 
 class Wakeups:
@@ -66,7 +66,7 @@ class Wakeups:
             wanted.set()
 
     def _notify(self, wanted: threading.Event) -> None:
-        pace = Pace()
+        pace = WakeupRateLimiter()
         while wanted.wait():
             if (pause_s := pace.next_at - monotonic()) > 0:
                 sleep(pause_s)
@@ -88,7 +88,7 @@ class Wakeups:
             if session is subscribed:
                 with selectors.DefaultSelector() as selector:
                     selector.register(session.fileno(), selectors.EVENT_READ)
-                    if not selector.select(_WAIT_S):
+                    if not selector.select(_LISTEN_TIMEOUT_S):
                         return True
             elif session.is_pooled():  # a pooler would leave the subscription on a shared connection
                 return False

@@ -130,9 +130,9 @@ def test_payload_size_limit_is_enforced(client_of: ClientOf) -> None:
 
 def test_branch_limit_is_enforced() -> None:
     names = [f"b{number}" for number in range(limits.BRANCHES_MAX + 1)]
-    assert fields.branches(names[:-1]) == tuple(names[:-1])
+    assert fields.validate_branches(names[:-1]) == tuple(names[:-1])
     assert len(checked_payloads(dict.fromkeys(names[:-1]))) == limits.BRANCHES_MAX
-    for call in (fields.branches, lambda given: checked_payloads(dict.fromkeys(given))):
+    for call in (fields.validate_branches, lambda given: checked_payloads(dict.fromkeys(given))):
         with pytest.raises(LocalProtocolError, match="at most 64 branches, got 65"):
             call(names)
 

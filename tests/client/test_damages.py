@@ -68,7 +68,7 @@ def test_close_branches_sends_operator_and_reason() -> None:
 @pytest.mark.parametrize("nonsense", [None, [], {"acknowledged": 0, "left": 5}, {"acknowledged": "1", "left": 0}])
 def test_acknowledge_all_rejects_response_without_progress(nonsense: object) -> None:
     with pytest.raises(UnreadableAnswer):
-        answers.ACKNOWLEDGED.read(nonsense)
+        answers.ACKNOWLEDGED_COUNTS.read(nonsense)
 
 
 def test_sync_client_supports_damage_methods() -> None:

@@ -287,14 +287,14 @@ def test_signal_handler_can_close_during_thread_start() -> None:
 import signal, sys, raftcoord
 from raftcoord.client.transport.background import BackgroundLoop
 
-client, started = raftcoord.Client.from_addresses(["127.0.0.1:PORT"]), BackgroundLoop._started
+client, started = raftcoord.Client.from_addresses(["127.0.0.1:PORT"]), BackgroundLoop._ensure_loop
 
 def interrupted(self):
     loop = started(self)
     signal.raise_signal(signal.SIGTERM)
     return loop
 
-BackgroundLoop._started = interrupted
+BackgroundLoop._ensure_loop = interrupted
 signal.signal(signal.SIGTERM, lambda *_: client.close())
 try:
     client.lock("one").acquire()

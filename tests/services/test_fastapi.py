@@ -17,7 +17,7 @@ from starlette.background import BackgroundTask
 from raftcoord import Aborted, Declined, LocalProtocolError, Refused
 from raftcoord.api.tickets import RECEIPT_HEADER
 from raftcoord.client.txn.joined.calls import ServiceCalls
-from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from tests.services.orm import Recorded, Services, services, spend, started, state_of
 from tests.steps.engines import Account
@@ -101,7 +101,7 @@ class Stock:
         return int(self.sessions.kw["bind"].pool.checkedout())
 
     def wait_for_tasks(self) -> None:
-        assert shared_by(self.client._services()).hooks.wait(60)
+        assert get_join_state(self.client._services()).hooks.wait(60)
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined import admission, hooks
 from raftcoord.client.txn.joined.join import Join
-from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.request import Request
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
@@ -56,7 +56,7 @@ Start = Callable[..., Client]
 @pytest.fixture
 def start(config: Config, pg: Bank, other: Bank, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
     monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
-    monkeypatch.setattr(admission, "_WAIT_S", 0)
+    monkeypatch.setattr(admission, "_FIRST_REPORT_TIMEOUT_S", 0)
     monkeypatch.setattr(admission, "_POLL_S", 0)
     with ExitStack() as stack:
 
@@ -118,7 +118,7 @@ def test_expired_or_misaddressed_ticket_is_refused(client: Client, start: Start,
         ticket = replace(Ticket.parse(headers[TICKET_HEADER]), **change).signed(keys._signing[1])
         return spend(*args, headers={TICKET_HEADER: ticket.header})
 
-    service, keys = start(name := new_name(), pg), shared_by(client._services()).keys
+    service, keys = start(name := new_name(), pg), get_join_state(client._services()).keys
     assert "expired" in refusal(client, name, service, pg, partial(send, {"sent_ms": 1}))[0]
     assert "the ticket is for" in refusal(client, "another", service, pg)[0]
     assert refusal(client, name, service, pg, partial(send, {"key_id": "0" * 16}))[1]
@@ -191,9 +191,9 @@ def test_pending_hooks_are_capped_and_drops_are_logged(
     start: Start, pg: Bank, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(limits, "WAITING_HOOKS_MAX", 1)
-    monkeypatch.setattr(hooks, "_DRAIN_S", 0.1)
+    monkeypatch.setattr(hooks, "_DRAIN_TIMEOUT_S", 0.1)
     own, results = start(new_name(), pg), []
-    shared_by(own._services()).hooks.add(txid := TxId.new(), "stock", results.append)
+    get_join_state(own._services()).hooks.add(txid := TxId.new(), "stock", results.append)
     with pytest.raises(Overloaded), own.transaction(timeout=60) as tx:
         tx.http("stock", mock)
     own.close()

@@ -116,5 +116,5 @@ def make_old_tables(shop: Shop, kept: int = 0) -> None:
     with closing(new_home(shop)) as home:
         store = home.open()
         for each in schema.MIGRATIONS[kept:]:
-            with closing(store._pool_of(each.table).take()[0]) as session:
+            with closing(store._get_pool(each.table).take()[0]) as session:
                 execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")

@@ -82,7 +82,7 @@ def test_fetch_does_not_read_the_backlog(shop: Shop, state: JobState) -> None:
             backlog.lease(span, 8, fetched.extend)
         else:
             chosen = backlog.choose(span, 8, lambda job: False)
-            fetched += [jobs.lease(jobs.unfinished_of(job.request)[0]) for job in chosen]
+            fetched += [jobs.lease(jobs.list_unfinished(job.request)[0]) for job in chosen]
     jobs.renew(fetched)
     assert jobs.finish([job.id for job in fetched], JobState.DONE) == 9
     assert counter.take() < ROWS / 10
@@ -114,7 +114,7 @@ def test_worker_skips_tasks_being_leased(shop: Shop) -> None:
     fill(jobs, "mail", JobState.WAITING, range(4))
     with closing(jobs._pool.take()[0]) as other:
         execute(other, "BEGIN")
-        other.run(jobs.table.update_due(due := jobs.due_between(JobState.WAITING, 0, 9), 2, owner="other"))
+        other.run(jobs.table.update_due(due := jobs.where_due_between(JobState.WAITING, 0, 9), 2, owner="other"))
         assert sorted(job.id for job in jobs.lease_oldest(due, 2)) == ["mail-2", "mail-3"]
 
 

@@ -90,7 +90,7 @@ def test_adding_name_unblocks_pending_refund(shop: Shop) -> None:
     restart()
     define("new key", refunds=refunds)
     assert (len(shop.run_worker()), refunds) == (1, [])
-    assert "add name='bill'" in STEPS.why_not("bill", step._source, None, None)
+    assert "add name='bill'" in STEPS.explain_unrunnable("bill", step._source, None, None)
     restart()
     define("new key", refunds=refunds, name="bill")
     assert (shop.run_worker(), refunds) == ([], ["new key"])
@@ -160,7 +160,7 @@ def test_ambiguous_job_runs_via_former_name() -> None:
     job = schedule([define(secrets.token_hex(), name="bill") for _ in range(2)][-1])
     restart()
     define("ann", name="bill"), define("bob", name="bill")
-    assert "add former_names=['bill'] to the right one" in STEPS.why_not(*job, None, None)
+    assert "add former_names=['bill'] to the right one" in STEPS.explain_unrunnable(*job, None, None)
     restart()
     right, _ = define("ann", name="bill_ann", former_names="bill"), define("bob", name="bill_bob")
     assert STEPS.find("bill", None) is right  # --by-name removes the source

@@ -25,7 +25,7 @@ from raftcoord.steps import pool as pools
 from raftcoord.steps import worker as workers
 from raftcoord.steps.pool import SessionPool, share_sessions
 from raftcoord.steps.setup import create_missing_marks
-from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank, new_database
 from tests.databases.prepared_branches import leave, new_name
@@ -136,7 +136,7 @@ def test_commit_check_reuses_connection_on_same_server(
             stack.callback((postgresql := DatabaseServer("postgresql")).stop)
             postgresql.start()
         bank = stack.enter_context(closing(PostgreSqlBank(postgresql)))
-        siblings = stack.enter_context(closing(Siblings([ResourceConfig.of_program("stock", bank.url)])))
+        siblings = stack.enter_context(closing(SiblingDatabases([ResourceConfig.of_program("stock", bank.url)])))
         gid = leave(bank, gids.make(shop.client.cluster_id(), txid := TxId.new(), "stock"))
         was_prepared = siblings._is_prepared(shop.store, "stock", str(txid), workers.monotonic())
         bank.roll_back_by_hand(gid)
@@ -156,7 +156,7 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
         holder = one.submit(pool.run, lambda session: (has_session.set(), may_end.wait(60), session)[-1])
         assert has_session.wait(60)
         other = two.submit(pool.run, lambda session: session)
-        until(lambda: other.done() or (pool._own.waiters and pools._TURN_S > 1))
+        until(lambda: other.done() or (pool._own.waiters and pools._SHARED_SESSION_WAIT_S > 1))
         may_end.set()
         return len({holder.result(), other.result()})
 
@@ -168,14 +168,14 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
 def test_background_thread_waits_before_connecting(
     postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch, first: Any, second: Any, turn_s: float, sessions: int
 ) -> None:
-    monkeypatch.setattr(pools, "_TURN_S", turn_s)
+    monkeypatch.setattr(pools, "_SHARED_SESSION_WAIT_S", turn_s)
     assert overlap(SessionPool(lambda: drivers.connect(postgresql.url()), is_file=False), first, second) == sessions
 
 
 def test_threads_share_a_session_if_the_server_is_full(
     postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in ("_TURN_S", "_REFUSED_S"):
+    for name in ("_SHARED_SESSION_WAIT_S", "_CONNECT_BACKOFF_S"):
         monkeypatch.setattr(pools, name, 60)
     url = f"postgresql://{(role := new_database())}@{postgresql.url().partition('@')[2]}"
     with closing(drivers.connect(postgresql.url())) as admin:
@@ -197,7 +197,7 @@ def test_worker_is_not_starved_on_full_server(postgresql: DatabaseServer, monkey
             threads.submit(pool.run, lambda _, count=count: served.append(count))
             until(lambda count=count: len(pool._own.waiters) == count)
 
-    monkeypatch.setattr(pools, "_REFUSED_S", 60)
+    monkeypatch.setattr(pools, "_CONNECT_BACKOFF_S", 60)
     free, served = [drivers.connect(postgresql.url())], []
     with (
         closing(SessionPool(connect, is_file=False)) as pool,

@@ -43,7 +43,7 @@ def restore_rows(shop: Shop) -> None:
     """Dump the jobs, and restore them into the same tables."""
     for name in (tables.STEPS, tables.TASKS):
         table = shop.store.prefix + name
-        with closing(shop.store._pool_of(name).take()[0]) as session:
+        with closing(shop.store._get_pool(name).take()[0]) as session:
             if shop.orders.kind == "postgresql":
                 dump = pg_dump(shop, "--data-only", "--table", table)
             elif shop.orders.kind == "sqlite":

@@ -61,8 +61,8 @@ def found(task: Task[...]) -> Task[...] | None:
     return functions.TASKS.find(task.name, task._source)
 
 
-def why_not(task: Task[...], arguments: str | None = None) -> str:
-    return functions.TASKS.why_not(task.name, task._source, arguments, None)
+def explain_unrunnable(task: Task[...], arguments: str | None = None) -> str:
+    return functions.TASKS.explain_unrunnable(task.name, task._source, arguments, None)
 
 
 class Gateway:
@@ -102,8 +102,8 @@ def test_factory_definition_runs_only_its_own_jobs(factory: Callable[[str], Task
     functions.TASKS.clear()
     restarted = factory("america")
     assert (found(europe), found(america), functions.TASKS.find("pay", None)) == (None, restarted, restarted)
-    assert "had captured other values" in why_not(europe)
-    assert "europe" not in why_not(europe) + europe._source
+    assert "had captured other values" in explain_unrunnable(europe)
+    assert "europe" not in explain_unrunnable(europe) + europe._source
     assert factory("europe") is found(europe)
 
 
@@ -187,7 +187,7 @@ def test_moved_function_is_found_only_in_same_program(
 ) -> None:
     old, new = deploy(**before).notify, deploy(**after).notify
     assert found(old) is (new if is_found else None)
-    assert why_not(old) == "" if is_found else "another program's function" in why_not(old)
+    assert explain_unrunnable(old) == "" if is_found else "another program's function" in explain_unrunnable(old)
     assert "notify" in functions.TASKS.stored_names()
     assert functions.TASKS.find("notify", None) is new
 
@@ -196,7 +196,7 @@ def test_renamed_function_and_damaged_source_are_reported(deploy: Deploy) -> Non
     old = deploy(billing=NOTIFY).notify
     assert [functions.TASKS.find("notify", each) for each in ("{", "1", '{"module":1}')] == [None] * 3
     deploy(billing=NOTIFY.replace("notify", "mail"))
-    assert "former_names=['notify']" in why_not(old)
+    assert "former_names=['notify']" in explain_unrunnable(old)
 
 
 @pytest.mark.parametrize(
@@ -212,7 +212,7 @@ def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: o
     old = deploy(billing=NOTIFY.replace("order", "card, cents=0")).notify
     stored = task_arguments(old, ("secret", 950), {})
     new = deploy(billing=NOTIFY.replace("order", parameters)).notify
-    reason = why_not(old, stored)
+    reason = explain_unrunnable(old, stored)
     if expected:
         assert (reason, new._load_arguments(stored)) == ("", expected)
     else:
@@ -251,7 +251,7 @@ def test_moved_class_is_found_unless_ambiguous(deploy: Deploy, after: dict[str, 
     if module:
         assert new._load_arguments(stored) == ((sys.modules[module].Receipt("ch_1"),), {})
     else:
-        assert "receipts:Receipt does not exist" in why_not(old.notify, stored)
+        assert "receipts:Receipt does not exist" in explain_unrunnable(old.notify, stored)
 
 
 @pytest.mark.parametrize(
@@ -303,9 +303,9 @@ def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
     old = deploy(billing=NOTIFY).notify
     stored = task_arguments(old, (7,), {})
     deploy(billing=NOTIFY.replace("order", "order_id"))
-    assert "(key, new=None, old=None)" in why_not(old, stored)
+    assert "(key, new=None, old=None)" in explain_unrunnable(old, stored)
     new = deploy(billing=NOTIFY.replace("order", "order_id=None, order=None")).notify
-    assert (why_not(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
+    assert (explain_unrunnable(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
 
 
 def test_replaced_definition_works_with_unique_name() -> None:
@@ -313,7 +313,7 @@ def test_replaced_definition_works_with_unique_name() -> None:
     with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
         task_arguments(first, (), {})
     for task in (newest, by_closure(object(), "first"), by_closure(object(), "second")):
-        assert (why_not(task, task_arguments(task, (), {})), found(task)) == ("", task)
+        assert (explain_unrunnable(task, task_arguments(task, (), {})), found(task)) == ("", task)
 
 
 @pytest.mark.parametrize(

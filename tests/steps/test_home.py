@@ -57,9 +57,9 @@ def test_forked_child_uses_its_own_connections_and_lock(shop: Shop) -> None:
 
     parents, home = backend(), shop.client._settings.home
     assert home is not None
-    with home._opening:  # as if the parent's worker were connecting
+    with home._open_lock:  # as if the parent's worker were connecting
         if (pid := os.fork()) == 0:
-            os._exit(int(home._opening.locked() or backend() == parents))
+            os._exit(int(home._open_lock.locked() or backend() == parents))
     assert (os.waitpid(pid, 0)[1], backend()) == (0, parents)
 
 

@@ -51,7 +51,7 @@ def test_concurrently_renewed_lease_is_not_stolen(jobs: Jobs) -> None:
 def test_failed_lease_renewal_is_retried_quickly(
     shop: Shop, jobs: Jobs, gate: Gate, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(worker, "_RENEW_S", 3_600)
+    monkeypatch.setattr(worker, "_RENEW_INTERVAL_S", 3_600)
     start_worker(shop)
     until(lambda: gate.waiting, "the job")
     before, monotonic = row(jobs), worker.monotonic

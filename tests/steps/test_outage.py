@@ -77,7 +77,7 @@ def test_task_held_for_crashes_can_be_resumed(shop: Shop, provider: Provider, cl
     Tries().run(tasks, task, lambda _: True)
     assert shop.problems() == [("test-confirm", "held")]
     cli("job", command, task.id)
-    assert [(each.state, tasks.deaths_of(each)) for each in tasks.select("1 = 1")] == [("waiting", 0)]
+    assert [(each.state, tasks.count_expired_leases(each)) for each in tasks.select("1 = 1")] == [("waiting", 0)]
     assert (shop.run_worker(), len(provider.mails)) == ([], 1)
 
 

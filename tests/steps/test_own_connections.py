@@ -16,7 +16,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.database import Database
 from raftcoord.databases.mariadb.server import BINARY_LOG
 from raftcoord.databases.session import execute
-from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.store import StoredKey
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import MariaDbBank, PostgreSqlBank
@@ -139,7 +139,7 @@ def test_connections_follow_a_switchover(
 def test_idle_worker_disconnects_from_read_only_server(shop: Shop) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1), timeout=30)
     task = shop.store.tasks.select("1 = 1")[0]._replace(branches="orders")
-    with closing(Siblings([shop.store.resource])) as siblings:
+    with closing(SiblingDatabases([shop.store.resource])) as siblings:
         siblings._servers["orders"] = float("inf"), ""  # as on another server
         siblings.have_committed(shop.store, task, time.monotonic())
         for pool, look in (

@@ -199,7 +199,7 @@ def test_another_step_with_the_same_arguments_is_not_reused(shop: Shop, provider
 @SQLITE
 def test_undo_wait_uses_at_most_half_the_timeout(shop: Shop) -> None:
     crash_after(shop, lambda tx: tx.step(grant_access, "a"))
-    with mock.patch.object(StepCalls, "_undo_apart", autospec=True, side_effect=StepCalls._undo_apart) as undo:
+    with mock.patch.object(StepCalls, "_undo_in_thread", autospec=True, side_effect=StepCalls._undo_in_thread) as undo:
         shop.client.run(lambda tx: tx.step(grant_access, "b"), key="k", timeout=60)
     *_, wait_s = undo.call_args.args
     assert 10 < wait_s <= 30

@@ -101,7 +101,7 @@ def test_job_properties_decode_owner_column() -> None:
     for name, rows in {
         "has_lease": f"{LEASED} held/lease",
         "deaths": f"{LEASED} held/lease",
-        "is_in_line": "open/in-line undoing/in-line held/in-line",
+        "is_queued": "open/in-line undoing/in-line held/in-line",
         "is_forced": "undoing/operator",
         "is_paused": "held/txid held/in-line held/paused held/paused-open held/lease",
         "needs_operator": "held/",

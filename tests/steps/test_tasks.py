@@ -13,7 +13,7 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.outbox.messages import waiting_in
 from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
-from raftcoord.steps.siblings import Siblings
+from raftcoord.steps.siblings import SiblingDatabases
 from tests.steps.provider import CardDeclined, Provider, async_confirm, confirm, fail_once
 from tests.steps.shop import EACH, Shop
 from tests.support.until import until
@@ -106,7 +106,7 @@ def test_task_waits_for_the_commit_in_the_other_database(
         return branch.gid.branch != "orders" and await commit(self, branch)
 
     shop.client = shop.new_client(home="stock")
-    siblings = shop.enter_context(closing(Siblings(shop.client._settings.home.resources)))
+    siblings = shop.enter_context(closing(SiblingDatabases(shop.client._settings.home.resources)))
     assert not siblings._is_prepared(shop.store, "orders", "of an earlier task", worker.monotonic())
     monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
     with shop.client.transaction(timeout=60) as tx:
@@ -151,15 +151,15 @@ def test_worker_renews_lease_before_halfway(shop: Shop, monkeypatch: pytest.Monk
     store, monotonic, busy = shop.store, worker.monotonic, worker.StepWorker(shop.client._settings.home)
     monkeypatch.setattr(busy._scheduler, "add", lambda *_: None)  # the task stays leased
     busy._connect()
-    busy._round(busy._dispatcher)
+    busy._dispatch_due_jobs(busy._dispatcher)
     store.tasks.update("1 = 1", due_ms=0)
     monkeypatch.setattr(worker, "monotonic", lambda: monotonic() + limits.JOB_LEASE_MS / 2000)
-    busy._round(busy._dispatcher)
+    busy._dispatch_due_jobs(busy._dispatcher)
     assert store.tasks.select("1 = 1")[0].is_leased(store.now_ms())
 
 
 @SQLITE
 def test_worker_pauses_while_its_database_is_missing(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     waiting = worker.StepWorker(shop.new_client(resources={"stock": f"{shop.stock.url}-missing"})._settings.home)
-    has_more = waiting._try(waiting._connect)
+    has_more = waiting._call_logging_errors(waiting._connect)
     assert (has_more, "is waiting for its database" in caplog.text) == (False, True)

@@ -18,7 +18,7 @@ from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 
 from raftcoord.api.object_snapshots import DoesNotFit, warn_once
-from raftcoord.api.payloads import checked_payload
+from raftcoord.api.payloads import validate_payload
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.participants.stored import StoredBranch
@@ -203,6 +203,6 @@ def test_payloads_and_messages_stop_at_their_limits() -> None:
     huge = [[[[0] * 1000] * 1000] * 1000] * 1000
     for payload in (huge, [Decimal(1), huge]):
         with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
-            checked_payload(payload)
+            validate_payload(payload)
     with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
         PendingMessage("orders", "alice", huge)

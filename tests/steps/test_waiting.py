@@ -53,7 +53,7 @@ def test_step_that_would_end_too_late_is_not_called(
             tx.step(charge, "visa", 500)
 
     buy(10)
-    assert shop.store.durations.least_s(charge) > 0
+    assert shop.store.durations.min_duration_s(charge) > 0
     for _ in range(4):
         shop.store.durations.record(charge, 40)
     buy(10)  # one recent call was quick
@@ -65,6 +65,6 @@ def test_step_that_would_end_too_late_is_not_called(
     buy(29)  # a slow provider does not stop buyers who have not waited
     for _ in range(8):
         shop.store.durations.record(charge, 40)
-    monkeypatch.setattr(durations, "_KEPT_S", 0)
+    monkeypatch.setattr(durations, "_SAMPLE_TTL_S", 0)
     buy(10)
     assert provider.paid == [500] * 4

@@ -187,7 +187,7 @@ def test_step_added_during_claim_wait_is_undone_first(
 DYING = """
 import os, sys, time, raftcoord, raftcoord.steps.dispatcher
 
-raftcoord.steps.dispatcher._GRACE_SHARE = 0.01
+raftcoord.steps.dispatcher._LEASE_GRACE_FRACTION = 0.01
 
 def die(*_):
     time.sleep(0.2)

@@ -16,26 +16,26 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api.operations import COMPLETE, COMPLETE_MANY
 from raftcoord.client.transport.blocking_link import spawn
 from raftcoord.client.transport.deadlines import TIMEOUT_S
-from raftcoord.client.transport.failover import PATIENCE_S
+from raftcoord.client.transport.failover import RESPONSE_MARGIN_S
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.limits import BRANCHES_SETTLED_MAX
 from raftcoord.types import TxId
 
-GATHER_S: Final = 0.1
+BATCH_DELAY_S: Final = 0.1
 """How long to collect acknowledgements before sending a batch (s)."""
 
-_GATHER_S_MAX: Final = 0.5
-_WANTED: Final = 32
-"""The target batch size. A busy client waits up to _GATHER_S_MAX to reach it, because each batch costs a log entry."""
+_BATCH_DELAY_S_MAX: Final = 0.5
+_TARGET_BATCH_SIZE: Final = 32
+"""A busy client waits up to _BATCH_DELAY_S_MAX for this many acknowledgements, since each batch costs a log entry."""
 
-CLOSE_S: Final = 1.0
+CLOSE_TIMEOUT_S: Final = 1.0
 """How long ``close`` waits for pending acknowledgements (s)."""
 
-IDLE_S: Final = 1.0
+IDLE_TIMEOUT_S: Final = 1.0
 """How long the idle sender thread waits before exiting (s). Starting a thread costs about half a request."""
 
-_AT_ONCE: Final = 8
+_BATCHES_IN_FLIGHT_MAX: Final = 8
 """The maximum number of batches that an asynchronous client has in flight."""
 
 Batch = dict[TxId, tuple[str, ...]]
@@ -61,7 +61,7 @@ async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
             return
 
 
-def _fill(batch: Batch, queue: _Queue) -> Batch:
+def _fill_batch(batch: Batch, queue: _Queue) -> Batch:
     """Move as many reports from ``queue`` to the empty ``batch`` as one request can hold."""
     room = BRANCHES_SETTLED_MAX
     with contextlib.suppress(IndexError):  # another thread may empty the queue
@@ -75,9 +75,13 @@ def _fill(batch: Batch, queue: _Queue) -> Batch:
     return batch
 
 
-def next_gather_s(count: int, gather_s: float) -> float:
+def next_batch_delay_s(count: int, gather_s: float) -> float:
     """Return the next batching delay, given that ``count`` acknowledgements arrived in the last ``gather_s``."""
-    return GATHER_S if count < 2 else max(GATHER_S, min(gather_s * _WANTED / count, _GATHER_S_MAX))
+    return (
+        BATCH_DELAY_S
+        if count < 2
+        else max(BATCH_DELAY_S, min(gather_s * _TARGET_BATCH_SIZE / count, _BATCH_DELAY_S_MAX))
+    )
 
 
 class AsyncAckBatcher:
@@ -91,7 +95,7 @@ class AsyncAckBatcher:
         self._complete = complete
         self._gathered: _Queue = deque()
         self._due = False
-        self._gather_s = GATHER_S
+        self._gather_s = BATCH_DELAY_S
         self._closing = self._closed = False
         self._timer: asyncio.TimerHandle | None = None
         self._reporting: asyncio.Task[None] | None = None
@@ -101,36 +105,36 @@ class AsyncAckBatcher:
         self._gathered.append((txid, branches))
         if not self._due:  # the flag is cleared before the queue is checked, so no entry is missed
             self._due = True
-            self._loop.call_soon_threadsafe(self._wait)
+            self._loop.call_soon_threadsafe(self._schedule_flush)
 
     async def close(self) -> None:
-        """Flush the pending acknowledgements, waiting at most CLOSE_S."""
+        """Flush the pending acknowledgements, waiting at most CLOSE_TIMEOUT_S."""
         self._closing = True
         if self._timer is not None:
             self._timer.cancel()
         reporting = self._report()
         try:
             if reporting is not None:
-                await asyncio.wait((reporting,), timeout=CLOSE_S)
+                await asyncio.wait((reporting,), timeout=CLOSE_TIMEOUT_S)
         finally:
             self._closed = True
             if reporting is not None and reporting.cancel():
                 await asyncio.wait((reporting,))
 
-    def _wait(self) -> None:
+    def _schedule_flush(self) -> None:
         self._timer = self._loop.call_later(self._gather_s, self._report)
 
     def _report(self) -> asyncio.Task[None] | None:
         """Start the sender task unless it is already running."""
         if (self._reporting is None or self._reporting.done()) and not self._closed:
             self._reporting = self._loop.create_task(self._report_all(), name="complete")
-            self._reporting.add_done_callback(self._reported)
+            self._reporting.add_done_callback(self._on_flush_done)
         return self._reporting
 
     async def _report_all(self) -> None:
-        self._gather_s = next_gather_s(len(self._gathered), self._gather_s)
+        self._gather_s = next_batch_delay_s(len(self._gathered), self._gather_s)
         while self._gathered:
-            batches = [_fill({}, self._gathered) for _ in range(_AT_ONCE)]
+            batches = [_fill_batch({}, self._gathered) for _ in range(_BATCHES_IN_FLIGHT_MAX)]
             await asyncio.gather(*(self._report_batch(each) for each in batches if each))
             if not batches[1] and not self._closing:  # no backlog, so wait for the next batch to fill
                 return
@@ -139,11 +143,11 @@ class AsyncAckBatcher:
         with contextlib.suppress(RaftcoordError):  # the transactions stay open, and the resolver completes them
             await self._complete(batch)
 
-    def _reported(self, _task: asyncio.Task[None]) -> None:
+    def _on_flush_done(self, _task: asyncio.Task[None]) -> None:
         self._due = False
         if self._gathered and not self._closing:
             self._due = True
-            self._wait()
+            self._schedule_flush()
 
 
 class AckBatcher:
@@ -169,26 +173,26 @@ class AckBatcher:
             self._thread = spawn(lambda: self._send_until_idle(asker), "raftcoord complete")
 
     def close(self) -> None:
-        """Flush the pending acknowledgements, waiting at most CLOSE_S. Call this only once."""
+        """Flush the pending acknowledgements, waiting at most CLOSE_TIMEOUT_S. Call this only once."""
         self._open.release()
-        until = monotonic() + CLOSE_S
+        until = monotonic() + CLOSE_TIMEOUT_S
         while (left := until - monotonic()) > 0:
-            batch = _fill({}, self._gathered)
+            batch = _fill_batch({}, self._gathered)
             if not batch:  # resend the thread's batch, because closing the connections will abort its request
                 batch, self._unconfirmed = dict(self._unconfirmed), {}
             if not batch:
                 return
-            self._report(batch, max(left - PATIENCE_S, 0.001))
+            self._report(batch, max(left - RESPONSE_MARGIN_S, 0.001))
 
     def join(self) -> None:
         """Wait for the sender thread to exit. Close the connections first."""
         if self._thread is not None:
-            self._thread.join(CLOSE_S)
+            self._thread.join(CLOSE_TIMEOUT_S)
 
     def _send_until_idle(self, asker: int) -> None:
-        """Send batches until the queue has been empty for IDLE_S. ``asker`` is the thread that called ``add``."""
+        """Send batches until idle for IDLE_TIMEOUT_S. ``asker`` is the thread that called ``add``."""
         is_inline = threading.get_ident() == asker  # no thread could be started, and the program waits
-        gather_s, idle_s = (0.0, 0.0) if is_inline else (GATHER_S, IDLE_S)
+        gather_s, idle_s = (0.0, 0.0) if is_inline else (BATCH_DELAY_S, IDLE_TIMEOUT_S)
         while self._gathered and self._sending.acquire(blocking=False):
             try:
                 ends_at, has_backlog = 0.0, False
@@ -199,8 +203,8 @@ class AckBatcher:
                         self._open.release()
                         return
                     if not is_inline and not has_backlog:
-                        gather_s = next_gather_s(len(self._gathered), gather_s)
-                    batch = _fill(self._unconfirmed, self._gathered)
+                        gather_s = next_batch_delay_s(len(self._gathered), gather_s)
+                    batch = _fill_batch(self._unconfirmed, self._gathered)
                     has_backlog = bool(self._gathered)
                     if batch:
                         try:

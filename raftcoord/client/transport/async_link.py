@@ -7,7 +7,7 @@ from typing import Any
 
 from raftcoord import limits
 from raftcoord.client.transport.deadlines import Deadlines
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, LeaderListener, Link
+from raftcoord.client.transport.link import CONNECT_S_MAX, PING_TIMEOUT_S, LeaderListener, Link
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial
@@ -30,7 +30,7 @@ class AsyncLink(Link):
         self._dialing: asyncio.Task[None] | None = None
 
     async def put(
-        self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
+        self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
         exchange = self._deadlines.exchange(conn, until, mute_s)
         try:
@@ -47,7 +47,7 @@ class AsyncLink(Link):
         loop = asyncio.get_running_loop()
         if self._dialing is None:
             self._dialing = loop.create_task(self._dial(), name=f"dial {self}")
-            self._dialing.add_done_callback(self._dialed)
+            self._dialing.add_done_callback(self._on_dial_done)
         await asyncio.wait((self._dialing,), timeout=max(0.0, until - loop.time()))
 
     async def close(self) -> None:
@@ -69,19 +69,19 @@ class AsyncLink(Link):
                 self.endpoint.port,
                 self,
                 role="client",
-                details=self.introduction(),
+                details=self.build_hello(),
                 max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
                 label=f"node {self}",
                 timeout=CONNECT_S_MAX,
                 tls=self.tls,
             )
-            self.greeted(conn, hello, asyncio.get_running_loop().time())
+            self.on_handshake(conn, hello, asyncio.get_running_loop().time())
         except RaftcoordError as error:
             self.why = str(error)
             if conn is not None:
                 conn.close(self.why)
 
-    def _dialed(self, _task: asyncio.Task[None]) -> None:
+    def _on_dial_done(self, _task: asyncio.Task[None]) -> None:
         self._dialing = None
 
     # -- the handler of its connection ----------------------------------------------------------------------------
@@ -98,4 +98,4 @@ class AsyncLink(Link):
         raise codes.unknown_method(method)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        self.ended(conn, reason)
+        self.on_disconnect(conn, reason)

@@ -47,7 +47,7 @@ class BackgroundLoop:
         return holding(self._lock, partial(self._begin, call))  # so that ``close`` sees every earlier call
 
     def _begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
-        loop = None if self._closed else self._started()
+        loop = None if self._closed else self._ensure_loop()
         if loop is None or self._closed:
             raise LocalProtocolError("this client is closed; create a new one")
         return asyncio.run_coroutine_threadsafe(call(), loop)
@@ -61,13 +61,13 @@ class BackgroundLoop:
         if self.thread is None or loop is None:
             return
         if threading.current_thread() is self.thread:  # a finalizer closes the client, and must not wait for itself
-            loop.create_task(self._shut()).add_done_callback(lambda _: loop.stop())
+            loop.create_task(self._shut_down()).add_done_callback(lambda _: loop.stop())
             return
-        asyncio.run_coroutine_threadsafe(self._shut(), loop).result()
+        asyncio.run_coroutine_threadsafe(self._shut_down(), loop).result()
         loop.call_soon_threadsafe(loop.stop)
         self.thread.join()
 
-    def _started(self) -> asyncio.AbstractEventLoop | None:
+    def _ensure_loop(self) -> asyncio.AbstractEventLoop | None:
         """Return the loop, starting it if necessary, or None if the client was closed concurrently."""
         if self.loop is None:
             loop = loops.unfrozen()
@@ -80,7 +80,7 @@ class BackgroundLoop:
                 thread.join()
         return self.loop
 
-    async def _shut(self) -> None:
+    async def _shut_down(self) -> None:
         """Close the client, and wait until the calls of other threads have ended."""
         await self._on_close()
         await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)

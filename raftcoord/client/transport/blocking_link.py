@@ -17,7 +17,7 @@ from typing import Any, TypeVar, cast
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.signal_safe import holding
-from raftcoord.client.transport.link import CONNECT_S_MAX, MUTE_S, LeaderListener, Link
+from raftcoord.client.transport.link import CONNECT_S_MAX, PING_TIMEOUT_S, LeaderListener, Link
 from raftcoord.client.transport.runtime import Timer, run_now
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.errors import RaftcoordError
@@ -42,12 +42,12 @@ class BlockingLink(Link):
         self._dialed: threading.Event | None = None
 
     async def put(
-        self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S
+        self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
         reply = conn.wait(conn.put(method, params), until, mute_s)
         self.silent = reply is SILENT
         if conn.closed:
-            self.ended(conn, conn.why)
+            self.on_disconnect(conn, conn.why)
         return reply
 
     async def dial(self, until: float) -> None:
@@ -89,15 +89,15 @@ class BlockingLink(Link):
                 self.endpoint.host,
                 self.endpoint.port,
                 role="client",
-                details=self.introduction(),
+                details=self.build_hello(),
                 max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
                 label=f"node {self}",
                 timeout=CONNECT_S_MAX,
                 tls=self.tls,
                 on_notify=self.on_notify,
             )
-            conn.on_end = self.ended
-            self.greeted(conn, hello, monotonic())
+            conn.on_end = self.on_disconnect
+            self.on_handshake(conn, hello, monotonic())
             if self.closed:
                 conn.close(self.why)
         except RaftcoordError as error:

@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 Request = Callable[[RequestExecutor], Coroutine[Any, Any, _T]]
 
 
-def bounded(seconds: float) -> float:
+def clamp_timeout(seconds: float) -> float:
     """Clamp ``seconds`` to the range of valid timeouts."""
     return min(max(seconds, limits.TIMEOUT_MS_MIN / 1000), limits.TIMEOUT_MS_MAX / 1000)
 
@@ -50,17 +50,17 @@ class ClusterRequests(ABC):
         **why: Any,
     ) -> Coroutine[Any, Any, Outcome]:
         """Propose an outcome. For an abort, ``why`` holds the ``cause``, ``branch`` and ``code``."""
-        timeout = bounded(seconds)
+        timeout = clamp_timeout(seconds)
         return self.send(lambda executor: executor.decide(txid, verdict, branches, reason, timeout, grace, **why))
 
     def resolve(self, txid: TxId, seconds: float) -> Coroutine[Any, Any, Answer]:
-        return self.send(lambda executor: executor.resolve(txid, None, bounded(seconds)))
+        return self.send(lambda executor: executor.resolve(txid, None, clamp_timeout(seconds)))
 
     def ask(self, operation: Operation[R, A], *args: Any, seconds: float) -> Coroutine[Any, Any, A]:
-        return self.send(lambda executor: executor.ask(operation, args, bounded(seconds)))
+        return self.send(lambda executor: executor.ask(operation, args, clamp_timeout(seconds)))
 
     def cluster_id(self, seconds: float) -> Coroutine[Any, Any, str]:
-        return self.send(lambda executor: executor.cluster_id(bounded(seconds)))
+        return self.send(lambda executor: executor.cluster_id(clamp_timeout(seconds)))
 
     def pause_commits(self, reader: str, branches: tuple[str, ...]) -> Coroutine[Any, Any, None]:
         return self.send(lambda executor: executor.pause_commits(reader, branches))

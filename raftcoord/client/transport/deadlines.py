@@ -1,7 +1,7 @@
 """Times out pending calls with one shared timer, because a timer per call would cost as much as the call.
 
-A call without a response fails with SILENT at most SWEEP_S after its deadline, or earlier if the node stops responding
-to pings (rpc/keepalive.py).
+A call without a response fails with SILENT at most SWEEP_INTERVAL_S after its deadline, or earlier if the node stops
+responding to pings (rpc/keepalive.py).
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ ATTEMPTS: Final = 5
 GRACE_S: Final = limits.GRACE_MS_DEFAULT / 1000
 """The default time for which the client keeps requesting an outcome after the transaction's timeout (s)."""
 
-SWEEP_S: Final = 0.01
-_LISTEN_S: Final = 0.1
+SWEEP_INTERVAL_S: Final = 0.01
+_KEEPALIVE_INTERVAL_S: Final = 0.1
 """How often quiet connections are checked (s)."""
 
 
-class Exchange:
+class PendingCall:
     """A pending call, used as the ``on_reply`` callback of ``Connection.call``.
 
     ``future`` resolves to the result or to an RpcError. ``mute_s`` is how long the node may be unresponsive.
@@ -65,23 +65,23 @@ class Deadlines:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
-        self._waiting: dict[Exchange, None] = {}  # in creation order
+        self._waiting: dict[PendingCall, None] = {}  # in creation order
         self._timer: asyncio.TimerHandle | None = None
         self._due = math.inf
         self._listener: asyncio.TimerHandle | None = None
 
-    def exchange(self, conn: Connection, deadline: float, mute_s: float) -> Exchange:
+    def exchange(self, conn: Connection, deadline: float, mute_s: float) -> PendingCall:
         """Register a call on ``conn`` that times out at ``deadline``, measured by ``loop.time()``."""
         loop = self._loop
-        exchange = Exchange(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
+        exchange = PendingCall(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
         self._waiting[exchange] = None
         if deadline < self._due:
             self._arm(deadline)
         if self._listener is None:
-            self._listener = loop.call_later(QUIET_S, self._listen)
+            self._listener = loop.call_later(QUIET_S, self._check_keepalives)
         return exchange
 
-    def discard(self, exchange: Exchange) -> None:
+    def discard(self, exchange: PendingCall) -> None:
         """Stop tracking a finished call."""
         self._waiting.pop(exchange, None)
 
@@ -91,7 +91,7 @@ class Deadlines:
             self._timer.cancel()
         if self._listener is not None:
             self._listener.cancel()
-        self._end(tuple(self._waiting))
+        self._time_out(tuple(self._waiting))
 
     def _arm(self, due: float) -> None:
         if self._timer is not None:
@@ -102,11 +102,11 @@ class Deadlines:
     def _sweep(self) -> None:
         self._timer, self._due = None, math.inf
         now = self._loop.time()
-        self._end([exchange for exchange in self._waiting if exchange.deadline <= now])
+        self._time_out([exchange for exchange in self._waiting if exchange.deadline <= now])
         if self._waiting:
-            self._arm(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_S))
+            self._arm(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_INTERVAL_S))
 
-    def _listen(self) -> None:
+    def _check_keepalives(self) -> None:
         """Ping quiet nodes, and fail the calls to nodes that do not respond."""
         now = self._loop.time()
         mute = []
@@ -115,17 +115,17 @@ class Deadlines:
             if now - conn.heard_at < QUIET_S:
                 continue
             keepalive = conn.keepalive
-            if keepalive.is_quiet(now, began, conn.heard_at) and conn.call(PING, (), _heard):
+            if keepalive.is_quiet(now, began, conn.heard_at) and conn.call(PING, (), _ignore_pong):
                 keepalive.asked_at = now
             if keepalive.is_mute(now, began, conn.heard_at, exchange.mute_s):
                 mute.append(exchange)
-        self._end(mute)
-        self._listener = self._loop.call_later(_LISTEN_S, self._listen) if self._waiting else None
+        self._time_out(mute)
+        self._listener = self._loop.call_later(_KEEPALIVE_INTERVAL_S, self._check_keepalives) if self._waiting else None
 
-    def _end(self, exchanges: list[Exchange] | tuple[Exchange, ...]) -> None:
+    def _time_out(self, exchanges: list[PendingCall] | tuple[PendingCall, ...]) -> None:
         for exchange in exchanges:
             exchange(SILENT, None)
 
 
-def _heard(_error: RpcError | None, _result: Any) -> None:
+def _ignore_pong(_error: RpcError | None, _result: Any) -> None:
     """Ignore a ping response. The connection has already recorded its arrival time."""

@@ -1,11 +1,11 @@
 """The rules for retrying one request at the nodes of the cluster.
 
-The failure of a try shows whether the node may have carried out the request:
+The error from an attempt shows whether the request may have taken effect:
 
     unavailable, or never sent    no: try another node. If the node names a step for the operator, stop after
                                   a few seconds
-    overloaded                    no: try again after a growing pause, a few times
-    in the future                 no: the clock of that node may be wrong; if a majority says so, raise the error
+    overloaded                    no: retry a few times with backoff
+    in the future                 no: the clock of that node may be wrong; if a majority agrees, raise the error
     silent, connection lost,
     in doubt, internal error      unknown
     bad request, txid used        no: raise the error
@@ -26,9 +26,9 @@ from typing import Any, Final, Generic
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.api.answers import UnreadableAnswer
-from raftcoord.api.fields import milliseconds
+from raftcoord.api.fields import to_milliseconds
 from raftcoord.api.operations import DECIDE, A, Operation, R
-from raftcoord.client.transport.link import MUTE_S, Link
+from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.core.tables.version import CAUSES, DIGESTS
 from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
@@ -37,16 +37,16 @@ from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.dial import briefly
 from raftcoord.types import State, TxId
 
-PAUSE_S_MIN: Final = 0.02
-PAUSE_S_MAX: Final = 0.25
-SHARE_S_MIN: Final = 0.5
+BACKOFF_S_MIN: Final = 0.02
+BACKOFF_S_MAX: Final = 0.25
+ATTEMPT_TIMEOUT_S_MIN: Final = 0.5
 """The minimum time for one attempt, if the caller's timeout allows it (s)."""
 
-FIRST_S: Final = 2.5
+STARTUP_RETRY_S: Final = 2.5
 """How long to retry when a node reports that operator action is needed (s). Startup takes about a second."""
 
-PATIENCE_S: Final = limits.CLIENT_PATIENCE_MS / 1000
-_MUTE_SUBMIT_S: Final = limits.CLIENT_MUTE_SUBMIT_MS / 1000
+RESPONSE_MARGIN_S: Final = limits.CLIENT_PATIENCE_MS / 1000
+_SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_MUTE_SUBMIT_MS / 1000
 _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
 """The longest timeout that a node accepts (s). A timeout plus its grace period may exceed it."""
 
@@ -62,7 +62,7 @@ class Call(Generic[A]):
     def __init__(self, operation: Operation[R, A], request: R) -> None:
         self.operation: Operation[Any, A] = operation
         self.method = operation.method
-        self.mute_s = MUTE_S if operation.repeatable else _MUTE_SUBMIT_S
+        self.mute_s = PING_TIMEOUT_S if operation.repeatable else _SUBMIT_PING_TIMEOUT_S
         self.txid: TxId | None = request.txid if operation.settles else None  # type: ignore[attr-defined]  # all have it
         self._params = operation.encode(request)
         self._timeout_at = operation.timeout_at
@@ -82,7 +82,7 @@ class Call(Generic[A]):
             params = params[: at + 1]
         if at < 0:
             return params
-        return (*params[:at], milliseconds(duration_s), *params[at + 1 :])
+        return (*params[:at], to_milliseconds(duration_s), *params[at + 1 :])
 
     def read(self, result: Any) -> A:
         """Decode the response. Raises InDoubt if it is malformed and the transaction may have been decided."""
@@ -94,18 +94,18 @@ class Call(Generic[A]):
             raise InDoubt(self.txid, str(error)) from None
 
 
-def even_share(remaining: float, left: int) -> float:
+def split_timeout(remaining: float, left: int) -> float:
     """Return the timeout for one attempt, dividing ``remaining`` seconds among ``left`` nodes."""
-    return max(0.0, min(remaining, max(SHARE_S_MIN, remaining / left)))
+    return max(0.0, min(remaining, max(ATTEMPT_TIMEOUT_S_MIN, remaining / left)))
 
 
-def share_of(call: Call[Any], remaining: float, left: int) -> float:
+def attempt_timeout_s(call: Call[Any], remaining: float, left: int) -> float:
     """Return one node's timeout for ``call``. A call that cannot be retried gets all the remaining time."""
-    share = even_share(remaining, left) if call.operation.repeatable else max(0.0, remaining)
+    share = split_timeout(remaining, left) if call.operation.repeatable else max(0.0, remaining)
     return min(share, _REQUEST_S_MAX)
 
 
-def reason_of(failure: RpcError) -> str:
+def extract_reason(failure: RpcError) -> str:
     """Return the reason in ``failure`` without its advice, which may not apply after further attempts."""
     why = failure.detail.get("why")
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
@@ -115,7 +115,7 @@ class FateUnknown(RaftcoordError):
     """A non-idempotent request was sent over ``link`` and may have taken effect."""
 
     def __init__(self, link: Link, failure: RpcError) -> None:
-        super().__init__(reason_of(failure))
+        super().__init__(extract_reason(failure))
         self.failure = failure
         self.link = link
 
@@ -128,7 +128,7 @@ class Failover:
     ) -> None:
         self._call = call
         self._nodes = nodes
-        self._links = nodes.in_order(last)
+        self._links = nodes.failover_order(last)
         self._untouched_until = deadline
         self._grace = grace
         self._rng = nodes.rng
@@ -151,7 +151,7 @@ class Failover:
     def _deadline(self) -> float:
         return self._untouched_until + (self._grace if self.fate_unknown else 0.0)
 
-    def touched(self, link: Link, why: str) -> None:
+    def mark_in_doubt(self, link: Link, why: str) -> None:
         """Record that the request may have taken effect at ``link``, so that the call cannot raise Unavailable."""
         self.fate_unknown = True
         self._why[str(link)] = self._doubts[str(link)] = why
@@ -163,27 +163,27 @@ class Failover:
             self._links += [link for link in self._nodes.links if link not in self._links]  # newly found members
             position = (position + 1) % len(self._links)
             if self._must_pause or (tried and position == 0):
-                await self._pause()
+                await self._back_off()
             link = self._links[position]
             if link.closed or self._time() >= self._deadline:
                 break
-            reply = await self._try(link, len(self._links) - position)
+            reply = await self._try_node(link, len(self._links) - position)
             if type(reply) is not RpcError:
                 return link, reply
-            self.judge(link, reply)
-        raise self._failure()
+            self.handle_failure(link, reply)
+        raise self._make_final_error()
 
-    def judge(self, link: Link, failure: RpcError) -> None:
+    def handle_failure(self, link: Link, failure: RpcError) -> None:
         """Record a failed attempt. If no retry is allowed, raise the final error or FateUnknown."""
         if failure.detail.get(codes.FINAL) is True and not self.fate_unknown:
             raise codes.to_error(failure)
         name = str(link)
-        self._why[name] = reason_of(failure)
+        self._why[name] = extract_reason(failure)
         (self._overloaded.add if failure.code == codes.OVERLOADED else self._overloaded.discard)(name)
         match failure.code:
             case codes.UNAVAILABLE:
                 waited = self._time() - self._began
-                if codes.needs_action_first(failure) and waited >= FIRST_S and not self.fate_unknown:
+                if codes.needs_action_first(failure) and waited >= STARTUP_RETRY_S and not self.fate_unknown:
                     raise codes.to_error(failure)
             case codes.OVERLOADED:
                 self._overloads += 1
@@ -193,15 +193,15 @@ class Failover:
             case codes.BAD_REQUEST if codes.is_clock_error(failure):
                 self._future.add(name)
                 if len(self._future) * 2 > len(self._links):
-                    raise self._failure() if self.fate_unknown else codes.to_error(failure)
+                    raise self._make_final_error() if self.fate_unknown else codes.to_error(failure)
             case codes.BAD_REQUEST if self.fate_unknown:
-                raise self._failure()
+                raise self._make_final_error()
             case codes.BAD_REQUEST | codes.TXID_USED | codes.WRONG_CLUSTER:
                 raise codes.to_error(failure)
             case _:  # including codes of newer releases
-                self._unknown(link, failure)
+                self._handle_unknown_result(link, failure)
 
-    def check_known(self, result: Any) -> None:
+    def check_not_forgotten(self, result: Any) -> None:
         """Raise InDoubt if a retried ``decide`` returns FORGOTTEN, because an earlier attempt may have succeeded."""
         if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
             assert self._call.txid is not None
@@ -211,16 +211,16 @@ class Failover:
                 "transaction may have committed",
             )
 
-    async def _try(self, link: Link, left: int) -> Any:
+    async def _try_node(self, link: Link, left: int) -> Any:
         """Make one attempt. The ``left`` links that remain in this round share the remaining time."""
         now = self._time()
-        opened_by = now + even_share(self._deadline - now, left)
+        opened_by = now + split_timeout(self._deadline - now, left)
         conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)
         if conn is None:
             self._doubts.setdefault(str(link), link.why)
             return RpcError(codes.UNAVAILABLE, link.why)
         now = self._time()
-        share = share_of(self._call, self._deadline - now, left)
+        share = attempt_timeout_s(self._call, self._deadline - now, left)
         if share == 0.0:
             why = self._why.get(
                 str(link), "the connection was established after the deadline"
@@ -228,10 +228,10 @@ class Failover:
             return RpcError(codes.UNAVAILABLE, why)
         call = self._call
         return await link.put(
-            conn, call.method, call.params(share, link.version), now + share + PATIENCE_S, call.mute_s
+            conn, call.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
         )
 
-    def _unknown(self, link: Link, failure: RpcError) -> None:
+    def _handle_unknown_result(self, link: Link, failure: RpcError) -> None:
         if failure is SILENT:
             link.suspect(self._time(), failure.message)
         if not self._call.operation.repeatable:
@@ -239,17 +239,17 @@ class Failover:
         if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
         if self._call.txid is not None:
-            self.touched(link, reason_of(failure))
+            self.mark_in_doubt(link, extract_reason(failure))
 
-    async def _pause(self) -> None:
+    async def _back_off(self) -> None:
         """Sleep with exponential backoff and jitter, so that clients do not all retry at once."""
         self._must_pause = False
-        pause = backoff(self._pauses, PAUSE_S_MIN, PAUSE_S_MAX) * (0.5 + self._rng.random() / 2)
+        pause = backoff(self._pauses, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2)
         self._pauses += 1
         await self._runtime.sleep(max(0.0, min(pause, self._deadline - self._time())))
 
-    def _failure(self) -> RaftcoordError:
-        each = _listed(self._why) or "the client is closed"
+    def _make_final_error(self) -> RaftcoordError:
+        each = _format_reasons(self._why) or "the client is closed"
         is_closed = any(link.closed for link in self._links)
         if self.fate_unknown and self._call.txid is not None:
             ended = (
@@ -259,7 +259,7 @@ class Failover:
             )
             # Omit rejections: their "nothing was attempted" does not hold for the transaction as a whole.
             hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
-            return InDoubt(self._call.txid, f"{ended} ({_listed(self._doubts)}){hint}")
+            return InDoubt(self._call.txid, f"{ended} ({_format_reasons(self._doubts)}){hint}")
         # An operator request, or an earlier request with this txid, may have taken effect.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:
@@ -274,5 +274,5 @@ class Failover:
         )
 
 
-def _listed(reasons: dict[str, str]) -> str:
+def _format_reasons(reasons: dict[str, str]) -> str:
     return "; ".join(f"{link}: {briefly(why)}" for link, why in sorted(reasons.items()))

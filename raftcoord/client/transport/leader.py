@@ -45,31 +45,31 @@ class LeaderTracker:
         self._timer: Timer | None = None
         self._is_switching = False
         self._closed = False
-        nodes.on_change = self.reconsider
+        nodes.on_change = self.update_routing
 
-    def leader_reported(self, link: Link, report: object) -> None:
+    def on_leader_hint(self, link: Link, report: object) -> None:
         """Handle a leader hint from ``link``. Invalid hints are ignored."""
         hint = read_hint(report)
         if hint is None or hint.leader is None:
             return
         link.is_full = hint.is_full
-        holding(self._changing, partial(self._note, hint.leader, link))
-        self.reconsider()
+        holding(self._changing, partial(self._record_hint, hint.leader, link))
+        self.update_routing()
 
-    def _note(self, leader: Leader, link: Link) -> None:
+    def _record_hint(self, leader: Leader, link: Link) -> None:
         if self._leader is None or leader.term > self._leader.term:
-            self._turn_to(leader, link)
+            self._set_leader(leader, link)
         if link.node == leader.name and (self._nodes.is_round_robin or link is self._nodes.in_use):
-            self._take(link)
+            self._route_to_leader(link)
 
-    def reconsider(self) -> None:
+    def update_routing(self) -> None:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
         if self._closed:  # the caller may be a signal handler, which must not wait for the lock
             return
         holding(self._changing, self._schedule)
 
     def _schedule(self) -> None:
-        if self._timer is None and not self._is_switching and not self._is_settled:
+        if self._timer is None and not self._is_switching and not self._is_routing_current:
             within_s = backoff(self._attempts, limits.FOLLOW_MS, limits.FOLLOW_MS_MAX) / 1000 * self._nodes.rng.random()
             self._timer = self._nodes.runtime.call_later(within_s, self._switch)
             self._attempts += 1
@@ -79,7 +79,7 @@ class LeaderTracker:
         self._closed = True
         self._cancel_timer()
 
-    def _turn_to(self, leader: Leader, link: Link) -> None:
+    def _set_leader(self, leader: Leader, link: Link) -> None:
         """Record a new leader. Use ``link`` until the switch, because the previous leader may have failed."""
         if self._leader is not None and link.ready is not None:
             self._nodes.is_round_robin, self._nodes.in_use = False, link
@@ -87,22 +87,22 @@ class LeaderTracker:
         self._attempts = 0
         self._cancel_timer()
 
-    def _take(self, link: Link) -> None:
+    def _route_to_leader(self, link: Link) -> None:
         """Route new requests to the leader at ``link``, or round-robin if it is overloaded."""
         self._nodes.is_round_robin, self._nodes.in_use = link.is_full, link
 
     @property
-    def _is_settled(self) -> bool:
+    def _is_routing_current(self) -> bool:
         """Whether new requests go to the right node, and enough other nodes are connected."""
         nodes = self._nodes
         if self._leader is None:
             return True
-        leading = nodes.named(self._leader.name)
+        leading = nodes.find_link(self._leader.name)
         if leading is None or (leading.ready is None if nodes.is_round_robin else leading is not nodes.in_use):
             return False
-        return not self._missing(leading)
+        return not self._followers_to_connect(leading)
 
-    def _missing(self, leading: Link) -> list[Link]:
+    def _followers_to_connect(self, leading: Link) -> list[Link]:
         """Return the followers to connect to.
 
         Round-robin needs all followers. Otherwise any one is enough to report a leader change.
@@ -125,23 +125,23 @@ class LeaderTracker:
             await self._connect_to_leader()
         finally:
             self._is_switching = False
-            self.reconsider()
+            self.update_routing()
 
     async def _connect_to_leader(self) -> None:
         """Switch to the leader if it answers, then connect to the other nodes that are needed."""
         leader = self._leader
         assert leader is not None
-        leading = await self._reach(leader)
+        leading = await self._probe_leader(leader)
         if leading is None or leader != self._leader:
             return
-        self._take(leading)
-        missing = self._missing(leading)
+        self._route_to_leader(leading)
+        missing = self._followers_to_connect(leading)
         self._nodes.rng.shuffle(missing)
         for link in missing:
-            if await self._open(link) is not None and not self._missing(leading):
+            if await self._open(link) is not None and not self._followers_to_connect(leading):
                 break
 
-    async def _reach(self, leader: Leader) -> Link | None:
+    async def _probe_leader(self, leader: Leader) -> Link | None:
         """Return the leader's link if it responds. Unnamed links must connect first to get their node name."""
         for link in self._nodes.links:
             conn = await self._open(link) if link.node in (leader.name, "") else None

@@ -26,18 +26,18 @@ from raftcoord.types import TxId
 NOT_TRIED: Final = "not tried"
 
 CONNECT_S_MAX = 1.0
-MUTE_S: Final = limits.CLIENT_MUTE_MS / 1000
-SUSPECT_S = 2.0
+PING_TIMEOUT_S: Final = limits.CLIENT_MUTE_MS / 1000
+SUSPECT_PERIOD_S = 2.0
 """How long an unresponsive node stays last in the failover order (s)."""
 
 
 class LeaderListener(Protocol):
     """Receives leader hints from the nodes."""
 
-    def leader_reported(self, link: Link, report: object) -> None:
+    def on_leader_hint(self, link: Link, report: object) -> None:
         """Handle a leader hint from ``link``."""
 
-    def reconsider(self) -> None:
+    def update_routing(self) -> None:
         """Re-evaluate the routing after a lost connection or a membership change."""
 
 
@@ -93,7 +93,7 @@ class Link(ABC):
         """A weak reference to the function that asks the client's other addresses for their cluster id."""
 
     @property
-    def offered(self) -> str:
+    def offered_cluster_id(self) -> str:
         """The cluster id in a hello that is neither accepted nor rejected yet, or ""."""
         offer = self._offer
         return str(offer[1]["cluster"]) if offer is not None and not offer[0].closed else ""
@@ -109,13 +109,13 @@ class Link(ABC):
     def reject(self, why: str) -> None:
         """Close the connection, because its node may belong to another cluster."""
         if (conn := self.conn) is not None:
-            self.ended(conn, why)
+            self.on_disconnect(conn, why)
             conn.close(why)
 
     def __str__(self) -> str:
         return str(self.endpoint)
 
-    def introduction(self) -> dict[str, Any]:
+    def build_hello(self) -> dict[str, Any]:
         """Return the contents of the client's hello message."""
         hello = {
             "name": self._client_name,
@@ -128,7 +128,7 @@ class Link(ABC):
             hello[RESOLVES] = list(self._settings.resolves)
         return hello if self._keyring is None else hello | self._keyring.introduction
 
-    def greeted(self, conn: Any, hello: dict[str, Any], now: float) -> None:
+    def on_handshake(self, conn: Any, hello: dict[str, Any], now: float) -> None:
         """Process the node's hello response. Raises ConfigError if the node or cluster is not the expected one."""
         node = hello.get("node")
         if self.endpoint.node and node != self.endpoint.node:
@@ -146,60 +146,62 @@ class Link(ABC):
             return
         self.node = node if isinstance(node, str) else ""
         self.conn = conn
-        self.learn_clock(hello, now)
+        self.update_clock(hello, now)
         newest = hello.get("newest_version")
         self.version = newest if type(newest) is int else OLDEST
-        self._learn_lost(hello)
+        self._update_recovery_cutoff(hello)
         if hello["cluster"]:
             self._settings.learned.update(hello.get(ROSTER), self.endpoint.host)
             self._set_ready(conn)
         elif self._early_roster is None or self._early_roster[0] is not conn:
             self._early_roster = conn, hello.get(ROSTER)
         if self._listener is not None:
-            self._listener.leader_reported(self, hello.get(leader.LEADING))
+            self._listener.on_leader_hint(self, hello.get(leader.LEADING))
             early, self._early = self._early, None
             if early is not None and early[0] is conn:
-                self._listener.leader_reported(self, early[1])
+                self._listener.on_leader_hint(self, early[1])
 
     def _set_ready(self, conn: Any) -> None:
         self.ready = conn
         early, self._early_roster = self._early_roster, None
         if early is not None and early[0] is conn:
-            self._roster_reported(*early)
+            self._on_roster(*early)
 
-    def _roster_reported(self, conn: Any, roster: object) -> None:
+    def _on_roster(self, conn: Any, roster: object) -> None:
         if conn is not self.ready:
             self._early_roster = conn, roster
             return
         self._settings.learned.update(roster, self.endpoint.host)
         if self._listener is not None:
-            self._listener.reconsider()
+            self._listener.update_routing()
 
     def on_notify(self, conn: Any, method: str, params: list[Any]) -> None:
         """Handle a leader or roster notification, and reject any other."""
         if method == ROSTER:
-            self._roster_reported(conn, params)
+            self._on_roster(conn, params)
             return
         if method != leader.LEADING or self._listener is None:
             raise codes.unknown_method(method)
-        if self.conn is None or self.offered:  # it arrived before the hello was accepted, and is not repeated
+        if (
+            self.conn is None or self.offered_cluster_id
+        ):  # it arrived before the hello was accepted, and is not repeated
             self._early = conn, params
         elif conn is self.conn:
-            self._listener.leader_reported(self, params)
+            self._listener.on_leader_hint(self, params)
 
-    def ended(self, conn: Any, why: str) -> None:
+    def on_disconnect(self, conn: Any, why: str) -> None:
         """Record that ``conn`` has closed. The next request reconnects."""
         if conn is self.conn:
             self.conn = self.ready = None
             self.why = why
             if self._listener is not None:
-                self._listener.reconsider()
+                self._listener.update_routing()
 
-    def _learn_lost(self, status: dict[str, Any]) -> None:
+    def _update_recovery_cutoff(self, status: dict[str, Any]) -> None:
         lost_until_ms = status.get("lost_until_ms")
         self.lost_until_ms = lost_until_ms if type(lost_until_ms) is int else 0
 
-    def learn_clock(self, status: dict[str, Any], now: float) -> None:
+    def update_clock(self, status: dict[str, Any], now: float) -> None:
         """Store the clock and horizon from a node's status."""
         match status:
             case {"wall_ms": int(wall_ms), "horizon_ms": int(horizon_ms)}:
@@ -217,12 +219,14 @@ class Link(ABC):
         return max(earliest_ms, self.lost_until_ms) <= txid.ms <= wall_ms + passed_ms + self.clocks.future_ms_max
 
     def suspect(self, now: float, why: str) -> None:
-        """Mark the node as unresponsive for SUSPECT_S."""
-        self.suspect_until = now + SUSPECT_S
+        """Mark the node as unresponsive for SUSPECT_PERIOD_S."""
+        self.suspect_until = now + SUSPECT_PERIOD_S
         self.why = why
 
     @abstractmethod
-    async def put(self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = MUTE_S) -> Any:
+    async def put(
+        self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
+    ) -> Any:
         """Send a request over ``conn``. Returns the result, or an RpcError.
 
         Returns SILENT at ``until``, or earlier if the node does not even answer a ping for ``mute_s``.
@@ -251,9 +255,9 @@ class Link(ABC):
         if self._keyring is not None:
             self._keyring.warn_daily()
         if (offer := self._offer) is not None:
-            await self._settle(offer, until)
+            await self._finish_handshake(offer, until)
         conn = self.conn
-        if self.offered and not self._cluster.id and not any_cluster:
+        if self.offered_cluster_id and not self._cluster.id and not any_cluster:
             self.why = "the client waits for its other addresses, which may belong to a larger cluster"
             return None
         if conn is not None and self.ready is None and not any_cluster:
@@ -261,22 +265,22 @@ class Link(ABC):
             if not self._cluster.id and isinstance(reply, dict) and reply.get("cluster"):
                 self.reject("the cluster has just formed")  # the next hello has the id, which is then compared
                 return None
-            self._learn_cluster(conn, reply)
+            self._verify_cluster(conn, reply)
             return self.ready
         return conn
 
-    async def _settle(self, offer: tuple[Any, dict[str, Any], float], until: float) -> None:
+    async def _finish_handshake(self, offer: tuple[Any, dict[str, Any], float], until: float) -> None:
         """Accept or reject a hello that arrived before the client had chosen its cluster."""
-        if self.offered and not self._cluster.id and (choose := self.choose_cluster()) is not None:
+        if self.offered_cluster_id and not self._cluster.id and (choose := self.choose_cluster()) is not None:
             await choose(until)
         if self._cluster.id and self._offer is offer:
             try:
-                self.greeted(*offer)
+                self.on_handshake(*offer)
             except ConfigError as error:
                 self.reject(str(error))
             self._offer = None
 
-    def _learn_cluster(self, conn: Any, reply: Any) -> None:
+    def _verify_cluster(self, conn: Any, reply: Any) -> None:
         """Verify the cluster id in a NODE response, for a node whose hello had none."""
         if reply is SILENT and self._is_unfounded:  # keep the earlier error, which is more informative than a timeout
             return
@@ -290,7 +294,7 @@ class Link(ABC):
             conn.close(self.why)
             return
         if reply["cluster"] and self.conn is conn:
-            self._learn_lost(reply)  # the node had no ledger at the handshake, so its horizon was wrong too
+            self._update_recovery_cutoff(reply)  # the node had no ledger at the handshake, so its horizon was wrong too
             self._clock = None
             self._set_ready(conn)
         else:

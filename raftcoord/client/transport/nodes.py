@@ -16,7 +16,7 @@ from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
 
-SILENT_S: Final = 3.0
+DISCOVERY_TIMEOUT_S: Final = 3.0
 """How long to wait for silent addresses if the cluster that responded is too small to include them (s)."""
 
 
@@ -59,10 +59,10 @@ class Nodes:
         """Start with a random configured node. The caller must close the links that ``new_link`` creates."""
         self._new_link = new_link
         self.runtime = runtime
-        self.in_use = self.rng.choice([self._link(each) for each in self._settings.endpoints])
-        self._follow_members()
+        self.in_use = self.rng.choice([self._get_or_create_link(each) for each in self._settings.endpoints])
+        self._refresh_links()
 
-    def name_of(self, link: Link) -> str:
+    def get_node_name(self, link: Link) -> str:
         """Return the node's name, even if it is down, or its address if the name is unknown."""
         return link.node or self._settings.learned.name_at(link.endpoint) or str(link)
 
@@ -70,16 +70,18 @@ class Nodes:
     def links(self) -> Sequence[Link]:
         """The links to configured addresses, followed by those to discovered members. Empty before ``begin``."""
         if self._stamp is not self._settings.learned.stamp and self._links and not self.is_closed:
-            holding(self._changing, self._follow_members)
+            holding(self._changing, self._refresh_links)
         return self._links
 
-    def _follow_members(self) -> None:
+    def _refresh_links(self) -> None:
         """Rebuild the link list from the roster. Dropped links stay open, because requests may be pending on them."""
         settings = self._settings
         stamp = settings.learned.stamp
-        configured = [self._link(each) for each in settings.endpoints if not settings.learned.has_left(each.node)]
+        configured = [
+            self._get_or_create_link(each) for each in settings.endpoints if not settings.learned.has_left(each.node)
+        ]
         others = settings.learned.besides(link.endpoint._replace(node=link.node) for link in configured)
-        self._learned = [self._link(each) for each in others]
+        self._learned = [self._get_or_create_link(each) for each in others]
         links = [*configured, *self._learned]
         if links != self._links:
             self._links = links
@@ -87,7 +89,7 @@ class Nodes:
             self.in_use = next((link for link in links if link.ready is not None), links[0])
         self._stamp = stamp
 
-    def _link(self, endpoint: NodeAddress) -> Link:
+    def _get_or_create_link(self, endpoint: NodeAddress) -> Link:
         assert self._new_link is not None
         key = endpoint, self._settings.keyring
         if key not in self._created:
@@ -106,18 +108,18 @@ class Nodes:
         self._asking_since = min(self._asking_since, now)
 
         def majority() -> list[str]:
-            counts = Counter(link.offered for link in links)
+            counts = Counter(link.offered_cluster_id for link in links)
             return [each for each, count in counts.items() if each and count * 2 > len(links)]
 
         if not majority():
             until = now + min(CONNECT_S_MAX, (until - now) / 2)  # the request needs time too
             await self.runtime.gather_until([link.dial(until) for link in links], lambda _: bool(majority()))
-        offers = {link: offered for link in links if (offered := link.offered)}
+        offers = {link: offered for link in links if (offered := link.offered_cluster_id)}
         ids = majority() or sorted(set(offers.values()))
         if len(ids) == 1:
             is_small = not majority() and all(link.offered_members * 2 <= len(links) for link in offers)
             # Addresses that refuse the connection do so at once.
-            if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < SILENT_S:
+            if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < DISCOVERY_TIMEOUT_S:
                 return
             self.cluster.choose(ids[0])
         elif not self.cluster.id:
@@ -149,11 +151,11 @@ class Nodes:
         """Return the Unix time (ms) before which a cluster recovery may have lost decisions, or 0."""
         return max((link.lost_until_ms for link in self.links), default=0)
 
-    def named(self, node_name: str) -> Link | None:
+    def find_link(self, node_name: str) -> Link | None:
         """Return the link to the named node, or None. A name may be unknown until the handshake."""
         return next((link for link in self.links if link.node == node_name), None)
 
-    def in_order(self, last: Link | None) -> list[Link]:
+    def failover_order(self, last: Link | None) -> list[Link]:
         """Return the links in failover order: the active link first, unresponsive links later, ``last`` at the end."""
         now = self.runtime.time()
         links = list(self.links)

@@ -16,13 +16,13 @@ from raftcoord.errors import ForgottenTxid, FutureTxid, RaftcoordError, Unavaila
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId
 
-REACH_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 2.0
 """How long to look for a node that can decide (s). An election takes less."""
 
-_PAUSE_S: Final = 0.1
+_RETRY_DELAY_S: Final = 0.1
 
 
-def admitted(nodes: Nodes, txid: TxId) -> str:
+def admit_from_cache(nodes: Nodes, txid: TxId) -> str:
     """Return the cluster id if the active node looks healthy and would accept ``txid``, or else ""."""
     if nodes.links and not nodes.failing:
         link = nodes.in_use
@@ -33,9 +33,9 @@ def admitted(nodes: Nodes, txid: TxId) -> str:
 
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
     """Return the cluster id. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` cannot be decided now."""
-    if cluster_id := admitted(nodes, txid):
+    if cluster_id := admit_from_cache(nodes, txid):
         return cluster_id
-    deadline = nodes.runtime.time() + min(timeout, REACH_S)
+    deadline = nodes.runtime.time() + min(timeout, PROBE_TIMEOUT_S)
     earlier: list[RaftcoordError] = []
     while True:
         refusals = await _probe_all(nodes, txid, deadline)
@@ -46,11 +46,11 @@ async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
             raise wrong
         if any(link.closed for link in nodes.links):
             raise Unavailable("this client was closed before the transaction started; create a new client")
-        if nodes.runtime.time() + _PAUSE_S >= deadline:
+        if nodes.runtime.time() + _RETRY_DELAY_S >= deadline:
             # Prefer the previous round's errors, because the deadline may have cut the last round short.
-            raise _unavailable(earlier or refusals, nodes.advice())
+            raise _make_unavailable_error(earlier or refusals, nodes.advice())
         earlier = refusals
-        await nodes.runtime.sleep(_PAUSE_S)
+        await nodes.runtime.sleep(_RETRY_DELAY_S)
 
 
 async def _probe_all(nodes: Nodes, txid: TxId, deadline: float) -> list[RaftcoordError]:
@@ -73,7 +73,7 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
         return Unavailable(
             f"{link}: {info.message if isinstance(info, RpcError) else 'the node did not report its status'}"
         )
-    link.learn_clock(info, runtime.time())
+    link.update_clock(info, runtime.time())
     if not info.get("leader"):
         return Unavailable(f"{link}: the node has no leader")
     wall_ms, horizon_ms = info.get("wall_ms"), info.get("horizon_ms")
@@ -89,16 +89,16 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
             "Run `raftcoord doctor` to find the incorrect clock"
         )
     if txid.ms < link.lost_until_ms:
-        return _too_early(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
+        return _make_recovery_error(link, txid, wall_ms if type(wall_ms) is int else txid.ms)
     return link
 
 
-def _too_early(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
+def _make_recovery_error(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError:
     """Return the error for a txid that predates the cluster's recovery cutoff."""
     if wall_ms < link.lost_until_ms:
         left_s = (link.lost_until_ms - wall_ms) // 1000 + 1
         return Unavailable(f"{link}: the cluster was just recovered and will accept new transactions in {left_s} s")
-    if wall_ms - txid.ms < 2 * REACH_S * 1000:  # the wait ended while this transaction was looking for a node
+    if wall_ms - txid.ms < 2 * PROBE_TIMEOUT_S * 1000:  # the wait ended while this transaction was looking for a node
         return Unavailable(f"{link}: the cluster was just recovered, after this transaction began")
     return ForgottenTxid(
         f"the transaction was not started, because its txid {txid} has a timestamp from before the cluster was "
@@ -113,7 +113,7 @@ async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> b
     return type(status) is list and status[:1] == [State.FORGOTTEN]
 
 
-def _unavailable(refusals: list[RaftcoordError], advice: str) -> Unavailable:
+def _make_unavailable_error(refusals: list[RaftcoordError], advice: str) -> Unavailable:
     each = "; ".join(dict.fromkeys(map(str, refusals)))
     advice = advice or "retry when a majority of the nodes is running; `raftcoord doctor` shows which nodes are down"
     return Unavailable(f"no node is ready to record a decision, so the transaction was not started ({each}); {advice}")

@@ -16,7 +16,7 @@ from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
-from raftcoord.client.transport.failover import PATIENCE_S, Call, Failover, FateUnknown, share_of
+from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, FateUnknown, attempt_timeout_s
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.errors import (
@@ -36,14 +36,14 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.telemetry import tracing
 from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Verdict
 
-_FOUNDED: Final = replace(operations.NODE, any_cluster=False)
+_NODE_WITH_CLUSTER_ID: Final = replace(operations.NODE, any_cluster=False)
 """A NODE request that is retried until a node has a cluster id."""
 
 _ASK_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
-_PAUSE_ASK_S: Final = 0.1
+_PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
-_OLDER: Final = "the transaction is older than the retention period"
+_EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
 
 RECOVERED: Final = (
@@ -72,7 +72,7 @@ class RequestExecutor:
         """Submit a transaction, or a saga if ``operation`` is SAGA."""
         seconds = fields.seconds(timeout)
         checked = self._new_txid() if txid is None else fields.txid(txid)
-        request = operation.given(checked, payloads, fields.milliseconds(seconds), wait)
+        request = operation.given(checked, payloads, fields.to_milliseconds(seconds), wait)
         if locks is not None:
             request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
         if txid is not None:
@@ -81,18 +81,20 @@ class RequestExecutor:
         with tracing.asking(operation.name, checked):
             try:
                 try:
-                    status = await self._answer(operation, request, deadline)
+                    status = await self._send_request(operation, request, deadline)
                 except TxidUsed:
-                    status = await self._submitted_before(operation, request, deadline + grace)
+                    status = await self._await_earlier_submit(operation, request, deadline + grace)
             except FateUnknown as lost:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED) from None
-                return await self._settle(checked, request.digest, lost, deadline + grace)
+                return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
             if status.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
-                raise _unknown(checked, status)
-            return _outcome(checked, status)
+                raise _make_forgotten_error(checked, status)
+            return _to_outcome(checked, status)
 
-    async def _submitted_before(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
+    async def _await_earlier_submit(
+        self, operation: Operation[Any, TxnStatus], request: Any, until: float
+    ) -> TxnStatus:
         """Wait for the outcome of an earlier submit with the same txid. Raises TxidUsed if the payloads differ."""
         txid: TxId = request.txid
         try:
@@ -102,15 +104,17 @@ class RequestExecutor:
             answer = None  # this request had no effect, but the earlier submit may commit
         if answer is None or answer.state is State.UNDECIDED:
             raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
-        return await self._if_same(operation, request, until + _ASK_S)
+        return await self._fetch_matching_outcome(operation, request, until + _ASK_S)
 
-    async def _if_same(self, operation: Operation[Any, TxnStatus], request: Any, until: float) -> TxnStatus:
+    async def _fetch_matching_outcome(
+        self, operation: Operation[Any, TxnStatus], request: Any, until: float
+    ) -> TxnStatus:
         """Resubmit to fetch the recorded outcome. Raises TxidUsed if the payloads differ.
 
         The txid is decided, so a node answers this submit from its ledger and runs nothing.
         """
         try:
-            return await self._answer(operation, request, until)
+            return await self._send_request(operation, request, until)
         except (Unavailable, Overloaded, FateUnknown):
             why = "the txid already has an outcome, but no node confirmed in time that the payloads match"
             raise InDoubt(request.txid, why) from None
@@ -158,10 +162,10 @@ class RequestExecutor:
             raise LocalProtocolError(f"reason must be omitted for a commit, got {str(reason)[:60]!r}")
         seconds = fields.seconds(timeout)
         why = (cause, branch, code) if cause or branch or code else ()
-        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.milliseconds(seconds), *why)
+        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.to_milliseconds(seconds), *why)
         deadline = self._nodes.runtime.time() + seconds
         with tracing.asking("decide", request.txid):
-            return _outcome(request.txid, await self._answer(operations.DECIDE, request, deadline, grace))
+            return _to_outcome(request.txid, await self._send_request(operations.DECIDE, request, deadline, grace))
 
     async def admit(self, txid: TxId, timeout: float) -> str:
         try:
@@ -177,13 +181,13 @@ class RequestExecutor:
         snapshots anyway. Earlier releases ignore this request.
         """
         request = operations.PAUSE_COMMITS.given(reader, branches)
-        until = self._nodes.runtime.time() + _PAUSE_ASK_S
-        reached = [(link, await self._reach(link, until)) for link in self._nodes.links]
+        until = self._nodes.runtime.time() + _PAUSE_COMMITS_TIMEOUT_S
+        reached = [(link, await self._try_connect(link, until)) for link in self._nodes.links]
         for link, conn in sorted(reached, key=lambda each: each[0].node):
             if conn is not None:
                 await link.put(conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until)
 
-    async def _reach(self, link: Link, until: float) -> Any:
+    async def _try_connect(self, link: Link, until: float) -> Any:
         """Return the link's connection, or None. After a failure, reconnecting is suspended for a while."""
         now = self._nodes.runtime.time()
         if link.ready is None and link.suspect_until <= now and await link.open(until) is None:
@@ -192,7 +196,7 @@ class RequestExecutor:
 
     async def cluster_id(self, timeout: float) -> str:
         if not self._nodes.cluster.id:
-            await self.ask(_FOUNDED, (), timeout)
+            await self.ask(_NODE_WITH_CLUSTER_ID, (), timeout)
         if not self._nodes.cluster.id:
             raise Unavailable("no node reported the cluster id; retry when a majority of the nodes is running")
         return self._nodes.cluster.id
@@ -201,15 +205,15 @@ class RequestExecutor:
         """Send any operation to the nodes."""
         seconds = fields.seconds(timeout)
         at = operation.timeout_at
-        values = args if at < 0 else (*args[:at], fields.milliseconds(seconds), *args[at:])
+        values = args if at < 0 else (*args[:at], fields.to_milliseconds(seconds), *args[at:])
         request: Any = operation.given(*values)
         try:
-            return await self._answer(operation, request, self._nodes.runtime.time() + seconds)
+            return await self._send_request(operation, request, self._nodes.runtime.time() + seconds)
         except FateUnknown as lost:
             if lost.failure is codes.SILENT:  # the caller may repeat it, and should reach another node
                 self._nodes.next_round_robin(self._nodes.runtime.time())
             if operation.settles:
-                raise _in_doubt(request, lost) from None
+                raise _make_in_doubt_error(request, lost) from None
             raise Unavailable(
                 f"the request was sent to {lost.link}, but its result is unknown ({lost}); check whether it took "
                 "effect before you retry"
@@ -218,7 +222,7 @@ class RequestExecutor:
     async def ask_another(self, operation: Operation[R, A], seconds: float) -> A | None:
         """Try each node that is not in use, for ``seconds`` each. Returns the first answer, or None."""
         nodes = self._nodes
-        for link in nodes.in_order(last=nodes.in_use)[:-1]:
+        for link in nodes.failover_order(last=nodes.in_use)[:-1]:
             try:
                 return await self.ask_at(link, nodes.runtime.time() + seconds, operation)
             except RaftcoordError:
@@ -242,7 +246,7 @@ class RequestExecutor:
             raise Unavailable(f"{link}: {reply.message}{advice}")
         return operation.answer.read(reply)
 
-    async def _answer(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
+    async def _send_request(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
         """Send ``request``, and return the decoded response.
 
         The fast path, a successful first attempt on an open connection, creates no Failover.
@@ -255,14 +259,14 @@ class RequestExecutor:
         try:
             if conn is None:
                 return call.read(await self._send_with_failover(Failover(call, nodes, deadline, grace)))
-            share = share_of(call, deadline - now, len(nodes.links))
+            share = attempt_timeout_s(call, deadline - now, len(nodes.links))
             reply = await link.put(
-                conn, operation.method, call.params(share, link.version), now + share + PATIENCE_S, call.mute_s
+                conn, operation.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
             )
             if type(reply) is not RpcError:
                 return call.read(reply)
             failover = Failover(call, nodes, deadline, grace, last=link)
-            failover.judge(link, reply)
+            failover.handle_failure(link, reply)
             return call.read(await self._send_with_failover(failover))
         except (Unavailable, ForgottenTxid) as error:
             error.txid = getattr(request, "txid", None)
@@ -276,25 +280,25 @@ class RequestExecutor:
             raise
         self._nodes.use(link)
         if failover.fate_unknown:
-            failover.check_known(result)
+            failover.check_not_forgotten(result)
         return result
 
-    async def _settle(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
+    async def _resolve_lost_submit(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
         """Resolve a submit whose response was lost, trying other nodes first. Raises TxidUsed if payloads differ."""
         call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
         failover = Failover(call, self._nodes, deadline, last=lost.link)
-        failover.touched(lost.link, str(lost))
+        failover.mark_in_doubt(lost.link, str(lost))
         status = call.read(await self._send_with_failover(failover))
         if status.state is State.FORGOTTEN:
-            raise _unknown(txid, status)
-        found = _outcome(txid, status)
+            raise _make_forgotten_error(txid, status)
+        found = _to_outcome(txid, status)
         if found.committed:
             return found
         why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
         return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
 
 
-def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
+def _make_in_doubt_error(request: Any, lost: FateUnknown) -> InDoubt:
     """Return the InDoubt error for a request that may have taken effect.
 
     The error is a VoteMissing if the node responded to a call without a vote.
@@ -309,8 +313,8 @@ def _in_doubt(request: Any, lost: FateUnknown) -> InDoubt:
     return reported
 
 
-def _unknown(txid: TxId, forgotten: TxnStatus) -> InDoubt:
-    return DecisionLost(txid, forgotten.reason) if forgotten.code == LOST_CODE else InDoubt(txid, _OLDER)
+def _make_forgotten_error(txid: TxId, forgotten: TxnStatus) -> InDoubt:
+    return DecisionLost(txid, forgotten.reason) if forgotten.code == LOST_CODE else InDoubt(txid, _EXPIRED_MESSAGE)
 
 
 def as_answer(txid: TxId, status: TxnStatus) -> Answer:
@@ -320,7 +324,7 @@ def as_answer(txid: TxId, status: TxnStatus) -> Answer:
     )
 
 
-def _outcome(txid: TxId, status: TxnStatus) -> Outcome:
+def _to_outcome(txid: TxId, status: TxnStatus) -> Outcome:
     """Convert a final status to an Outcome. Raises ForgottenTxid if the state is FORGOTTEN."""
     if status.state is State.FORGOTTEN:
         raise ForgottenTxid(

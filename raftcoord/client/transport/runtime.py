@@ -47,7 +47,7 @@ def run_now(work: Coroutine[Any, Any, _T]) -> _T:
     raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 
-class OneProcess:
+class ForkGuard:
     """A base class for objects that a forked child must not use, because it shares its parent's sockets.
 
     A child can exit an inherited ``with`` block through an exception, process exit or garbage collection. Anything that

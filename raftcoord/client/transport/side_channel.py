@@ -30,14 +30,14 @@ from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 
-_EVERY_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
-_ANSWER_S: Final = limits.HEARTBEAT_VALID_MS / 1000
-_TICK_S: Final = _EVERY_S / 2
+_HEARTBEAT_INTERVAL_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
+_HEARTBEAT_TIMEOUT_S: Final = limits.HEARTBEAT_VALID_MS / 1000
+_TICK_S: Final = _HEARTBEAT_INTERVAL_S / 2
 _IDLE_TICKS: Final = 8
 """The loop that sends heartbeats ends after this many ticks without a transaction."""
 
 
-class _Period(NamedTuple):
+class _HeartbeatWindow(NamedTuple):
     """The interval during which heartbeats are sent for a transaction."""
 
     start: float
@@ -57,7 +57,7 @@ class SideChannel:
         own_nodes.begin(partial(add_link, self._links, settings, None), self._runtime)
         self._nodes = loop_nodes if settings.is_simulated else own_nodes
         self._executor = RequestExecutor(self._nodes, TxId.new)
-        self._periods: dict[TxId, _Period] = {}
+        self._periods: dict[TxId, _HeartbeatWindow] = {}
         self._beating = threading.Lock()  # held by the loop that sends heartbeats
         self._waiting_for: set[Link] = set()
         self._requests: set[object] = set()
@@ -77,9 +77,9 @@ class SideChannel:
     def start_heartbeats(self, txid: TxId, seconds: float) -> None:
         """Send heartbeats for ``txid`` until ``stop_heartbeats`` is called or ``seconds`` have passed."""
         now = self._nodes.runtime.time()
-        self._periods.setdefault(txid, _Period(now + _EVERY_S, now + seconds))
+        self._periods.setdefault(txid, _HeartbeatWindow(now + _HEARTBEAT_INTERVAL_S, now + seconds))
         if not self._beating.locked():
-            self._nodes.runtime.call_later(0, self._beat)
+            self._nodes.runtime.call_later(0, self._run_heartbeats)
 
     def stop_heartbeats(self, txid: TxId) -> None:
         """Stop the heartbeats for a transaction that has finished or was left to the resolver."""
@@ -133,28 +133,28 @@ class SideChannel:
             asked += links  # the responses may reveal more members
             run_now(self._runtime.gather_until(list(map(ask, links)), lambda _: is_done.is_set()))
 
-    async def _beat(self) -> None:
+    async def _run_heartbeats(self) -> None:
         # The periods are checked again after the release, because ``start_heartbeats`` may have found the lock held.
         while self._periods and not self._is_closed and self._beating.acquire(blocking=False):
             try:
-                await self._beat_until_idle()
+                await self._send_heartbeats_until_idle()
             finally:
                 self._beating.release()
 
-    async def _beat_until_idle(self) -> None:
+    async def _send_heartbeats_until_idle(self) -> None:
         runtime, idle_ticks, next_at = self._nodes.runtime, 0, 0.0
         while idle_ticks < _IDLE_TICKS and not self._is_closed:
             await runtime.sleep(_TICK_S)
             now = runtime.time()
             idle_ticks = 0 if self._periods else idle_ticks + 1
-            if now >= next_at and (due := self._due(now)):
-                next_at = now + _EVERY_S - _TICK_S / 2
+            if now >= next_at and (due := self._collect_due_txids(now)):
+                next_at = now + _HEARTBEAT_INTERVAL_S - _TICK_S / 2
                 for link in self._nodes.links:
                     if link not in self._waiting_for:  # a node that hangs must not delay the others
                         self._waiting_for.add(link)
-                        runtime.call_later(0, partial(self._report, link, due))
+                        runtime.call_later(0, partial(self._send_heartbeat, link, due))
 
-    def _due(self, now: float) -> list[TxId]:
+    def _collect_due_txids(self, now: float) -> list[TxId]:
         """Return the transactions that need a heartbeat, and drop those that have timed out."""
         due = []
         for txid, period in self._periods.copy().items():
@@ -164,11 +164,11 @@ class SideChannel:
                 due.append(txid)
         return due
 
-    async def _report(self, link: Link, txids: list[TxId]) -> None:
+    async def _send_heartbeat(self, link: Link, txids: list[TxId]) -> None:
         try:
             with suppress(RaftcoordError):  # the node is down, or runs a release without heartbeats
                 for at in range(0, len(txids), limits.HEARTBEAT_TXIDS_MAX):
-                    deadline = self._nodes.runtime.time() + _ANSWER_S
+                    deadline = self._nodes.runtime.time() + _HEARTBEAT_TIMEOUT_S
                     await self._executor.ask_at(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
         finally:
             self._waiting_for.discard(link)

@@ -21,7 +21,7 @@ from raftcoord.errors import (
     with_code,
 )
 
-_BY_THE_APPLICATION: Final = "rolled back by the application"
+_DEFAULT_REASON: Final = "rolled back by the application"
 
 
 class AbortReason(NamedTuple):
@@ -33,17 +33,17 @@ class AbortReason(NamedTuple):
     code: str | None = None
 
 
-def explained(error: BaseException | None) -> AbortReason:
+def make_abort_reason(error: BaseException | None) -> AbortReason:
     """Return the abort reason to record for ``error``, which is None for an explicit rollback."""
-    found = _explained(error)
+    found = _classify_error(error)
     text = found.reason[: limits.REASON_LENGTH_MAX].encode(errors="replace").decode()
-    return found._replace(reason=text or _BY_THE_APPLICATION)
+    return found._replace(reason=text or _DEFAULT_REASON)
 
 
-def _explained(error: BaseException | None) -> AbortReason:
+def _classify_error(error: BaseException | None) -> AbortReason:
     match error:
         case None:
-            return AbortReason(_BY_THE_APPLICATION, AbortCause.OTHER)
+            return AbortReason(_DEFAULT_REASON, AbortCause.OTHER)
         case Aborted():
             return AbortReason(error.reason, error.cause, error.branch, error.code)
         case Declined() | ParticipantUnavailable():
@@ -58,4 +58,4 @@ def _explained(error: BaseException | None) -> AbortReason:
         case Unavailable() | Overloaded():
             return AbortReason(str(error), AbortCause.UNAVAILABLE)
     # Record only the class name. The message may contain customer data, and any observer can read the ledger.
-    return AbortReason(f"{_BY_THE_APPLICATION}: {type(error).__name__}", transient_cause(error) or AbortCause.OTHER)
+    return AbortReason(f"{_DEFAULT_REASON}: {type(error).__name__}", transient_cause(error) or AbortCause.OTHER)

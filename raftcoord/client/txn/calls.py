@@ -18,8 +18,8 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord.api import operations
-from raftcoord.api.fields import milliseconds, seconds
-from raftcoord.client.transport.cluster_requests import bounded
+from raftcoord.api.fields import seconds, to_milliseconds
+from raftcoord.client.transport.cluster_requests import clamp_timeout
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason
 from raftcoord.client.txn.io import BlockIO
@@ -41,10 +41,10 @@ from raftcoord.errors import (
 )
 from raftcoord.types import Payload, State, TxId, Vote, VoteKind, checked_name
 
-BACKGROUND_S: Final = limits.BACKGROUND_REQUEST_MS / 1000
+BACKGROUND_TIMEOUT_S: Final = limits.BACKGROUND_REQUEST_MS / 1000
 
-_DECLINED: Final = (AbortCause.VOTED_NO, AbortCause.PARTICIPANT_FAILED)
-_REPEAT_PAUSE_S: Final = 0.02
+_DECLINE_CAUSES: Final = (AbortCause.VOTED_NO, AbortCause.PARTICIPANT_FAILED)
+_RETRY_DELAY_S: Final = 0.02
 
 
 class Calls:
@@ -71,7 +71,7 @@ class Calls:
         """Whether this client's proposal was recorded, so that the nodes deliver it to ``names``."""
         self._started: list[str] = []
         """The called participants, in call order."""
-        self._taken_back: list[str] = []
+        self._rolled_back: list[str] = []
         self._finished: set[str] = set()
 
     def __bool__(self) -> bool:
@@ -85,13 +85,13 @@ class Calls:
 
     def unfinished(self) -> tuple[str, ...]:
         """Return the participants that may still hold a reservation."""
-        return tuple(name for name in dict.fromkeys((*self.names, *self._taken_back)) if name not in self._finished)
+        return tuple(name for name in dict.fromkeys((*self.names, *self._rolled_back)) if name not in self._finished)
 
-    def unknown_to_nodes(self) -> tuple[str, ...]:
+    def list_unreleased(self) -> tuple[str, ...]:
         """Return the unfinished participants that will not receive the outcome automatically."""
-        return tuple(name for name in self.unfinished() if not self.are_named or name in self._taken_back)
+        return tuple(name for name in self.unfinished() if not self.are_named or name in self._rolled_back)
 
-    def note_unfinished(self) -> None:
+    def abort_if_vote_missing(self) -> None:
         """Mark the transaction rollback-only if a call was interrupted or is still waiting for its vote."""
         if self.unsure:
             name = self.unsure[0]
@@ -129,7 +129,7 @@ class Calls:
         self.called.add(name)
         self.unsure.append(name)
         try:
-            vote = await self._vote(name, payload, patience_s, left)
+            vote = await self._request_vote(name, payload, patience_s, left)
         except InDoubt as error:
             cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
             reason = f"{error.why}; the participant may have prepared, so this transaction can only be aborted"
@@ -140,19 +140,19 @@ class Calls:
             if isinstance(error, NotYet):  # `run` would not retry NotYet
                 raise ParticipantUnavailable(str(error), self._txid, name, AbortCause.NOT_CONNECTED) from None
             if isinstance(error, TxidUsed):
-                raise await self._aborted_elsewhere(error) from None
+                raise await self._handle_external_abort(error) from None
             raise
         if vote.kind is VoteKind.YES:
             self.prepared.append(name)  # before the next line: Ctrl-C may come between the two
         self.unsure.remove(name)
         if vote.kind is not VoteKind.NO:
             return vote.result
-        if vote.cause in _DECLINED or not vote.cause.retryable:
+        if vote.cause in _DECLINE_CAUSES or not vote.cause.retryable:
             raise Declined(name, vote.reason, self._txid, vote.cause, vote.code)
         message = f"participant {name!r} could not accept the call and made no changes: {vote.reason}"
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
 
-    async def _vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
+    async def _request_vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
         """Request the participant's vote.
 
         If the node fails, retry through another node. A prepared participant repeats its yes vote.
@@ -161,7 +161,7 @@ class Calls:
         lost: list[str] = []
         while True:
             used_s = io.time() - began if lost else 0.0
-            held_ms = milliseconds(bounded(left - used_s))
+            held_ms = to_milliseconds(clamp_timeout(left - used_s))
             try:
                 vote = await self._requests.ask(
                     operations.CALL, self._txid, name, payload, held_ms, seconds=patience_s - used_s
@@ -170,9 +170,9 @@ class Calls:
                 raise
             except InDoubt as error:
                 lost.append(error.why)
-                if len(lost) > limits.MEMBERS_MAX or io.time() + _REPEAT_PAUSE_S >= began + patience_s:
+                if len(lost) > limits.MEMBERS_MAX or io.time() + _RETRY_DELAY_S >= began + patience_s:
                     raise
-                await io.sleep(_REPEAT_PAUSE_S)
+                await io.sleep(_RETRY_DELAY_S)
             except RaftcoordError:
                 if lost:
                     raise InDoubt(self._txid, lost[0]) from None
@@ -182,7 +182,7 @@ class Calls:
                     self._release_later([name])
                 return vote
 
-    async def _aborted_elsewhere(self, used: TxidUsed) -> Aborted:
+    async def _handle_external_abort(self, used: TxidUsed) -> Aborted:
         """Return the exception for a transaction that was decided elsewhere.
 
         Only this block can propose COMMIT, so the decision is ABORT.
@@ -207,26 +207,26 @@ class Calls:
         """
         position = len(self._started)
 
-        def take_back() -> None:
+        def roll_back() -> None:
             if self.is_closed or self._io.is_child():
                 return
             own = self._started[position:]
             if any(name in self.unsure for name in own):
-                self.note_unfinished()  # otherwise a yes that arrives later would count, although the call was undone
+                self.abort_if_vote_missing()  # otherwise a late yes vote would commit the rolled-back call
             undone = [name for name in self.prepared if name in own]
             for name in undone:  # first: a participant must not be released while a COMMIT could name it
                 self.prepared.remove(name)
             if undone:
                 self._release_later(undone)
 
-        return take_back
+        return roll_back
 
     def _release_later(self, names: Sequence[str]) -> None:
-        self._taken_back += names
-        self._side_channel.send(partial(self._take_back, tuple(names)))
+        self._rolled_back += names
+        self._side_channel.send(partial(self._send_rollback, tuple(names)))
 
-    async def _take_back(self, names: tuple[str, ...], executor: RequestExecutor) -> None:
-        await executor.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_S)
+    async def _send_rollback(self, names: tuple[str, ...], executor: RequestExecutor) -> None:
+        await executor.ask(operations.TAKE_BACK, (self._txid, names), BACKGROUND_TIMEOUT_S)
         self._finished.update(names)
 
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:

@@ -192,7 +192,7 @@ class TransactionBlock:
             self._must_undo, request = False, self._home_branch().request
             await request.call(request.undo)
 
-    def _ending(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
+    def _commit_or_roll_back(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
         if self._home is not None:
             return self._end(is_ok, error)
         return self._commit() if is_ok else self._coordinator.abandon(error)

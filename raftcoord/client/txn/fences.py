@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.databases.fences import moved, place_of, still_passed
@@ -12,7 +12,7 @@ from raftcoord.databases.programs import CannotPrepare
 from raftcoord.errors import LockLost
 from raftcoord.types import TxId
 
-_TAKEN_BACK: Final = "the fence was rolled back or interrupted; call fence() before setting any savepoint"
+_ROLLED_BACK_MESSAGE: Final = "the fence was rolled back or interrupted; call fence() before setting any savepoint"
 
 
 class Fences:
@@ -22,12 +22,12 @@ class Fences:
         self._io = io
         self._txid = txid
         self._rollback_only = rollback_only
-        self._tokens: dict[Enlisted, dict[str, int]] = {}
+        self._tokens: dict[EnlistedBranch, dict[str, int]] = {}
         """The fencing tokens, keyed by branch and lock name."""
-        self._schemas: dict[Enlisted, str] = {}
+        self._schemas: dict[EnlistedBranch, str] = {}
         """The fence table's schema, keyed by branch."""
 
-    async def pass_fence(self, branch: Enlisted, lock: str, token: int) -> None:
+    async def check_fence(self, branch: EnlistedBranch, lock: str, token: int) -> None:
         """Check and store a lock's fencing token, once per transaction. Raises LockLost or one of BRANCH_ERRORS."""
         passed = self._tokens.setdefault(branch, {})
         if lock in passed:
@@ -38,7 +38,9 @@ class Fences:
         name, database = branch.gid.branch, branch.session.database
         if branch not in self._schemas:
             self._schemas[branch] = branch.place or await self._io.run(branch.session, place_of(database))
-        newest = await self._io.run(branch.session, moved(database, lock, token, self._mark, self._schemas[branch]))
+        newest = await self._io.run(
+            branch.session, moved(database, lock, token, self._transaction_tag, self._schemas[branch])
+        )
         if newest > token:
             raise LockLost(
                 f"a later holder of the lock {lock!r} has written to {name} (token {newest}; this transaction has "
@@ -54,14 +56,14 @@ class Fences:
             session = branch.session
             if self._rollback_only.failure() or session.is_failed():
                 continue  # it cannot be committed anyway, and the commit reports the reason
-            steps = still_passed(session.database, tokens, self._mark, self._schemas.get(branch, ""))
+            steps = still_passed(session.database, tokens, self._transaction_tag, self._schemas.get(branch, ""))
             try:
                 if not await self._io.run(session, steps):
-                    self._rollback_only.set(CannotPrepare(_TAKEN_BACK), branch)
+                    self._rollback_only.set(CannotPrepare(_ROLLED_BACK_MESSAGE), branch)
             except BRANCH_ERRORS as error:
                 self._rollback_only.set(error.with_traceback(None), branch)
 
     @property
-    def _mark(self) -> int:
+    def _transaction_tag(self) -> int:
         """The number that identifies this transaction in its fences: random bits of the txid that fit into a BIGINT."""
         return int.from_bytes(self._txid[8:]) % (1 << 62)

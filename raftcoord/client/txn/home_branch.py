@@ -20,7 +20,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.client.txn import own_session
-from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
@@ -52,19 +52,19 @@ class Row:
     _is_wanted: bool = True
 
     @property
-    def is_taken_back(self) -> bool:
+    def is_rolled_back(self) -> bool:
         return not self._is_wanted or self.operation.has_failed
 
-    def take_back(self) -> None:
+    def mark_rolled_back(self) -> None:
         self._is_wanted = False
 
     @contextmanager
-    def taken_back_on_error(self) -> Iterator[None]:
+    def roll_back_on_error(self) -> Iterator[None]:
         """Mark the row as rolled back on error, because the application may catch the error and commit."""
         try:
             yield
         except BaseException:
-            self.take_back()
+            self.mark_rolled_back()
             raise
 
 
@@ -102,9 +102,9 @@ class HomeBranch:
         self._rows: list[Row] = []
         self.claims: dict[str, Claim] = {}
         """The newest claim of each step."""
-        self._branch: Enlisted | None = None
+        self._branch: EnlistedBranch | None = None
         """The home database's branch, set once it is verified and the key is written."""
-        self._own: tuple[DriverSession, Enlisted] | None = None
+        self._own: tuple[DriverSession, EnlistedBranch] | None = None
         self._result = values.dump(None, "", 1)
         self._outbox: list[str] | None = None
         request.begin_attempt(coordinator.minted, coordinator.timeout)
@@ -113,12 +113,12 @@ class HomeBranch:
     def position(self) -> int:
         return len(self._rows)
 
-    def take_back(self, position: int) -> None:
+    def mark_rolled_back(self, position: int) -> None:
         for row in self._rows[position:]:
-            row.take_back()
+            row.mark_rolled_back()
 
     @property
-    def commits_last(self) -> Enlisted | None:
+    def commits_last(self) -> EnlistedBranch | None:
         return self._branch if self.request.has_tasks else None
 
     def store_result(self, result: Any) -> Any:
@@ -133,7 +133,7 @@ class HomeBranch:
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
-    async def check_context(self, branch: Enlisted, jobs: Jobs, saved: str | None) -> None:
+    async def check_context(self, branch: EnlistedBranch, jobs: Jobs, saved: str | None) -> None:
         """Refuse a job whose context cannot be stored, and warn if it would lose its ``search_path``."""
         if not jobs.table.has("context") and context.required_values(saved):
             raise ConfigError(
@@ -176,7 +176,7 @@ class HomeBranch:
         """Write ``row`` if the home database is enlisted. Otherwise it is written on enlistment."""
         if self._operations.is_closed:  # the row shares the outcome of the transaction
             return
-        with row.taken_back_on_error():
+        with row.roll_back_on_error():
             async with self._operations.turn:
                 if not self._operations.is_closed:
                     self._operations.check()
@@ -197,14 +197,14 @@ class HomeBranch:
         """Claim a step. Return None if an undo, a committed transaction or this transaction already claimed it."""
         claims, older = self._store.in_branch(tables.CLAIMS), self.claims.get(step_id)
         row = {"id": step_id, "owner": f"{self._txid}-{len(self._rows)}"}
-        if older is not None and older.is_taken_back:
+        if older is not None and older.is_rolled_back:
             writing = claims.put(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
             writing = claims.insert_new(row)
         if not await self._coordinator.run_in(self.branch, writing):
             return None
         if older is not None:
-            older.take_back()
+            older.mark_rolled_back()
         claim = self.claims[step_id] = Claim(
             self._operations.current(), is_written=True, step_id=step_id, owner=row["owner"], is_first=older is None
         )
@@ -219,16 +219,16 @@ class HomeBranch:
     async def find_removed_claims(self) -> None:
         """Mark the claims that the application's own ROLLBACK TO removed as rolled back."""
         for row in reversed(self._rows):
-            if isinstance(row, Claim) and not row.is_taken_back:
+            if isinstance(row, Claim) and not row.is_rolled_back:
                 if not await self.claim_for_undo(row.step_id):
                     return
-                row.take_back()
+                row.mark_rolled_back()
 
     async def _is_kept(self, claim: Claim) -> bool:
         """Return whether the step commits with the transaction. If not, claim it for its undo."""
-        if claim.is_first and not claim.is_taken_back:
+        if claim.is_first and not claim.is_rolled_back:
             return not await self.claim_for_undo(claim.step_id)
-        kept = {} if claim.is_taken_back else {"owner": claim.owner}
+        kept = {} if claim.is_rolled_back else {"owner": claim.owner}
         row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.in_branch(tables.CLAIMS)
         writing = claims.put(row, ("id",), {"owner": UNDO}, unless_equal=kept)
         return not await self._coordinator.run_in(self.branch, writing) and bool(kept)
@@ -244,7 +244,7 @@ class HomeBranch:
             await self._coordinator.discard(self._own[1])
             self.release()
 
-    async def branch_begun(self, branch: Enlisted) -> None:
+    async def on_branch_begin(self, branch: EnlistedBranch) -> None:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
             await self._set_up(store, branch, self._rows)
@@ -253,23 +253,27 @@ class HomeBranch:
 
     async def before_prepare(self) -> None:
         request, coordinator = self.request, self._coordinator
-        if any(not (claim.is_received or claim.is_taken_back) for claim in self.claims.values()):
+        if any(not (claim.is_received or claim.is_rolled_back) for claim in self.claims.values()):
             raise coordinator.aborted("a step was still running in another thread at the end of the block")
         # A rolled-back step also needs its claim, or the commit would appear to be lost; see steps/restores.py.
-        if not (request.has_key or self.claims) and all(row.is_taken_back and not row.is_written for row in self._rows):
+        if not (request.has_key or self.claims) and all(
+            row.is_rolled_back and not row.is_written for row in self._rows
+        ):
             return
         store = await self.join()
         branch = self.branch
         await self._write(branch, self._rows)
         for row in self._rows:
             if row.is_written and not isinstance(row, Claim):
-                await coordinator.run_in(branch, self._correct(row))
+                await coordinator.run_in(branch, self._finalize_row(row))
         claims = self.claims.values()
-        with_key = next((each for each in claims if request.has_key and each.is_first and not each.is_taken_back), None)
+        with_key = next(
+            (each for each in claims if request.has_key and each.is_first and not each.is_rolled_back), None
+        )
         request.kept_steps = {each.step_id for each in claims if each is not with_key and await self._is_kept(each)}
         request.has_tasks = any(isinstance(row, _Task) for row in self._rows)
         if request.has_key:  # a framework's savepoint may have removed the key row
-            self._note_key(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
+            self._record_key_ownership(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
 
     def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
         """Store the result, and return whether this transaction owns the key. Also check if ``claim`` is kept."""
@@ -301,12 +305,12 @@ class HomeBranch:
         return self.request.home.opened
 
     @property
-    def branch(self) -> Enlisted:
+    def branch(self) -> EnlistedBranch:
         """The home database's branch. Call ``join`` first."""
         assert self._branch is not None
         return self._branch
 
-    async def outside(self, function: Callable[..., Any], *args: Any) -> Any:
+    async def call_outside_transaction(self, function: Callable[..., Any], *args: Any) -> Any:
         """Call a blocking function that uses raftcoord's own connections."""
         with self._store.reporting():
             return await self.request.call(function, *args)
@@ -324,9 +328,9 @@ class HomeBranch:
     async def _enlist_own(self, store: Store) -> None:
         name = store.resource.name
         while True:
-            session, was_idle = await self.outside(store.branches.take)
+            session, was_idle = await self.call_outside_transaction(store.branches.take)
             try:
-                await self._coordinator.enlist(own_session.for_caller(session, self._services))
+                await self._coordinator.enlist(own_session.adapt_session(session, self._services))
                 return
             except Unavailable:
                 if not (was_idle and session.is_closed()) or self._coordinator.branch_named(name) is not None:
@@ -338,12 +342,12 @@ class HomeBranch:
                 else:
                     session.close()
 
-    async def _set_up(self, store: Store, branch: Enlisted, rows: Iterable[Row]) -> None:
+    async def _set_up(self, store: Store, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Verify the home's branch, and write the key and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
             identity = await self._coordinator.run_in(branch, identity_of(store.database)) if is_same_kind else ""
-            if not identity or not await self.outside(store.has_identity, identity):
+            if not identity or not await self.call_outside_transaction(store.has_identity, identity):
                 raise ConfigError(
                     f"the connection enlisted as {store.resource.name!r} and that resource's URL "
                     f"({store.resource.shown()}) point to different databases, so a worker would undo committed "
@@ -355,7 +359,7 @@ class HomeBranch:
         await self._write(branch, rows)
         self._branch = branch
 
-    async def _insert_key(self, store: Store, branch: Enlisted) -> None:
+    async def _insert_key(self, store: Store, branch: EnlistedBranch) -> None:
         request, keys = self.request, store.in_branch(tables.KEYS)
         idle_ms = self._coordinator.idle_limit_ms() if store.database.statements.steps.idle_limit else 0
         await self._coordinator.limit_idle_time(but=branch if idle_ms else None)
@@ -369,17 +373,17 @@ class HomeBranch:
                 return False
 
         inserting = branch.session.dialect.with_lock_wait(insert(), request.wait_ms)
-        self._note_key(is_ours=await self._coordinator.run_in(branch, inserting))
+        self._record_key_ownership(is_ours=await self._coordinator.run_in(branch, inserting))
 
-    def _note_key(self, *, is_ours: bool) -> None:
+    def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours
         if not is_ours:
-            raise self._fatal(self.request.in_progress())
+            raise self._force_rollback(self.request.in_progress())
 
-    async def _write(self, branch: Enlisted, rows: Iterable[Row]) -> None:
+    async def _write(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Insert the given rows unless they are already written or rolled back."""
         for row in rows:
-            if not row.is_taken_back and not row.is_written:
+            if not row.is_rolled_back and not row.is_written:
                 if isinstance(row, _Task):
                     await self.check_context(branch, self._store.tasks, row.job.context)
                 is_new = await self._coordinator.run_in(branch, self._insert(self._store, row))
@@ -390,9 +394,9 @@ class HomeBranch:
     async def _check_claim(self, store: Store, claim: Claim, *, is_new: bool) -> None:
         """Abort if the step was undone while the internal branch was being replaced and no claim was held."""
         try:
-            intent = await self.outside(store.steps.get, claim.step_id) if is_new else None
+            intent = await self.call_outside_transaction(store.steps.get, claim.step_id) if is_new else None
         except BaseException:
-            self._fatal(
+            self._force_rollback(
                 self._coordinator.aborted(
                     "raftcoord could not read the state of a step from the database", cause=AbortCause.NOT_CONNECTED
                 )
@@ -402,11 +406,11 @@ class HomeBranch:
             JobState.OPEN,
             JobState.REFUSED,
         ):  # the step may be raising its refusal
-            raise self._fatal(
+            raise self._force_rollback(
                 self._coordinator.aborted("a step of this transaction has already been undone; retry the transaction")
             )
 
-    def _fatal(self, error: RaftcoordError) -> RaftcoordError:
+    def _force_rollback(self, error: RaftcoordError) -> RaftcoordError:
         self._coordinator.set_rollback_only(error)
         return error
 
@@ -422,14 +426,14 @@ class HomeBranch:
         yield from row.message.insert(store.database, self._outbox)
         return True
 
-    def _correct(self, row: Row) -> SqlProgram[None]:
+    def _finalize_row(self, row: Row) -> SqlProgram[None]:
         """Cancel a written row that was rolled back, or update a task with the databases enlisted after it."""
-        if isinstance(row, _Message) and row.is_taken_back:
+        if isinstance(row, _Message) and row.is_rolled_back:
             yield from row.message.delete(self._store.database, self._outbox or [])
         elif isinstance(row, _Task):
             tasks, branches = self._store.in_branch(tables.TASKS), self._other_branches()
-            if row.is_taken_back or (row.job.branches != branches and tasks.has("branches")):
-                changes = CANCELLED if row.is_taken_back else {"branches": branches}
+            if row.is_rolled_back or (row.job.branches != branches and tasks.has("branches")):
+                changes = CANCELLED if row.is_rolled_back else {"branches": branches}
                 yield from tasks.put({**row.job.row(is_step=False), **CANCELLED}, ("id",), changes)
 
     def _other_branches(self) -> str:

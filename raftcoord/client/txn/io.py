@@ -18,7 +18,7 @@ from typing import Any, Final, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord.client.transport.runtime import OneProcess, run_now
+from raftcoord.client.transport.runtime import ForkGuard, run_now
 from raftcoord.databases.programs import BranchEnded, CannotPrepare, ConnectionLost, SqlError, SqlProgram
 from raftcoord.databases.session import AsyncDriverSession, BaseSession
 from raftcoord.databases.timeouts import LoopWait, StatementWatchdog
@@ -28,11 +28,11 @@ _T = TypeVar("_T")
 BRANCH_ERRORS: Final = (CannotPrepare, BranchEnded, SqlError, ConnectionLost)
 """The errors that a SQL program raises if the database rejects it or does not respond."""
 
-_ANSWER_S_MIN: Final = 0.25
+_STATEMENT_TIMEOUT_S_MIN: Final = 0.25
 """The minimum statement timeout (s). It applies even after the deadline, since a response may already be waiting."""
 
 
-class BlockIO(OneProcess, abc.ABC):
+class BlockIO(ForkGuard, abc.ABC):
     """The database I/O for one block. Each ``session`` argument wraps an enlisted connection."""
 
     time: Callable[[], float]
@@ -43,7 +43,7 @@ class BlockIO(OneProcess, abc.ABC):
     def time_limit_s(self) -> float:
         """Return the current statement timeout in seconds."""
         left_s = self.answer_by - self.time()
-        return left_s if left_s > _ANSWER_S_MIN else _ANSWER_S_MIN  # faster than max
+        return left_s if left_s > _STATEMENT_TIMEOUT_S_MIN else _STATEMENT_TIMEOUT_S_MIN  # faster than max
 
     @abc.abstractmethod
     async def check_fit(self, session: Any) -> None:
@@ -207,11 +207,11 @@ class LoopIO(BlockIO):
 
     async def enter(self, session: Any) -> None:
         with nullcontext() if session.is_idle() else self._time_limit(session):
-            await _awaited(session, session.enter())
+            await _await_if_async(session, session.enter())
 
     async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
         with self._time_limit(session):
-            result: _T = await _awaited(session, session.run(steps))
+            result: _T = await _await_if_async(session, session.run(steps))
             return result
 
     async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
@@ -225,7 +225,7 @@ class LoopIO(BlockIO):
         if session in self._hung_up:
             raise ConnectionLost("the connection was closed because the database did not respond in time")
         with nullcontext() if session.is_idle() else self._time_limit(session):
-            await _awaited(session, session.clean())
+            await _await_if_async(session, session.clean())
 
     async def close(self, session: Any) -> None:
         task = self._started.get(session)
@@ -234,7 +234,7 @@ class LoopIO(BlockIO):
             await asyncio.wait((task,))
             del self._started[session]
             _ = task.cancelled() or task.exception()  # otherwise asyncio logs an exception that was never retrieved
-        await _awaited(session, session.close())
+        await _await_if_async(session, session.close())
 
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
@@ -250,6 +250,6 @@ class LoopIO(BlockIO):
         return LoopWait(self._call_later, hang_up, self.time_limit_s())
 
 
-async def _awaited(session: Any, result: Any) -> Any:
+async def _await_if_async(session: Any, result: Any) -> Any:
     """Return a session method's result, awaiting it if the session is asynchronous."""
     return await result if isinstance(session, AsyncDriverSession) else result

@@ -17,7 +17,7 @@ from typing import Final, Protocol
 
 from raftcoord import limits
 from raftcoord.api import operations
-from raftcoord.api.fields import milliseconds
+from raftcoord.api.fields import to_milliseconds
 from raftcoord.api.locks import LockAnswer, SubmittedLocks, lock_names
 from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.errors import Deadlock, InDoubt, LocalProtocolError, NotLocked, RaftcoordError
@@ -43,7 +43,7 @@ class HeldLocks(Protocol):
         """The fencing token, larger than that of every earlier holder."""
 
 
-def names_of(held: HeldLocks) -> tuple[str, ...]:
+def get_lock_names(held: HeldLocks) -> tuple[str, ...]:
     """Return the names of the locks. Raises LocalProtocolError if ``held`` is not a lock."""
     if not hasattr(held, "names"):
         raise LocalProtocolError(
@@ -71,7 +71,7 @@ class TransactionLocks:
         self._flow.number = self._new_number()
 
     @contextmanager
-    def submitted(self) -> Iterator[SubmittedLocks]:
+    def attach_to_submit(self) -> Iterator[SubmittedLocks]:
         """Yield the locks for a submit request, and call ``forget`` if its outcome is unknown."""
         try:
             yield SubmittedLocks(self.names, self._program, self._flow.number)
@@ -82,7 +82,7 @@ class TransactionLocks:
 
     async def take(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
         """Acquire the locks for a client-coordinated transaction. Raises NotLocked once ``left()`` reaches zero."""
-        ttl_ms = min(milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
+        ttl_ms = min(to_milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
         lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)
         args = (lease, self._new_number(), self.names, False, self._program, flow, ttl_ms, False, True)
         while True:

@@ -4,7 +4,7 @@ An operation is a step, task, message, call, fence or enlistment. Every entry po
 
 - One task at a time uses the connections. The end of the transaction waits for that task, and nothing starts later.
 - An operation that was not awaited, or is still running, prevents the commit.
-- An operation whose caller got an exception is taken back, even if it has finished in a thread.
+- An operation whose caller got an exception is rolled back, even if it has finished in a thread.
 - A rollback to a savepoint undoes the statements of all tasks. If a task from outside has worked while the savepoint
   was open, the transaction cannot commit.
 """
@@ -32,7 +32,7 @@ ENDED: Final = (
     "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
     "block ends, for example with asyncio.TaskGroup"
 )
-_SHARED_SAVEPOINT: Final = (
+_SHARED_SAVEPOINT_MESSAGE: Final = (
     "a savepoint was rolled back while another task or thread was working in the same transaction, which would also "
     "undo that work; run the savepoint before or after it. Nothing was committed"
 )
@@ -83,7 +83,7 @@ class Turn:
         self._waiting = 0
 
     @property
-    def is_foreign(self) -> bool:
+    def is_held_by_other(self) -> bool:
         """Whether another task or thread holds the lock."""
         return bool(self._depth) and self._holder != self._caller()
 
@@ -135,7 +135,7 @@ class Operations:
         """Wraps application code in a temporary thread, so that a framework can close the thread's connections."""
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
         self.savepoints: list[Scope] = []
-        self._mistake = ""
+        self._usage_error = ""
         self._still_running = ""
 
     def track(self, name: str, work: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
@@ -169,8 +169,8 @@ class Operations:
 
     def check(self, *, is_work: bool = True) -> None:
         """Raise LocalProtocolError if the caller cannot continue. Pass ``is_work`` if it may use the connections."""
-        if self.is_closed or self._mistake:
-            raise LocalProtocolError(ENDED if self.is_closed else self._mistake)
+        if self.is_closed or self._usage_error:
+            raise LocalProtocolError(ENDED if self.is_closed else self._usage_error)
         self.check_scopes(is_work=is_work)
 
     def check_scopes(self, *, is_work: bool = True) -> None:
@@ -190,7 +190,7 @@ class Operations:
         if scope in self.savepoints:  # a framework may report the end too
             self.savepoints.remove(scope)
         if is_rolled_back and scope.has_foreign_work:
-            self._mistake = _SHARED_SAVEPOINT
+            self._usage_error = _SHARED_SAVEPOINT_MESSAGE
 
     def close(self) -> None:
         """Reject new operations, and record any that are unfinished."""
@@ -200,7 +200,7 @@ class Operations:
         for coroutine, name in list(unfinished.items()):
             state = inspect.getcoroutinestate(coroutine)
             if state == inspect.CORO_CREATED:
-                self._mistake = f"`await` is missing before {name}(...). Nothing was committed"
+                self._usage_error = f"`await` is missing before {name}(...). Nothing was committed"
             elif state != inspect.CORO_CLOSED:
                 self._still_running = f"{name}(...)"
         if self.savepoints and any(each.is_rolled_back for each in self.savepoints):
@@ -209,20 +209,20 @@ class Operations:
     def abandon(self) -> None:
         """Reject new operations, and prevent the commit."""
         self.close()
-        self.is_abandoned, self._mistake = True, "this transaction has failed; roll it back. Nothing was committed"
+        self.is_abandoned, self._usage_error = True, "this transaction has failed; roll it back. Nothing was committed"
 
     async def finish(self) -> None:
         """Reject new operations, and wait until no other task is using the connections."""
         self.close()
-        if self.turn.is_foreign:
+        if self.turn.is_held_by_other:
             async with self.turn:
                 pass
 
     def check_finished(self, aborted: Callable[[str], RaftcoordError]) -> None:
         """Reject new operations, and raise if the transaction must not commit. ``aborted`` builds the exception."""
         self.close()
-        if self._mistake:
-            raise LocalProtocolError(self._mistake)
+        if self._usage_error:
+            raise LocalProtocolError(self._usage_error)
         if self._still_running:
             raise aborted(f"{self._still_running} was still running at the end of the block; await it inside the block")
 

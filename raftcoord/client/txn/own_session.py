@@ -16,7 +16,7 @@ from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverS
 from raftcoord.databases.timeouts import shut_down
 
 
-def for_caller(session: DriverSession, services: ClientServices) -> BaseSession:
+def adapt_session(session: DriverSession, services: ClientServices) -> BaseSession:
     """Wrap ``session`` so that waiting for a key does not block the caller's event loop.
 
     SQLite does not wait in its statements, so it needs no thread.
@@ -58,17 +58,17 @@ class _ThreadedSession(AsyncDriverSession):
         self._session.enter()
 
     async def execute(self, statement: Statement) -> Result:
-        result: Result = await call_from_loop(self._locked, partial(self._session._execute_all, statement))
+        result: Result = await call_from_loop(self._call_locked, partial(self._session._execute_all, statement))
         return result
 
     async def clean(self) -> None:
-        await call_from_loop(self._locked, self._session.clean)
+        await call_from_loop(self._call_locked, self._session.clean)
 
     async def close(self) -> None:
         with suppress(Exception):  # it is closed already
             self.hang_up()
-        await call_from_loop(self._locked, self._session.close)
+        await call_from_loop(self._call_locked, self._session.close)
 
-    def _locked(self, work: Callable[[], Any]) -> Any:
+    def _call_locked(self, work: Callable[[], Any]) -> Any:
         with self._lock:
             return work()

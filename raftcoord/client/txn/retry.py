@@ -1,15 +1,15 @@
 """The retry loop shared by all entry points. It runs a function in a transaction until the transaction commits.
 
-The end of the transaction decides whether the function is repeated:
+The end of the transaction decides whether the function is retried:
 
-    aborted or declined                  repeat after a pause, if the cause is retryable
-    unavailable, overloaded              repeat after a pause
-    a transient error of a database      repeat after a pause; everything is rolled back by then (databases/failures.py)
-    in doubt                             resolve the transaction. Committed: return. Aborted: repeat. Unknown:
+    aborted or declined                  retry with backoff, if the cause is retryable
+    unavailable, overloaded              retry with backoff
+    a transient error of a database      retry with backoff; everything is rolled back by then (databases/failures.py)
+    in doubt                             resolve the transaction. Committed: return. Aborted: retry. Unknown:
                                          raise InDoubt
     the function took too long           raise: it would take as long again
-    the same, after a step               repeat once with the step's stored result: it may have waited for a row
-    with a key: another attempt has it   return its result, or repeat after a pause while it is in progress
+    the same, after a step               retry once with the step's stored result: it may have waited for a row
+    with a key: another attempt has it   return its result, or retry with backoff while it is in progress
     a service sent no receipt            raise: its view may have committed alone
     any other exception                  raise
 
@@ -73,7 +73,7 @@ class RetryPolicy:
         self._was_late = False
         self._rng = rng
 
-    def pause_after(self, error: Exception, *, has_key: bool = False, is_late: bool = False) -> float | None:
+    def next_backoff(self, error: Exception, *, has_key: bool = False, is_late: bool = False) -> float | None:
         """Return the backoff in seconds after a failed attempt, or None to stop retrying.
 
         ``is_late`` means that the attempt timed out but has steps that a retry can reuse.
@@ -104,7 +104,7 @@ def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
 
 
 @contextmanager
-def giving_back(branch: str) -> Iterator[None]:
+def suppress_release_errors(branch: str) -> Iterator[None]:
     """Log and suppress errors from returning a connection to its pool, since the outcome is already final."""
     try:
         yield
@@ -135,7 +135,7 @@ class Attempt(Transaction):
         def give_back(*error: Any) -> None:
             if self._io.is_child():
                 return
-            with giving_back(branch):
+            with suppress_release_errors(branch):
                 source.__exit__(*error)
 
         self._borrowed.push(give_back)
@@ -149,13 +149,13 @@ class Attempt(Transaction):
 
 def work_done(tx: TransactionBlock, result: _T) -> _T:
     """Store the function's result and check the deadline. Return the result as a replay would receive it."""
-    stored = tx.store_result(_carried_out(result))
+    stored = tx.store_result(_reject_generator(result))
     tx._coordinator.check_in_time()
     tx._resolves_doubt = True
     return stored
 
 
-def _carried_out(result: _T) -> _T:
+def _reject_generator(result: _T) -> _T:
     """Return ``result``. Raises LocalProtocolError for a generator, whose body has not run yet."""
     if isgenerator(result) or isasyncgen(result):
         raise LocalProtocolError(
@@ -220,7 +220,7 @@ async def _run_request(
                 result: _T = await once() if stored is None else stored.value
                 break
             except Exception as raised:
-                following = None if request.is_forked() else await _what_follows(request, raised, policy, last())
+                following = None if request.is_forked() else await _plan_retry(request, raised, policy, last())
                 if following is None:
                     raise
             if isinstance(following, StoredResult):
@@ -231,14 +231,16 @@ async def _run_request(
             await request.call(pause, following)
     except Exception as failure:
         if request.must_undo(failure):
-            await request.call(request.undo, request.repeated_steps if _is_repeated(request, failure) else None)
+            await request.call(
+                request.undo, request.repeated_steps if _expects_client_retry(request, failure) else None
+            )
         raise
     if request.must_undo(None):
         await request.call(request.undo)
     return result
 
 
-async def _what_follows(
+async def _plan_retry(
     request: Request, raised: Exception, policy: RetryPolicy, tx: TransactionBlock | None
 ) -> StoredResult | float | None:
     """Decide how to continue after a failed attempt.
@@ -246,17 +248,19 @@ async def _what_follows(
     Return the stored result if the request committed anyway, the backoff in seconds to retry, or None if the caller
     should re-raise. If another error supersedes ``raised``, raise that error.
     """
-    error, stored = await _after_failure(request, raised)
+    error, stored = await _resolve_failure(request, raised)
     if stored is not None:
         return stored
     try:
-        pause_s = policy.pause_after(error, has_key=request.has_key, is_late=_is_late(request, tx))
+        pause_s = policy.next_backoff(
+            error, has_key=request.has_key, is_late=_timed_out_with_reusable_steps(request, tx)
+        )
         if request.join is not None or (tx is not None and tx._coordinator.service_calls.forbids_retry):
             pause_s = None
         while True:
             if pause_s is None or tx is None or await tx._coordinator.wait_until_released():
                 break
-            pause_s = policy.pause_after(error, has_key=request.has_key)
+            pause_s = policy.next_backoff(error, has_key=request.has_key)
         if pause_s is None and error is not raised:
             raise error from raised
         return pause_s
@@ -264,14 +268,14 @@ async def _what_follows(
         del error  # a cycle through the traceback would keep the connections alive
 
 
-def _is_late(request: Request, tx: TransactionBlock | None) -> bool:
+def _timed_out_with_reusable_steps(request: Request, tx: TransactionBlock | None) -> bool:
     """Return whether the attempt timed out with reusable steps, none of which exceeded the timeout by itself."""
     if tx is None or not request.open_steps:
         return False
     return tx._coordinator.left() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
 
 
-async def _after_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:
+async def _resolve_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:
     """Return the error to report for a failed attempt, and the stored result if the request committed anyway."""
     if not request.has_key:
         return error, None
@@ -282,13 +286,13 @@ async def _after_failure(request: Request, error: Exception) -> tuple[Exception,
     elif request.has_met_key and not request.is_duplicate:  # so an earlier attempt has not committed
         request.doubt = None
     try:
-        stored = await request.call(request.stored_after, error)
+        stored = await request.call(request.load_result_after_failure, error)
     except RequestInProgress as in_progress:
         error, stored = in_progress, None
     return request.doubt or error, stored
 
 
-def _is_repeated(request: Request, error: Exception) -> bool:
+def _expects_client_retry(request: Request, error: Exception) -> bool:
     """Return whether the web client is expected to retry. If so, undos wait for their grace period."""
     # After a slow step, the retry gets its stored result at once.
     can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
@@ -319,7 +323,7 @@ class AsyncAttempt(AsyncTransaction):
         async def give_back(*error: Any) -> None:
             if self._io.is_child():
                 return
-            with giving_back(branch):
+            with suppress_release_errors(branch):
                 await source.__aexit__(*error)
 
         self._borrowed.push_async_exit(give_back)
@@ -337,7 +341,7 @@ def started(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[
 
     A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.
     """
-    result = _carried_out(work(attempt))
+    result = _reject_generator(work(attempt))
     if not isawaitable(result):
         raise LocalProtocolError(f"{name_of(work)} is not asynchronous; write it with `async def`, or use Client")
     return result

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.errors import RaftcoordError
 
 
 class Failure(NamedTuple):
     """The reason why a transaction must roll back, and the branch that failed, if any."""
 
-    branch: Enlisted | None
+    branch: EnlistedBranch | None
     error: RaftcoordError
 
 
@@ -22,7 +22,7 @@ class RollbackOnly:
         self._first: Failure | None = None
         self._unfinished: list[RaftcoordError] = []
 
-    def set(self, error: RaftcoordError, branch: Enlisted | None = None) -> None:
+    def set(self, error: RaftcoordError, branch: EnlistedBranch | None = None) -> None:
         """Mark the transaction rollback-only."""
         self._first = self._first or Failure(branch, error)
 

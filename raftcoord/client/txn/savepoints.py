@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import Final
 from weakref import WeakMethod
 
-from raftcoord.client.txn.branches import Enlisted
+from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
@@ -28,7 +28,7 @@ class Savepoints:
     def __init__(
         self,
         io: BlockIO,
-        branches: Sequence[Enlisted],
+        branches: Sequence[EnlistedBranch],
         mark: Callable[[], Callable[[], None]],
         rollback_only: RollbackOnly,
     ) -> None:
@@ -74,7 +74,7 @@ class Savepoints:
 
     def catch_up(self) -> SqlProgram[None]:
         """Return a SQL program that creates the open savepoints in a new branch."""
-        return _statements(*(f"SAVEPOINT {name}" for name in self._open))
+        return _run_statements(*(f"SAVEPOINT {name}" for name in self._open))
 
     def _close(self, name: str) -> None:
         """Remove the savepoint and all later ones from the stack."""
@@ -87,12 +87,12 @@ class Savepoints:
         self._rollback_only.begin(_INTERRUPTED)
         for branch in self._branches:
             try:
-                await self._io.run(branch.session, _statements(*statements))
+                await self._io.run(branch.session, _run_statements(*statements))
             except BRANCH_ERRORS as error:
                 self._rollback_only.set(error, branch)
         self._rollback_only.end(_INTERRUPTED)
 
 
-def _statements(*statements: str) -> SqlProgram[None]:
+def _run_statements(*statements: str) -> SqlProgram[None]:
     for sql in statements:
         yield Statement(sql, given=True)

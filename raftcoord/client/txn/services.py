@@ -7,7 +7,7 @@ from inspect import isawaitable
 from typing import Any, NamedTuple, Protocol
 
 from raftcoord._internal import failure_points, user_code
-from raftcoord.client.transport.cluster_requests import ClusterRequests, bounded
+from raftcoord.client.transport.cluster_requests import ClusterRequests, clamp_timeout
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.telemetry.events import Observers
@@ -47,7 +47,7 @@ class BlockClient(Protocol):
     def _services(self) -> ClientServices: ...
 
 
-def deciding(client: Any, original: object, requests: ClusterRequests) -> Decide:
+def bind_decide(client: Any, original: object, requests: ClusterRequests) -> Decide:
     """Return a function that calls ``client.decide`` if it is overridden, or else ``requests.decide``.
 
     Programs override that method, for example to test a crash at the decision, and expect it to see every block.
@@ -73,6 +73,6 @@ async def _call_override(
     seconds: float,
     **why: Any,
 ) -> Outcome:
-    result = method(txid, verdict, branches, reason, timeout=bounded(seconds), **why)
+    result = method(txid, verdict, branches, reason, timeout=clamp_timeout(seconds), **why)
     outcome: Outcome = await result if isawaitable(result) else result
     return outcome

@@ -29,7 +29,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import WatchPage
 from raftcoord.client.transport.cluster_requests import ClusterRequests
-from raftcoord.client.txn.coordinator import refusal
+from raftcoord.client.txn.coordinator import convert_connection_error
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
@@ -41,13 +41,13 @@ from raftcoord.types import Branch, State, TxId, checked_branch
 
 _T = TypeVar("_T")
 
-_CHECK_S: Final = 5.0
+_VALIDATION_TIMEOUT_S: Final = 5.0
 """The timeout for validating the snapshots at the end of the block (s)."""
-_PAUSE_S_MIN: Final = 0.001
-_PAUSE_S_MAX: Final = 0.1
+_BACKOFF_S_MIN: Final = 0.001
+_BACKOFF_S_MAX: Final = 0.1
 """The maximum backoff when one transaction invalidates successive attempts (s). Other retries are immediate."""
 
-_TRIES_ALONE: Final = 8
+_ATTEMPTS_BEFORE_PAUSE: Final = 8
 """The number of attempts before the client asks the nodes to pause commits.
 
 If half of all attempts succeed, one read in 256 needs a pause.
@@ -88,7 +88,7 @@ class SnapshotCoordinator:
         for session in self._sessions:
             await self._io.check_fit(session)
             session.taken_back()
-        await self._ending(self._agree())
+        await self._run_with_cleanup(self._retry_until_consistent())
 
     async def end(self) -> None:
         """Validate and release the snapshots after the block succeeds.
@@ -96,14 +96,14 @@ class SnapshotCoordinator:
         Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was
         visible in one.
         """
-        self._io.answer_by = self._io.time() + _CHECK_S  # the reads may have taken all of the time
-        await self._ending(self._finish())
+        self._io.answer_by = self._io.time() + _VALIDATION_TIMEOUT_S  # the reads may have taken all of the time
+        await self._run_with_cleanup(self._finish())
 
     async def abandon(self) -> None:
         """Release the snapshots after the block raised an exception."""
-        await self._ending(self._clean())
+        await self._run_with_cleanup(self._clean())
 
-    async def _ending(self, work: Coroutine[Any, Any, None]) -> None:
+    async def _run_with_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work``. If it raises, every connection is clean or closed afterwards."""
         try:
             try:
@@ -117,17 +117,17 @@ class SnapshotCoordinator:
             await self._io.close_all(self._sessions)
             raise
 
-    async def _agree(self) -> None:
+    async def _retry_until_consistent(self) -> None:
         torn_before, repeats, reader = None, 0, str(TxId.new())
         for tries in itertools.count(1):
-            torn, why = await self._take()
+            torn, why = await self._take_snapshots()
             if not why:
-                if tries > _TRIES_ALONE:
+                if tries > _ATTEMPTS_BEFORE_PAUSE:
                     await self._requests.pause_commits(reader, ())
                 return
             await self._clean()
             repeats = repeats + 1 if torn == torn_before else 0
-            pause = backoff(repeats, _PAUSE_S_MIN, _PAUSE_S_MAX)
+            pause = backoff(repeats, _BACKOFF_S_MIN, _BACKOFF_S_MAX)
             if self.left() <= pause:
                 raise Unavailable(
                     f"no consistent snapshot of {', '.join(self._names)} was found within {self._timeout:g} s, so "
@@ -137,20 +137,20 @@ class SnapshotCoordinator:
                 )
             if torn == torn_before:
                 await self._io.sleep(pause)
-            elif tries >= _TRIES_ALONE:  # a pause would not help against one stuck transaction
+            elif tries >= _ATTEMPTS_BEFORE_PAUSE:  # a pause would not help against one stuck transaction
                 await self._requests.pause_commits(reader, self._names)
             torn_before = torn
 
-    async def _take(self) -> tuple[TxId | None, str]:
+    async def _take_snapshots(self) -> tuple[TxId | None, str]:
         """Take a snapshot of each database.
 
         Return a partially visible transaction and the reason to retry, or (None, "") if the snapshots are consistent.
         """
-        open_before: WatchPage = await self._in_flight(None)
-        wanted = await self._lost() if self._lost_until_ms() else {}
+        open_before: WatchPage = await self._fetch_in_flight(None)
+        wanted = await self._find_lost_branches() if self._lost_until_ms() else {}
         for session in self._sessions:
             await self._see(session)
-        since: WatchPage = await self._in_flight(open_before.upto)
+        since: WatchPage = await self._fetch_in_flight(open_before.upto)
         if since.after != open_before.upto:
             return None, "the nodes no longer have all decisions from that period"
         for outcome in (*open_before.outcomes, *since.outcomes):
@@ -158,23 +158,23 @@ class SnapshotCoordinator:
             wanted.setdefault(outcome.txid, set()).update(names)
         return await self._compare(wanted) if wanted else (None, "")
 
-    async def _in_flight(self, after: int | None) -> WatchPage:
+    async def _fetch_in_flight(self, after: int | None) -> WatchPage:
         return await self._requests.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
 
     async def _see(self, session: BaseSession) -> None:
         try:
             await self._io.enter(session)
         except BRANCH_ERRORS as error:
-            raise _no_snapshot(session, error) from None
+            raise _make_snapshot_error(session, error) from None
         await self._run(session, session.dialect.see(self._gid(TxId.new(), session)))
 
     async def _run(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
         try:
             return await self._io.run(session, steps)
         except BRANCH_ERRORS as error:
-            raise _no_snapshot(session, error) from None
+            raise _make_snapshot_error(session, error) from None
 
-    async def _lost(self) -> dict[TxId, set[str]]:
+    async def _find_lost_branches(self) -> dict[TxId, set[str]]:
         """Return the prepared branches whose decisions may be lost, keyed by txid."""
         found: dict[TxId, set[str]] = {}
         for session in self._sessions:
@@ -210,9 +210,11 @@ class SnapshotCoordinator:
             except BranchEnded:
                 ended.append(session.branch)
             except Occupied as error:
-                torn = refusal(error, f"the snapshot of {session.branch!r} became invalid during the block")
+                torn = convert_connection_error(
+                    error, f"the snapshot of {session.branch!r} became invalid during the block"
+                )
             except BRANCH_ERRORS as error:
-                torn = refusal(
+                torn = convert_connection_error(
                     error,
                     f"the snapshot of {session.branch!r} could not be validated at the end of the block; read "
                     "everything again",
@@ -234,11 +236,11 @@ class SnapshotCoordinator:
         return Gid(self._cluster, txid, session.branch)
 
 
-def _no_snapshot(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
-    return refusal(error, f"no snapshot was taken of {session.branch!r}")
+def _make_snapshot_error(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
+    return convert_connection_error(error, f"no snapshot was taken of {session.branch!r}")
 
 
-def checked(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
+def validate_connections(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
     """Validate a snapshot's connections and resource names. Raises LocalProtocolError or ConfigError."""
     if len(connections) < 2:
         raise LocalProtocolError(
@@ -262,7 +264,7 @@ class Snapshot:
     def __init__(
         self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
-        found = checked(connections, client._services().settings.resources)
+        found = validate_connections(connections, client._services().settings.resources)
         sessions = [drivers.session(connection, name) for name, connection in found.items()]
         self._io = ThreadIO()
         self._coordinator = SnapshotCoordinator(
@@ -288,7 +290,7 @@ class AsyncSnapshot:
     def __init__(
         self, client: BlockClient, connections: Mapping[str, Any], timeout: float, lost_until_ms: Callable[[], int]
     ) -> None:
-        found = checked(connections, client._services().settings.resources)
+        found = validate_connections(connections, client._services().settings.resources)
         sessions = [drivers.async_session(connection, name) for name, connection in found.items()]
         self._begin(client, sessions, fields.seconds(timeout), lost_until_ms)
 

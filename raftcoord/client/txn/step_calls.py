@@ -2,7 +2,7 @@
 
 An earlier attempt's step is reused if it has the same function and arguments, and this attempt has reused the steps
 that it followed. Before the first new call, all other steps of earlier attempts are undone. Otherwise an old "revoke"
-could arrive after the new "grant". For the same reason, a step that this transaction has taken back is undone before
+could arrive after the new "grant". For the same reason, a step that this transaction has rolled back is undone before
 its function is called again.
 
 These undos run in another thread, so that they do not use the connections of the open transaction.
@@ -91,12 +91,12 @@ class StepCalls:
             claim, intent = await self._reuse(store, call) or await self._begin(store, call, operation.follows)
         try:
             began = monotonic()
-            result = await self._result(store, call, claim, intent)
+            result = await self._load_or_call(store, call, claim, intent)
             took_s = monotonic() - began
             if intent.result is None:
                 store.durations.record(step, took_s)
             operations.check(is_work=not operation.is_whole_task)
-            if claim.is_taken_back:
+            if claim.is_rolled_back:
                 raise LocalProtocolError(ENDED)
             self._coordinator.longest_step_s = max(self._coordinator.longest_step_s, took_s)
             self._coordinator.check_in_time()
@@ -104,7 +104,7 @@ class StepCalls:
             claim.is_received = True
             return result
         except BaseException:
-            claim.take_back()  # the program may catch the exception and commit
+            claim.mark_rolled_back()  # the program may catch the exception and commit
             raise
         finally:
             operations.last_step = max(operations.last_step, intent.number)
@@ -124,8 +124,10 @@ class StepCalls:
         store, request = await self._home.join(), self._request
         await self._coordinator.limit_idle_time()
         may_have_steps = not self._has_read and (request.has_key or request.open_steps)
-        if may_have_steps and await self._home.outside(store.has_steps, request.id):
-            found, in_doubt = await self._home.outside(restores.earlier_steps, store, request.id, set(request.known))
+        if may_have_steps and await self._home.call_outside_transaction(store.has_steps, request.id):
+            found, in_doubt = await self._home.call_outside_transaction(
+                restores.load_earlier_steps, store, request.id, set(request.known)
+            )
             if in_doubt is not None:
                 raise Unavailable(
                     f"an earlier call of step {in_doubt.name} ({in_doubt.id}) is still in doubt, so it cannot be "
@@ -144,18 +146,18 @@ class StepCalls:
     async def _reuse(self, store: Store, call: _Call) -> tuple[Claim, Job] | None:
         """Claim an open intent for the same call, if there is one."""
         for found in (*self._own.values(), *self._earlier.values()):
-            if not (self._is_same(found, call) and self._is_next(found)):
+            if not (self._matches_call(found, call) and self._has_same_predecessors(found)):
                 continue
             if (claim := await self._home.claim(found.id)) is None:
                 continue
             known = self._request.known.get(found.id)
-            with claim.taken_back_on_error():
+            with claim.roll_back_on_error():
                 if known is not None and known.is_running:  # its caller was cancelled, and its thread continues
                     until = monotonic() + self._coordinator.left()
                     await self._request.call(self._request.wait_for_calls, [found.id], until)
-                intent: Job | None = await self._home.outside(self._take_over, store, found, call.step)
+                intent: Job | None = await self._home.call_outside_transaction(self._take_over, store, found, call.step)
                 if intent is None:
-                    claim.take_back()
+                    claim.mark_rolled_back()
                     continue
                 if intent.result is None:  # the repeat may be the first call that has an effect
                     await self._undo(store, [each for each in self._earlier.values() if each.came_after(intent)])
@@ -168,7 +170,7 @@ class StepCalls:
             return claim, intent
         return None
 
-    def _is_same(self, intent: Job, call: _Call) -> bool:
+    def _matches_call(self, intent: Job, call: _Call) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
         if intent.origin == ANY_ORIGIN:  # in a copied database, the original may have undone the step
@@ -179,13 +181,13 @@ class StepCalls:
         is_same_function = is_same_function or STEPS.find(intent.name, intent.source) is call.step
         return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
 
-    def _is_next(self, intent: Job) -> bool:
+    def _has_same_predecessors(self, intent: Job) -> bool:
         """Return whether the same steps precede ``intent`` as when it was first called."""
         claims, own = self._home.claims, self._own.values()
-        if any(each.name == intent.name and intent.came_after(each) for each in self._taken_back()):
+        if any(each.name == intent.name and intent.came_after(each) for each in self._list_rolled_back()):
             return False
         if intent.id in self._own:
-            later = (each for each in own if each.number > intent.number and not claims[each.id].is_taken_back)
+            later = (each for each in own if each.number > intent.number and not claims[each.id].is_rolled_back)
             return not claims[intent.id].is_received or not any(later)
         if any(each.state is JobState.OPEN and intent.came_after(each) for each in self._earlier.values()):
             return False
@@ -194,7 +196,7 @@ class StepCalls:
     def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
         """Restart the grace period of the request's steps. Return the intent, or None if it cannot be reused."""
         due_ms = self._due_ms(store)
-        store.steps.take_over(found, self._txid, due_ms, legacy.settled_ms(step._key_lifetime_ms, due_ms))
+        store.steps.take_over(found, self._txid, due_ms, legacy.final_lookup_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
         if intent is None or intent.state is not JobState.OPEN:
             return None
@@ -206,7 +208,7 @@ class StepCalls:
     async def _begin(self, store: Store, call: _Call, follows: int) -> tuple[Claim, Job]:
         """Claim and store a new intent."""
         step, request = call.step, self._request
-        await self._undo(store, [*self._earlier.values(), *await self._superseded_by(step)], step)
+        await self._undo(store, [*self._earlier.values(), *await self._find_superseded(step)], step)
         self._check_can_commit()
         self._check_has_time(store, step)
         self._last_number += 1
@@ -217,21 +219,25 @@ class StepCalls:
             digest=step._digest(call.args, call.kwargs),
             at_ms=store.now_ms(),
             due_ms=due_ms,
-            settled_ms=legacy.settled_ms(step._key_lifetime_ms, due_ms),
+            settled_ms=legacy.final_lookup_ms(step._key_lifetime_ms, due_ms),
         )
         claim = await self._home.claim(intent.id)
         assert claim is not None  # the id is new
-        with claim.taken_back_on_error():
+        with claim.roll_back_on_error():
             request.open_steps.add(intent.id)
             request.known[intent.id] = KnownStep(step, unsent_by=self._txid)
-            await self._home.outside(store.steps.insert, intent)
+            await self._home.call_outside_transaction(store.steps.insert, intent)
         self._own[intent.id] = intent
         return claim, intent
 
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
         """Abort before the first step if a long wait has left too little time, since nothing needs undoing yet."""
         coordinator, left_s = self._coordinator, self._coordinator.left()
-        if not self._own and left_s < coordinator.timeout / 2 and left_s < (least_s := store.durations.least_s(step)):
+        if (
+            not self._own
+            and left_s < coordinator.timeout / 2
+            and left_s < (least_s := store.durations.min_duration_s(step))
+        ):
             reason = (
                 f"step {step.name} was not called, because it takes about {least_s:.3g} s and only {left_s:.3g} s of "
                 "the timeout were left; try again, or give it more with timeout=..."
@@ -246,21 +252,21 @@ class StepCalls:
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
 
-    def _taken_back(self) -> list[Job]:
+    def _list_rolled_back(self) -> list[Job]:
         """Return this transaction's rolled-back steps that still need an undo."""
         claims, open_steps = self._home.claims, self._request.open_steps
-        return [each for each in self._own.values() if claims[each.id].is_taken_back and each.id in open_steps]
+        return [each for each in self._own.values() if claims[each.id].is_rolled_back and each.id in open_steps]
 
-    async def _superseded_by(self, step: Step[..., Any]) -> list[Job]:
+    async def _find_superseded(self, step: Step[..., Any]) -> list[Job]:
         """Return the rolled-back calls of ``step``, and any later steps that were also rolled back."""
         own, known = list(self._own.values()), self._request.known
         related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
         if not related and not step._is_strict:
             return []
         await self._home.find_removed_claims()
-        taken_back = self._taken_back()
-        numbers = [each.number for each in taken_back if step._is_strict or each.number in related]
-        return [each for each in taken_back if numbers and each.number >= min(numbers)]
+        rolled_back = self._list_rolled_back()
+        numbers = [each.number for each in rolled_back if step._is_strict or each.number in related]
+        return [each for each in rolled_back if numbers and each.number >= min(numbers)]
 
     async def _undo(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
         """Undo ``jobs`` before a call of ``step``. Raises Unavailable if one of them prevents that call."""
@@ -276,7 +282,9 @@ class StepCalls:
         wait_s = self._coordinator.left() / 2
         if not any(job.id in required and _may_have_effect(job) for job in jobs):
             wait_s = min(wait_s / 2, limits.UNDO_ORDER_WAIT_MS / 1000)
-        left: list[Job] = await self._home.outside(self._undo_apart, store, [job.id for job in jobs], wait_s)
+        left: list[Job] = await self._home.call_outside_transaction(
+            self._undo_in_thread, store, [job.id for job in jobs], wait_s
+        )
         blocking = {job.id: job for job in left if job.id in required}
         for job in jobs:
             if job.id not in blocking:
@@ -295,7 +303,7 @@ class StepCalls:
                 job.id,
             )
 
-    def _undo_apart(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
+    def _undo_in_thread(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
         """Undo steps in a background thread. Return those that may still be in effect after ``wait_s``."""
         request, around, until = self._request, self._operations.around_thread, monotonic() + wait_s
         # A key can expire before a worker has noted the commit of its steps.
@@ -314,14 +322,16 @@ class StepCalls:
         with suppress(TimeoutError):
             user_code.start_apart(undo).result(max(0.0, until - monotonic()))
         while True:
-            left = [job for job in store.steps.unfinished_of(request.id) if job.id in chosen and _may_have_effect(job)]
+            left = [
+                job for job in store.steps.list_unfinished(request.id) if job.id in chosen and _may_have_effect(job)
+            ]
             if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
                 return left
             threading.Event().wait(_POLL_S)  # a worker holds the lease
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
-    async def _result(self, store: Store, call: _Call, claim: Claim, intent: Job) -> Any:
+    async def _load_or_call(self, store: Store, call: _Call, claim: Claim, intent: Job) -> Any:
         request, step = self._request, call.step
         if intent.result is not None:
             try:
@@ -333,7 +343,7 @@ class StepCalls:
         if inspect.iscoroutinefunction(step.function):
             return await sending(request.call)
         # Call and store in one thread, so that the result is stored even if the caller is cancelled.
-        return await request.call(lambda: run_now(sending(_call_here)))
+        return await request.call(lambda: run_now(sending(_call_inline)))
 
     async def _send(
         self, store: Store, call: _Call, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
@@ -343,7 +353,7 @@ class StepCalls:
         try:
             known.calls.append(ended)  # before the check, so that either this call or its undo notices the other
             self._operations.check(is_work=False)
-            if claim.is_taken_back:
+            if claim.is_rolled_back:
                 raise LocalProtocolError(ENDED)
             is_first, known.unsent_by = known.unsent_by == self._txid, ""
             if hook := failure_points.hook:
@@ -369,7 +379,7 @@ class StepCalls:
 
     def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
         """Mark the step as refused. On failure, or if a retry or worker has taken over, its result stays unknown."""
-        untouched = store.steps.untouched_since([intent.id], [self._txid])
+        untouched = store.steps.where_owned_by([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
             if store.steps.apply(Transition.REFUSE, untouched, last_error=error_text(refusal)):
                 self._request.open_steps.discard(intent.id)
@@ -386,5 +396,5 @@ def _may_have_effect(job: Job) -> bool:
     return is_owed and (is_strict(job.source) or not job.has_only_failed)
 
 
-async def _call_here(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+async def _call_inline(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return user_code.call(function, *args, **kwargs)

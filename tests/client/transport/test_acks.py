@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 
-from raftcoord.client.transport.acks import AsyncAckBatcher, Batch, next_gather_s
+from raftcoord.client.transport.acks import AsyncAckBatcher, Batch, next_batch_delay_s
 from raftcoord.errors import Unavailable
 from raftcoord.types import TxId
 from tests.support import memory
@@ -129,4 +129,4 @@ def test_ack_added_after_a_batch_is_sent_too() -> None:
 
 
 def test_batch_delay_grows_only_at_moderate_rates() -> None:
-    assert [next_gather_s(count, 0.5) for count in (0, 1, 10, 64, 5000)] == [0.1, 0.1, 0.5, 0.25, 0.1]
+    assert [next_batch_delay_s(count, 0.5) for count in (0, 1, 10, 64, 5000)] == [0.1, 0.1, 0.5, 0.25, 0.1]

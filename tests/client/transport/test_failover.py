@@ -58,10 +58,10 @@ def quick(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> No
     """Shorten the delays for tests that use the real clock."""
     if "asynchronous" in request.node.name:
         return
-    monkeypatch.setattr(failover, "PAUSE_S_MIN", 0.001)
-    monkeypatch.setattr(failover, "PAUSE_S_MAX", 0.002)
-    monkeypatch.setattr(failover, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(failover, "SHARE_S_MIN", 0.25)
+    monkeypatch.setattr(failover, "BACKOFF_S_MIN", 0.001)
+    monkeypatch.setattr(failover, "BACKOFF_S_MAX", 0.002)
+    monkeypatch.setattr(failover, "RESPONSE_MARGIN_S", 0.05)
+    monkeypatch.setattr(failover, "ATTEMPT_TIMEOUT_S_MIN", 0.25)
 
 
 def on_cluster(script: Script, count: int = 3) -> None:
@@ -449,7 +449,7 @@ def test_decide_with_lost_response_raises_in_doubt(client_of: ClientOf, later: o
 
 def test_undelivered_decide_raises_unavailable(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        failover, "PAUSE_S_MIN", 2.0
+        failover, "BACKOFF_S_MIN", 2.0
     )  # each node is asked once: no question is on its way at the deadline
 
     async def script(nodes: list[ScriptedNode]) -> None:
@@ -581,7 +581,7 @@ def test_node_of_other_cluster_is_never_used(client_of: ClientOf) -> None:
 
 
 def test_not_yet_is_raised_early_with_node_message(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(failover, "FIRST_S", 0.05)
+    monkeypatch.setattr(failover, "STARTUP_RETRY_S", 0.05)
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
     async def script(nodes: list[ScriptedNode]) -> None:

@@ -107,10 +107,10 @@ def test_leader_hint_during_handshake_is_handled() -> None:
     heard: list[object] = []
 
     class Listener:
-        def leader_reported(self, link: Link, said: object) -> None:
+        def on_leader_hint(self, link: Link, said: object) -> None:
             heard.append(said)
 
-        def reconsider(self) -> None:
+        def update_routing(self) -> None:
             """Ignore routing changes."""
 
     settings = AsyncClient([NodeAddress("n1", 1)], cluster_id="0" * 16)._settings
@@ -119,7 +119,7 @@ def test_leader_hint_during_handshake_is_handled() -> None:
     link.on_notify(stranger, LEADING, ["n9", 9, False])
     link.on_notify(conn, LEADING, ["n3", 2, False])
     assert not heard
-    link.greeted(conn, {"node": "n1", "cluster": "0" * 16, "cluster_name": "c", LEADING: ["n2", 1, False]}, 0.0)
+    link.on_handshake(conn, {"node": "n1", "cluster": "0" * 16, "cluster_name": "c", LEADING: ["n2", 1, False]}, 0.0)
     assert heard == [["n2", 1, False], ["n3", 2, False]]
 
 

@@ -35,10 +35,10 @@ FUTURE = RpcError("bad_request", "txid lies in the future", {"clock": True})
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preflight, "REACH_S", 0.4)
-    monkeypatch.setattr(preflight, "_PAUSE_S", 0.01)
-    monkeypatch.setattr(failover, "PATIENCE_S", 0.05)
-    monkeypatch.setattr(failover, "SHARE_S_MIN", 0.05)
+    monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 0.4)
+    monkeypatch.setattr(preflight, "_RETRY_DELAY_S", 0.01)
+    monkeypatch.setattr(failover, "RESPONSE_MARGIN_S", 0.05)
+    monkeypatch.setattr(failover, "ATTEMPT_TIMEOUT_S_MIN", 0.05)
 
 
 class Clocked(ScriptedNode):
@@ -143,8 +143,8 @@ def test_admit_rejects_txid_before_recovery_cutoff(
     on_nodes: OnNodes, until_ms: int, error: type[Exception], why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The transaction would stay prepared and hold its locks until an operator intervened."""
-    monkeypatch.setattr(preflight, "REACH_S", 5.0)
-    monkeypatch.setattr(preflight, "_PAUSE_S", 5.0)  # each node is asked once
+    monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 5.0)
+    monkeypatch.setattr(preflight, "_RETRY_DELAY_S", 5.0)  # each node is asked once
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         now_ms = time.time_ns() // 1_000_000
@@ -383,7 +383,7 @@ def test_abort_reason_omits_in_doubt_advice(on_nodes: OnNodes) -> None:
 
 
 def test_admit_error_keeps_cause_after_probe_timeout(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preflight, "REACH_S", 1.5)
+    monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
@@ -396,7 +396,7 @@ def test_admit_error_keeps_cause_after_probe_timeout(on_nodes: OnNodes, monkeypa
 
 
 def test_admit_reports_closed_client(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(preflight, "REACH_S", 5.0)
+    monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 5.0)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
@@ -412,7 +412,7 @@ def test_admit_reports_closed_client(on_nodes: OnNodes, monkeypatch: pytest.Monk
 
 def test_client_gets_recovery_cutoff_from_late_node(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client connected before the node joined the recovered cluster, so the hello had no cutoff."""
-    monkeypatch.setattr(preflight, "REACH_S", 1.5)
+    monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 1.5)
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         until_ms = time.time_ns() // 1_000_000 + 300_000

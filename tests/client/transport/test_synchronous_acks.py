@@ -19,8 +19,8 @@ FAR_S = 30.0
 @pytest.fixture(autouse=True)
 def patient(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep the background thread from sending acknowledgements."""
-    monkeypatch.setattr(acks, "GATHER_S", FAR_S)
-    monkeypatch.setattr(acks, "CLOSE_S", FAR_S)
+    monkeypatch.setattr(acks, "BATCH_DELAY_S", FAR_S)
+    monkeypatch.setattr(acks, "CLOSE_TIMEOUT_S", FAR_S)
 
 
 def reported(node: ScriptedNode) -> list[bytes]:
@@ -56,7 +56,7 @@ def test_ack_batches_respect_request_limit() -> None:
 
 
 def test_idle_client_still_sends_acks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acks, "GATHER_S", 0.001)
+    monkeypatch.setattr(acks, "BATCH_DELAY_S", 0.001)
     with a_node() as node, Client.from_addresses([node.address]) as client:
         all_heard = heard(node, 3)
         for _ in range(3):
@@ -70,8 +70,8 @@ def test_acks_are_sent_inline_without_threads(
     def no_thread(work: Callable[[], None], name: str) -> None:
         work()
 
-    monkeypatch.setattr(acks, "GATHER_S", 0.001)
-    monkeypatch.setattr(acks, "IDLE_S", None)  # a wait for more raises TypeError
+    monkeypatch.setattr(acks, "BATCH_DELAY_S", 0.001)
+    monkeypatch.setattr(acks, "IDLE_TIMEOUT_S", None)  # a wait for more raises TypeError
     monkeypatch.setattr(acks, "spawn", no_thread)
     with a_node() as node, Client.from_addresses([node.address]) as client:
         heard(node, 1)
@@ -91,7 +91,7 @@ def test_close_flushes_pending_acks() -> None:
 
 
 def test_close_does_not_wait_for_silent_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(acks, "CLOSE_S", 0.1)
+    monkeypatch.setattr(acks, "CLOSE_TIMEOUT_S", 0.1)
     with a_node() as node:
         heard(node, 1, SILENCE)
         client = Client.from_addresses([node.address])

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.client.txn.branches import ASK_EVERY
+from raftcoord.client.txn.branches import READ_ONLY_CHECK_INTERVAL
 from tests.client.scripted_io import Course, Step
 
 
@@ -70,6 +70,10 @@ def test_unsafe_one_phase_database_always_prepares(names: str, reading: str) -> 
 
 def test_read_only_check_is_sampled_for_writers() -> None:
     pool = fresh()
-    assert [Asked("ab", pool).questions for _ in range(ASK_EVERY + 1)] == [2, *[0] * (ASK_EVERY - 1), 2]
+    assert [Asked("ab", pool).questions for _ in range(READ_ONLY_CHECK_INTERVAL + 1)] == [
+        2,
+        *[0] * (READ_ONLY_CHECK_INTERVAL - 1),
+        2,
+    ]
     pool = fresh()
     assert [Asked("ab", pool, reading="a").questions for _ in range(3)] == [2, 2, 2]

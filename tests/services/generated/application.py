@@ -80,7 +80,7 @@ class Work:
 
     statement: Any
     value: Any = None
-    is_taken_back: bool = False
+    is_rolled_back: bool = False
     response: Response | None = None
     error: Exception | None = None
 
@@ -129,7 +129,7 @@ class Visit:
 
     def kept(self, kind: Any) -> list[Any]:
         """The values of the statements that have returned, and were not rolled back to a savepoint."""
-        found = (each for each in self.work if isinstance(each.statement, kind) and not each.is_taken_back)
+        found = (each for each in self.work if isinstance(each.statement, kind) and not each.is_rolled_back)
         return [each.value for each in found if each.value is not None]
 
     def perform(self, body: list[Any]) -> None:
@@ -181,7 +181,7 @@ class Visit:
                 self._block(body)
         except Exception:
             for work in self.work[position:]:
-                work.is_taken_back = True
+                work.is_rolled_back = True
             raise
 
     def _do(self, work: Work, label: str) -> None:

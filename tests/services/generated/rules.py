@@ -103,7 +103,7 @@ def _forbids_retry(visit: Visit) -> bool:
 def _has_called(visit: Visit) -> bool:
     """Whether one of its calls has succeeded, and none has failed."""
     calls = [each for each in visit.work if isinstance(each.statement, Call) and not isinstance(each.error, Declined)]
-    return bool(calls) and all(each.value and not (each.is_taken_back and each.statement.thread) for each in calls)
+    return bool(calls) and all(each.value and not (each.is_rolled_back and each.statement.thread) for each in calls)
 
 
 def _outcomes(play: Play) -> Iterator[str]:
@@ -137,7 +137,7 @@ def _must_succeed(play: Play) -> bool:
         ]
         if "order" in names or len(set(names)) < len(names) or isinstance(visit.error, Bug | Conflict):
             return False
-        if any(each.is_taken_back or (each.statement.thread and not each.response) for each in calls):
+        if any(each.is_rolled_back or (each.statement.thread and not each.response) for each in calls):
             return False
         if _has_refused(visit) and (calls or visit.root is visit):
             return False

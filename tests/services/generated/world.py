@@ -17,7 +17,7 @@ from sqlalchemy import create_engine, make_url
 
 from raftcoord import Client, TxId, limits
 from raftcoord.client.txn import request
-from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config, Timing
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.integrations.sqlalchemy import attach
@@ -117,7 +117,7 @@ class World(ExitStack):
             self.clients[service] = self.enter_context(Client.from_addresses(addresses, resources=urls, home=service))
         self.homes: dict[str, Any] = {name: client._settings.home for name, client in self.clients.items()}
         self.stores = [home.open() for home in self.homes.values()]
-        self.hooks = [shared_by(client._services()).hooks for client in self.clients.values()]
+        self.hooks = [get_join_state(client._services()).hooks for client in self.clients.values()]
         self.callback(lambda: [each.close() for idle in self._idle.values() for each in idle])
         self.has_old_keys = False
         self._set_up_frameworks()
@@ -179,7 +179,7 @@ class World(ExitStack):
         if self.has_old_keys:  # they would cost the next story an attempt
             self.has_old_keys = False
             for client in self.clients.values():
-                shared_by(client._services()).keys.forget_signing()
+                get_join_state(client._services()).keys.discard_signing_key()
             until(
                 lambda: {each["branch"] for each in self.operator.node_info().get("reports", ())} == set(self.banks),
                 "the resolvers have reported",

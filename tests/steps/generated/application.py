@@ -149,7 +149,7 @@ class Work:
     value: Any = None
     """Once it has returned: the id of the effect, the task's arguments, or a label."""
     is_forgotten: bool = False
-    is_taken_back: bool = False
+    is_rolled_back: bool = False
     is_undecided: bool = False
     """It was running while its own savepoint was rolled back, so both outcomes are right."""
 
@@ -217,7 +217,7 @@ class Attempt:
         return [each for each in self.work if isinstance(each.statement, kind) and each.value is not None]
 
     def kept(self, kind: type) -> list[Work]:
-        return [each for each in self.received(kind) if not each.is_taken_back]
+        return [each for each in self.received(kind) if not each.is_rolled_back]
 
     async def block(self, body: list[Any], savepoints: tuple[object, ...]) -> None:
         for statement in body:
@@ -313,11 +313,11 @@ class Attempt:
                     await self.block(body, savepoints)
                 except BaseException:
                     for work in inside():
-                        work.is_taken_back = work.value is not None
+                        work.is_rolled_back = work.value is not None
                     raise
         except BaseException:
             for work in inside():
-                work.is_undecided = not work.is_taken_back
+                work.is_undecided = not work.is_rolled_back
             raise
 
 

@@ -18,11 +18,11 @@ from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Unavailable
 
-_REPORT_S: Final = limits.REPORT_EVERY_MS / 1000
-_WAIT_S: Final = 1.5 * _REPORT_S
+_REPORT_INTERVAL_S: Final = limits.REPORT_EVERY_MS / 1000
+_FIRST_REPORT_TIMEOUT_S: Final = 1.5 * _REPORT_INTERVAL_S
 """How long to wait for the first report after a resolver or node starts (s)."""
 _POLL_S: Final = 0.1
-_READ_AGAIN_S: Final = 60.0
+_RECHECK_INTERVAL_S: Final = 60.0
 """How often the join flag is checked, because a restore can remove it (s)."""
 
 
@@ -55,8 +55,8 @@ class Admission:
     def check(self, seconds: float) -> None:
         """Block until a resolver reports the database, or raise Unavailable. A name conflict raises ConfigError."""
         until = monotonic() + seconds
-        while not self._is_served():
-            if monotonic() + _POLL_S >= min(until, self._missing_since + _WAIT_S):
+        while not self._has_resolver():
+            if monotonic() + _POLL_S >= min(until, self._missing_since + _FIRST_REPORT_TIMEOUT_S):
                 raise Unavailable(
                     f"this service did not join, because no resolver reports its database ({self._resource.shown()}) "
                     f"as {self._owner.name!r}. Start a worker or `raftcoord resolver run` with that name and URL, and "
@@ -68,7 +68,7 @@ class Admission:
         """Raise ConfigError unless ``identity`` matches the database at the resource's URL. This method blocks."""
         with self._checking:
             if identity != self.identity:  # the server may have restarted
-                self._read()
+                self._refresh_identity()
             if identity != self.identity:
                 raise ConfigError(
                     f"the connection enlisted as {self._owner.name!r} and that resource's URL "
@@ -76,13 +76,13 @@ class Admission:
                     "request. Correct the connection or the URL"
                 )
 
-    def _is_served(self) -> bool:
+    def _has_resolver(self) -> bool:
         with self._checking:
             if self.is_valid:
                 return True
-            if monotonic() >= self._read_at + (_READ_AGAIN_S if self._missing_since == -math.inf else _POLL_S):
-                self._read()
-            reports = self._reports()
+            if monotonic() >= self._read_at + (_RECHECK_INTERVAL_S if self._missing_since == -math.inf else _POLL_S):
+                self._refresh_identity()
+            reports = self._fetch_reports()
             databases = {each["reporter"][: len(database_prefix(0))] for each in reports}
             if len(databases) > 1:
                 raise ConfigError(
@@ -90,13 +90,13 @@ class Admission:
                     "databases. Give each database its own name"
                 )
             if databases == {self._prefix} and not all(each["trouble"] for each in reports):
-                self._valid_until, self._missing_since = monotonic() + _REPORT_S, -math.inf
+                self._valid_until, self._missing_since = monotonic() + _REPORT_INTERVAL_S, -math.inf
                 return True
             if self._missing_since == -math.inf:
                 self._missing_since = monotonic()
             return False
 
-    def _reports(self) -> list[Any]:
+    def _fetch_reports(self) -> list[Any]:
         """Return the recent reports that identify their database, from the first node that has any."""
         found: list[Any] = []
 
@@ -107,10 +107,10 @@ class Admission:
                     found.append(each)
             return bool(found)
 
-        self._side_channel.ask_until(operations.NODE, store, _REPORT_S / 2)
+        self._side_channel.ask_until(operations.NODE, store, _REPORT_INTERVAL_S / 2)
         return found.copy()
 
-    def _read(self) -> None:
+    def _refresh_identity(self) -> None:
         from raftcoord.steps.setup import connected
 
         with connected(self._resource) as session:

@@ -23,7 +23,7 @@ from raftcoord.api import operations
 from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, Receipt, ReceiptState, Ticket
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.io import BlockIO
-from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.services import ClientServices
@@ -32,10 +32,10 @@ from raftcoord.types import TxId, checked_branch
 
 _log: Final = logging.getLogger("raftcoord.client")
 
-_FINISH_S: Final = limits.RELEASE_WAIT_MS / 1000
+_FINISH_TIMEOUT_S: Final = limits.RELEASE_WAIT_MS / 1000
 _GATEWAY_STATUSES: Final = (502, 503, 504)
-_ROLLED_BACK: Final = "a savepoint was rolled back after this service had prepared inside it"
-_UNFINISHED: Final = "the request to this service was interrupted or is still running, so it may have prepared"
+_ROLLED_BACK_MESSAGE: Final = "a savepoint was rolled back after this service had prepared inside it"
+_UNFINISHED_MESSAGE: Final = "the request to this service was interrupted or is still running, so it may have prepared"
 
 
 @dataclass(eq=False)
@@ -81,9 +81,9 @@ class ServiceCalls:
 
     async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
         """Create the ticket for one request. ``others`` names the transaction's other branches."""
-        name, shared = checked_branch(service), shared_by(self._services)
-        shared.hooks.check_room()
-        key_id, key = await shared.keys.signing(self._services.requests, left())
+        name, shared = checked_branch(service), get_join_state(self._services)
+        shared.hooks.check_capacity()
+        key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
         with self._lock:
             used = tuple(sorted({*others, *self.taken}))
             if self._is_closed:
@@ -120,7 +120,7 @@ class ServiceCalls:
             self._succeed(call, receipt.state)
             raise declined(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
-            shared_by(self._services).keys.forget_signing(call.ticket.key_id)
+            get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
             raise self._fail(
                 call,
                 "no node of the service's cluster has the ticket's key. Unless a node has just stopped, give all "
@@ -163,9 +163,11 @@ class ServiceCalls:
         def roll_back() -> None:
             for call in () if self._is_closed else self._calls[position:]:
                 if call.state is ReceiptState.PREPARED:
-                    self._rollback_only.set(Aborted(self._txid, _ROLLED_BACK, call.ticket.resource, AbortCause.REFUSED))
+                    self._rollback_only.set(
+                        Aborted(self._txid, _ROLLED_BACK_MESSAGE, call.ticket.resource, AbortCause.REFUSED)
+                    )
                 elif call.state is None:
-                    self._fail(call, _UNFINISHED, AbortCause.NO_ANSWER)
+                    self._fail(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
 
         return roll_back
 
@@ -176,7 +178,7 @@ class ServiceCalls:
         names = [*others, *self.prepared]
         for call in self._calls:
             if call.state is None:
-                self._fail(call, _UNFINISHED, AbortCause.NO_ANSWER)
+                self._fail(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
             elif any(names.count(name) > 1 for name in call.branches):
                 self._fail(call, "two databases in this transaction have the same name")
             elif len(names) > limits.TICKET_NAMES_MAX:
@@ -184,7 +186,7 @@ class ServiceCalls:
 
     async def finish(self, seconds: float) -> None:
         """Have the resolvers apply the decision immediately, and wait for them."""
-        names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_S), 0
+        names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
         while names and not self.are_finished:
             if self._io.time() >= until:
                 _log.warning(
@@ -194,7 +196,7 @@ class ServiceCalls:
                 )
                 return
             with suppress(RaftcoordError):
-                await self._services.requests.ask(operations.FINISH, self._txid, names, seconds=_FINISH_S)
+                await self._services.requests.ask(operations.FINISH, self._txid, names, seconds=_FINISH_TIMEOUT_S)
                 self.are_finished = True
                 return
             await self._io.sleep(backoff(failures, 0.01, 0.2))
@@ -205,7 +207,7 @@ class ServiceCalls:
         txid, names = self._txid, tuple(self.taken)
 
         async def finish(executor: RequestExecutor) -> None:
-            await executor.ask(operations.FINISH, (txid, names), _FINISH_S)
+            await executor.ask(operations.FINISH, (txid, names), _FINISH_TIMEOUT_S)
 
         if names and not self.are_finished:
             self._services.side_channel.send(finish)

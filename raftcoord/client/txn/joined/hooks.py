@@ -27,15 +27,15 @@ Hook = Callable[[bool | None], object]
 _log: Final = logging.getLogger("raftcoord.client")
 
 _THREADS: Final = 4
-_PAUSE_S_MIN: Final = 0.02
-_PAUSE_S_MAX: Final = 2.0
-_ANSWER_S: Final = 1.0
-_DRAIN_S: Final = 3.0
+_POLL_S_MIN: Final = 0.02
+_POLL_S_MAX: Final = 2.0
+_REQUEST_TIMEOUT_S: Final = 1.0
+_DRAIN_TIMEOUT_S: Final = 3.0
 """How long ``close`` waits for pending hooks (s)."""
 
 
 @dataclass
-class _Waiting:
+class _HookEntry:
     hooks: list[Hook] = field(default_factory=list)
     since: float = field(default_factory=monotonic)
     ask_at: float = 0.0
@@ -47,13 +47,13 @@ class WaitingHooks:
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
         self._changed = threading.Condition()
-        self._waiting: dict[tuple[TxId, str], _Waiting] = {}
+        self._waiting: dict[tuple[TxId, str], _HookEntry] = {}
         self._ready: deque[Callable[[], None]] = deque()
         self._is_watching = self._is_registered = False
         self._runners = 0
         self._pid = os.getpid()
 
-    def check_room(self) -> None:
+    def check_capacity(self) -> None:
         """Raise Overloaded if the queue is full. Checking before a transaction avoids dropping its hooks later."""
         if len(self._waiting) + len(self._ready) >= limits.WAITING_HOOKS_MAX:
             raise Overloaded(
@@ -64,8 +64,8 @@ class WaitingHooks:
     def add(self, txid: TxId, branch: str, hook: Hook) -> None:
         """Call ``hook`` once. The request's work is committed if the COMMIT names ``branch``."""
         with self._changed:
-            self._waiting.setdefault((txid, branch), _Waiting()).hooks.append(hook)
-            self._is_watching = self._is_watching or _start(self._watch)
+            self._waiting.setdefault((txid, branch), _HookEntry()).hooks.append(hook)
+            self._is_watching = self._is_watching or _start_thread(self._watch)
             if not self._is_registered:
                 self._is_registered = True
                 atexit.register(self.close)
@@ -79,7 +79,7 @@ class WaitingHooks:
         """Wait briefly for pending hooks, then drop the rest."""
         atexit.unregister(self.close)
         self._is_registered = False
-        if os.getpid() == self._pid and not self.wait(_DRAIN_S):
+        if os.getpid() == self._pid and not self.wait(_DRAIN_TIMEOUT_S):
             for key in self._waiting.copy():
                 self._drop(key, "the process is stopping")
             if self._ready or self._runners:
@@ -87,7 +87,7 @@ class WaitingHooks:
 
     def _watch(self) -> None:
         while True:
-            sleep(_PAUSE_S_MIN)
+            sleep(_POLL_S_MIN)
             with self._changed:
                 if not self._waiting:
                     self._is_watching = False
@@ -95,15 +95,15 @@ class WaitingHooks:
                 due = [(key, each) for key, each in self._waiting.items() if each.ask_at <= monotonic()]
             for key, each in due:
                 age_s = monotonic() - each.since
-                each.ask_at = monotonic() + min(age_s / 4, _PAUSE_S_MAX)
-                if (is_committed := self._result(*key)) is not None:
-                    self._end(key, is_committed)
+                each.ask_at = monotonic() + min(age_s / 4, _POLL_S_MAX)
+                if (is_committed := self._fetch_outcome(*key)) is not None:
+                    self._dispatch(key, is_committed)
                 elif age_s > limits.WAITING_HOOK_MS_MAX / 1000:
                     self._drop(key, "it has not finished within an hour")
 
-    def _result(self, txid: TxId, branch: str) -> bool | None:
+    def _fetch_outcome(self, txid: TxId, branch: str) -> bool | None:
         with suppress(RaftcoordError):
-            row = self._side_channel.ask(operations.SHOW, txid, seconds=_ANSWER_S)
+            row = self._side_channel.ask(operations.SHOW, txid, seconds=_REQUEST_TIMEOUT_S)
             if row is not None and row["state"] is not State.UNDECIDED:
                 if row["state"] is not State.COMMITTED or branch not in row["branches"]:
                     return False
@@ -112,17 +112,17 @@ class WaitingHooks:
 
     def _drop(self, key: tuple[TxId, str], why: str) -> None:
         _log.error("the hooks of transaction %s do not run, because %s. A task would not be lost", key[0], why)
-        self._end(key, None)
+        self._dispatch(key, None)
 
-    def _end(self, key: tuple[TxId, str], result: bool | None) -> None:
+    def _dispatch(self, key: tuple[TxId, str], result: bool | None) -> None:
         with self._changed:
             if (waiting := self._waiting.pop(key, None)) is None:
                 return
-            self._ready.append(partial(_call, key[0], waiting.hooks, result))
+            self._ready.append(partial(_call_hooks, key[0], waiting.hooks, result))
             if self._runners >= _THREADS:
                 return
             self._runners += 1
-        if not _start(self._run):
+        if not _start_thread(self._run):
             self._run()
 
     def _run(self) -> None:
@@ -136,7 +136,7 @@ class WaitingHooks:
             work()
 
 
-def _call(txid: TxId, hooks: list[Hook], result: bool | None) -> None:
+def _call_hooks(txid: TxId, hooks: list[Hook], result: bool | None) -> None:
     for hook in hooks:
         try:
             hook(result)
@@ -144,7 +144,7 @@ def _call(txid: TxId, hooks: list[Hook], result: bool | None) -> None:
             _log.exception("a hook of transaction %s failed", txid)
 
 
-def _start(target: Callable[[], None]) -> bool:
+def _start_thread(target: Callable[[], None]) -> bool:
     try:
         threading.Thread(target=target, name="raftcoord hooks", daemon=True).start()
     except RuntimeError:  # the process is exiting, or is at its limit of threads

@@ -12,7 +12,7 @@ from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, TICKET_HEADER, Receipt, ReceiptState, Ticket
 from raftcoord.client.txn.joined.calls import ServiceCalls
-from raftcoord.client.txn.joined.shared import shared_by
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import Aborted, ConfigError, Declined, KeyReused, LocalProtocolError, Refused, Unavailable
 
@@ -56,10 +56,10 @@ class Join:
 
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
         """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
-        ticket, shared = self.ticket, shared_by(services)
+        ticket, shared = self.ticket, get_join_state(services)
         if ticket.has_expired(wall_ms()):
             raise refuse("the ticket has expired; check the clocks of the caller and the service")
-        key = shared.keys.known(ticket.key_id) or await services.call(shared.keys.fetch, ticket.key_id)
+        key = shared.keys.get_cached(ticket.key_id) or await services.call(shared.keys.fetch, ticket.key_id)
         if key is None:
             self._is_key_unknown = True
             raise Unavailable("no node that this service can reach has the ticket's key")
@@ -67,7 +67,7 @@ class Join:
             raise refuse("the ticket's signature is wrong")
         if ticket.resource not in resources:
             raise refuse(f"the ticket is for {ticket.resource!r}, but this service has {', '.join(sorted(resources))}")
-        shared.hooks.check_room()
+        shared.hooks.check_capacity()
 
     @contextmanager
     def running(self) -> Iterator[None]:

@@ -13,11 +13,11 @@ from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import ConfigError, LocalProtocolError
 
-_SIGNING_S: Final = 300.0
+_SIGNING_KEY_TTL_S: Final = 300.0
 """How long a caller signs with one key. Its node accepts the key for at least an hour more (s)."""
-_FETCH_PAUSE_S: Final = 0.2
+_FETCH_INTERVAL_S_MIN: Final = 0.2
 """The minimum interval between key fetches, so that forged key ids cannot flood the nodes (s)."""
-_ANSWER_S: Final = 1.0
+_REQUEST_TIMEOUT_S: Final = 1.0
 
 
 class TicketKeys:
@@ -32,7 +32,7 @@ class TicketKeys:
         """(key, expiry time) pairs, keyed by key id."""
         self._fetching = threading.Lock()
 
-    async def signing(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
+    async def get_signing_key(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
         """Return the id and the key for a new ticket. Raises ConfigError or Unavailable."""
         if monotonic() >= self._signing_until:
             try:
@@ -43,17 +43,17 @@ class TicketKeys:
                     "node that runs raftcoord 0.4 or earlier"
                 ) from None
             if found["id"] == self._unknown_id:
-                each_s = min(_ANSWER_S, seconds / 4)
+                each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
                 another = await requests.send(lambda nodes: nodes.ask_another(operations.TICKET_KEY, each_s))
                 found = another or found
-            self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_S
+            self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_KEY_TTL_S
         return self._signing
 
-    def forget_signing(self, key_id: str = "") -> None:
+    def discard_signing_key(self, key_id: str = "") -> None:
         """Discard a signing key that a service could not fetch, because its node is down, restarted or unreachable."""
         self._unknown_id, self._signing_until = key_id, -math.inf
 
-    def known(self, key_id: str) -> str | None:
+    def get_cached(self, key_id: str) -> str | None:
         key, expires_at = self._valid.get(key_id, (None, math.inf))
         return key if monotonic() < expires_at else None
 
@@ -68,10 +68,10 @@ class TicketKeys:
 
         needed_at = monotonic()
         with self._fetching:
-            if self.known(key_id) is None and self._fetched_at < needed_at:
-                sleep(max(0.0, self._fetched_at + _FETCH_PAUSE_S - monotonic()))
-                for expired in [each for each in self._valid.copy() if self.known(each) is None]:
+            if self.get_cached(key_id) is None and self._fetched_at < needed_at:
+                sleep(max(0.0, self._fetched_at + _FETCH_INTERVAL_S_MIN - monotonic()))
+                for expired in [each for each in self._valid.copy() if self.get_cached(each) is None]:
                     del self._valid[expired]
                 self._fetched_at = monotonic()
-                self._side_channel.ask_until(operations.TICKET_KEY, store, _ANSWER_S)
-        return self.known(key_id)
+                self._side_channel.ask_until(operations.TICKET_KEY, store, _REQUEST_TIMEOUT_S)
+        return self.get_cached(key_id)

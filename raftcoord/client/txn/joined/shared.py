@@ -14,7 +14,7 @@ from raftcoord.databases.owners import Owner
 _creating: Final = threading.Lock()
 
 
-class Shared:
+class JoinState:
     def __init__(self, services: ClientServices) -> None:
         self._side_channel = services.side_channel
         self._resources = () if services.settings.home is None else services.settings.home.resources
@@ -31,10 +31,10 @@ class Shared:
         self.hooks.close()
 
 
-def shared_by(services: ClientServices) -> Shared:
+def get_join_state(services: ClientServices) -> JoinState:
     settings = services.settings
     if settings.joined is None:
         with _creating:
-            settings.joined = settings.joined or Shared(services)
-    found: Shared = settings.joined
+            settings.joined = settings.joined or JoinState(services)
+    found: JoinState = settings.joined
     return found
