@@ -523,9 +523,7 @@ class AsyncmySession(_AsyncSession):
         self._is_released, self._is_exclusive = True, False
 
     async def check_exclusive_use(self) -> None:
-        """Probe for another reader. After ``taken_back`` one probe suffices, as the application has released the
-        connection.
-        """
+        """Probe for another reader. Once the application has released the connection, one probe is enough."""
         if self._is_exclusive:
             return
         probe = secrets.token_hex(8)
