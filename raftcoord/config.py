@@ -17,9 +17,9 @@ from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self
 
 from raftcoord import limits
 from raftcoord._internal import strict_yaml
-from raftcoord._internal.generated_config import relocated
+from raftcoord._internal.generated_config import relocate_data_dir
 from raftcoord._internal.strict_yaml import Value
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
 from raftcoord.types import Branch, NodeName, checked_name
 
@@ -278,7 +278,7 @@ class Config:
                 f"{path} has more than {limits.CONFIG_BYTES_MAX} bytes, which is too large for a cluster.yaml; check "
                 "the path"
             )
-        return cls.parse(relocated(decoded(raw, path), path), path)
+        return cls.parse(relocate_data_dir(decode_text(raw, path), path), path)
 
     @classmethod
     def parse(cls, text: str, source: str | Path = "cluster.yaml", environ: Mapping[str, str] | None = None) -> Config:

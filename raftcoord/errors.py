@@ -124,7 +124,7 @@ class AbortCause(enum.StrEnum):
 _CAUSES: Final = {cause.value: cause for cause in AbortCause}
 
 
-def cause_named(value: object) -> AbortCause:
+def parse_abort_cause(value: object) -> AbortCause:
     """Convert a stored or received value to an AbortCause. Causes added by later releases become OTHER."""
     return _CAUSES.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
 

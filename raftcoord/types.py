@@ -112,7 +112,7 @@ class TxId(bytes):
             return _new_bytes(cls, uuid7.new())
         ms = wall_ms() if ms is None else ms
         tail = os.urandom(10) if random_bytes is None else random_bytes
-        return cls(uuid7.made(ms, int.from_bytes(tail, "big")))
+        return cls(uuid7.from_timestamp(ms, int.from_bytes(tail, "big")))
 
     @classmethod
     def parse(cls, text: object) -> Self:
@@ -163,7 +163,7 @@ _VARIANTS: Final = bytes(range(0x80, 0xC0))
 """Valid values of a UUIDv7's version byte (6) and variant byte (8)."""
 
 
-def txids_of(raw: Sequence[object]) -> list[TxId] | None:
+def decode_txids(raw: Sequence[object]) -> list[TxId] | None:
     """Convert raw values to TxIds in bulk, or return None if any is invalid."""
     if set(map(type, raw)) != {bytes} or set(map(len, values := cast("Sequence[bytes]", raw))) != {16}:
         return None

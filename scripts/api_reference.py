@@ -200,7 +200,7 @@ def _declaration(member: doc.Doc[Any]) -> str:
         return ""
     if isinstance(node, ast.ClassDef):
         fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]
-        node.body = [each for each in fields if not re.match(r"_|vars\(|\w+ = _blocking\(", ast.unparse(each))]
+        node.body = [each for each in fields if not re.match(r"_|vars\(|\w+ = _make_blocking\(", ast.unparse(each))]
         return ast.unparse(node).removesuffix(":")
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return ""

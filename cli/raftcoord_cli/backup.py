@@ -12,7 +12,7 @@ from raftcoord_cli.options import FILE, Number, Output, confirm, format_time, wi
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
-    from raftcoord.admin.backup.archive import Source
+    from raftcoord.admin.backup.archive import BackupSource
     from raftcoord.admin.backup.recovery import RecoveredCluster
     from raftcoord.admin.backup.survivors import Survivor
     from raftcoord.config import Config, NodeConfig
@@ -33,7 +33,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
     from raftcoord.admin.backup import archive
 
     source = _choose_backup_source(node, config)
-    made, newest_ms = archive.write(source.directory, file)
+    made, newest_decision_ms = archive.write(source.directory, file)
     if not source.runs:
         click.echo(
             f"node {made.node} is not running, so this backup lacks any decisions made since the node stopped",
@@ -41,17 +41,21 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
         )
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
     output.outcome(
-        {**made._asdict(), "file": str(file), "newest_decision_ms": newest_ms, "node_runs": source.runs},
+        {**made._asdict(), "file": str(file), "newest_decision_ms": newest_decision_ms, "node_runs": source.runs},
         f"{file}: cluster {made.cluster_name} {entry}, from node {made.node} ({size_mb:,.1f} MB); "
-        f"{_describe_newest_decision(newest_ms)}",
+        f"{_describe_newest_decision(newest_decision_ms)}",
     )
 
 
-def _describe_newest_decision(newest_ms: int) -> str:
-    return f"the newest decision was made at {format_time(newest_ms)}" if newest_ms else "it has no decisions"
+def _describe_newest_decision(newest_decision_ms: int) -> str:
+    return (
+        f"the newest decision was made at {format_time(newest_decision_ms)}"
+        if newest_decision_ms
+        else "it has no decisions"
+    )
 
 
-def _choose_backup_source(name: str | None, config: Config) -> Source:
+def _choose_backup_source(name: str | None, config: Config) -> BackupSource:
     """Return the named node or, by default, the local node with the newest ledger, since others may be stale."""
     from raftcoord.admin.backup.archive import inspect_node
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
@@ -87,11 +91,11 @@ def _surviving_data_dirs(config: Config) -> list[Path]:
 
     After such an interruption, a supervisor may have restarted the node in an empty directory.
     """
-    from raftcoord.storage.files import founded_in
+    from raftcoord.storage.files import find_founded_cluster
 
     left = _local_data_dirs(config)
     for node in config.nodes:
-        if not founded_in([node.data_dir])[0]:
+        if not find_founded_cluster([node.data_dir])[0]:
             left += sorted(node.data_dir.parent.glob(f"{node.data_dir.name}.before-*"))
     return left
 
@@ -127,13 +131,15 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
     from raftcoord.admin.backup import archive, guard, recovery
     from raftcoord.storage.snapshot import check_snapshot
 
-    with archive.opened(file) as (manifest, copy):
+    with archive.open_backup(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
-        newest_ms = recovery.newest_ms(copy)
+        newest_decision_ms = recovery.newest_decision_ms(copy)
         made_at = f"made {format_time(manifest.made_at_ms)} from node {manifest.node}"
-        what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_describe_newest_decision(newest_ms)}"
+        what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_describe_newest_decision(newest_decision_ms)}"
         if check:
-            output.result({**manifest._asdict(), "newest_decision_ms": newest_ms}, f"{file} is complete: {what}")
+            output.result(
+                {**manifest._asdict(), "newest_decision_ms": newest_decision_ms}, f"{file} is complete: {what}"
+            )
             return
         _check_cluster_name(manifest.cluster_name, config)
         name = _choose_target_node(config, node)
@@ -152,7 +158,9 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
             f"{_old_nodes_warning(others)}",
             yes,
         )
-        guard.check_down(config, name, head.fields["members"], _warn)  # a node may have started during the prompt
+        guard.check_nodes_stopped(
+            config, name, head.fields["members"], _warn
+        )  # a node may have started during the prompt
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
@@ -183,8 +191,8 @@ def recover(
     from raftcoord.storage.known_members import local_nodes
 
     found = _inspect_directories(directories, config)
-    best = survivors.latest(found)
-    if here := survivors.majority(found, best):
+    best = survivors.choose_survivor(found)
+    if here := survivors.find_majority(found, best):
         click.echo(
             f"a majority of the nodes have their data on this machine ({', '.join(here)}), so a recovery may be "
             "unnecessary. Check that their data is unchanged, and that the cluster has not been recovered or restored "
@@ -207,9 +215,9 @@ def recover(
         f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_old_nodes_warning(others)}",
         yes,
     )
-    guard.check_down(config, name, best.members, _warn)  # a node may have started during the prompt
+    guard.check_nodes_stopped(config, name, best.members, _warn)  # a node may have started during the prompt
     moved = _archive_path(config, name)
-    with survivors.scratch_for(config.node(name).data_dir) as place:
+    with survivors.recovery_scratch_directory(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
         now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
         until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
@@ -226,7 +234,7 @@ def _inspect_directories(directories: tuple[Path, ...], config: Config) -> list[
     found = []
     for directory in directories or _surviving_data_dirs(config):
         try:
-            found.append(survivors.survey(directory))
+            found.append(survivors.read_survivor(directory))
         except (CorruptionError, StorageError) as error:
             click.echo(f"left out: {error}", err=True)  # on stderr, even with -o json
     if is_grown(config) and (others := other_members(config)) and not any(each.members for each in found):
@@ -269,10 +277,10 @@ def _choose_target_node(config: Config, given: str | None) -> str:
 
 def _other_nodes(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
     """Return the nodes to add back after a recovery. ``members`` is the membership as of log index ``applied``."""
-    from raftcoord.storage.known_members import as_nodes, is_grown, members_of, recorded, rows_of
+    from raftcoord.storage.known_members import as_nodes, is_grown, members_of, read_record, to_rows
 
-    record = recorded(config)
-    known = members_of(config) if record and record.applied > applied else as_nodes(config, rows_of(members))
+    record = read_record(config)
+    known = members_of(config) if record and record.applied > applied else as_nodes(config, to_rows(members))
     return [node for node in (known if is_grown(config) else config.nodes) if node.name != name]
 
 
@@ -283,11 +291,11 @@ def _old_nodes_warning(others: list[NodeConfig]) -> str:
 
 def _is_empty_node(directory: Path) -> bool:
     """Return whether the directory holds an empty node, such as one that a supervisor restarted after data loss."""
-    from raftcoord.admin.backup.survivors import survey
+    from raftcoord.admin.backup.survivors import read_survivor
     from raftcoord.errors import RaftcoordError
 
     try:
-        found = survey(directory)
+        found = read_survivor(directory)
     except RaftcoordError:
         return False
     return not (found.cluster or found.proposed or found.members)
@@ -301,14 +309,14 @@ def _archive_path(config: Config, name: str) -> Path | None:
 
 def _next_steps(name: str, others: list[NodeConfig], config: Config) -> list[str]:
     from raftcoord.storage.known_members import is_grown, joined_name
-    from raftcoord.tls.listing import listed
+    from raftcoord.tls.listing import list_credentials
 
     if not is_grown(config):
         lines = [f"  raftcoord node start {name}"]
         lines += [f"  raftcoord node start {node.name}; raftcoord node add {node.name}" for node in others]
         return lines + ["The data directories of the added nodes must be empty: move old files away."] * bool(others)
     assert config.tls is not None
-    usable = [row.who for row in listed(config.tls) if not row.fault] if config.tls.is_dir() else []
+    usable = [row.who for row in list_credentials(config.tls) if not row.fault] if config.tls.is_dir() else []
     lines = [] if f"node:{name}" in usable else [f"  raftcoord certs issue node:{name}"]
     lines.append(f"  raftcoord node start {name}{' (or start its service)' if joined_name(config) else ''}")
     if others:

@@ -49,7 +49,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
     The line 'tls: certs' is added to cluster.yaml if it is missing. Existing certificates are kept, unless they expire
     within 30 days.
     """
-    from raftcoord.processes.certificates import authority_of, prepare, replace_lost_authority, with_tls
+    from raftcoord.processes.certificates import authority_of, enable_tls, prepare, replace_lost_authority
 
     if new_authority:
         files = [str(path) for path in replace_lost_authority(config)]
@@ -60,7 +60,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
         lines = [*(f"issued {path}" for path in files), advice]
         output.result({"directory": str(config.tls), "issued": files}, "\n".join(lines))
         return
-    config = with_tls(config)
+    config = enable_tls(config)
     issued = prepare(config)
     lists = authority_of(config).create_lists()  # directories from earlier releases may lack these files
     changes = f"created {' and '.join(path.name for path in lists)}" if lists else "nothing was changed"
@@ -140,14 +140,14 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     from raftcoord.processes.certificates import authority_of
     from raftcoord.storage.known_members import members_of
     from raftcoord.tls.expiry import expiring
-    from raftcoord.tls.listing import held_elsewhere
+    from raftcoord.tls.listing import list_remote_certificates
 
     directory = _certs_directory(config)
     authority = authority_of(config)
     asyncio.run(_send_revocations(config, authority))  # a restored directory may lack revocations
     issued = authority.renew(days, only_due=not every)
     names = [node.name for node in members_of(config) if not (directory / f"node.{node.name}.pem").exists()]
-    valid = [] if every else [row.who for row in held_elsewhere(directory, names) if not row.is_late]
+    valid = [] if every else [row.who for row in list_remote_certificates(directory, names) if not row.is_late]
     due = [name for name in names if f"node:{name}" not in valid]
     lines = [f"issued {path}" for path in issued]
     if issued:
@@ -230,10 +230,10 @@ def show(config: Config, output: Output) -> int:
     Exit code 2 if one cannot be used.
     """
     from raftcoord.storage.known_members import members_of
-    from raftcoord.tls.listing import held_elsewhere, listed
+    from raftcoord.tls.listing import list_credentials, list_remote_certificates
 
-    rows = listed(_certs_directory(config))
-    rows += held_elsewhere(_certs_directory(config), [node.name for node in members_of(config)])
+    rows = list_credentials(_certs_directory(config))
+    rows += list_remote_certificates(_certs_directory(config), [node.name for node in members_of(config)])
     output.result({"credentials": [row.to_json() for row in rows]}, lambda: _render_credentials(rows))
     return 2 if any(row.fault for row in rows) else 0
 

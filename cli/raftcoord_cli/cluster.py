@@ -172,7 +172,7 @@ def status(config: Config, output: Output) -> int:
     import asyncio
     from dataclasses import replace
 
-    from raftcoord.client.members import remember_answers
+    from raftcoord.client.members import save_latest_members
     from raftcoord.tls.expiry import expiring
     from raftcoord_cli.view import fetch_view
 
@@ -181,7 +181,7 @@ def status(config: Config, output: Output) -> int:
             return await fetch_view(client, config)
 
     view = replace(asyncio.run(query_nodes()), expiring=expiring(config.tls))
-    remember_answers(config, view.answers)
+    save_latest_members(config, view.answers)
     output.result(view.to_json(), view.render)
     return 0 if view.leader else UNAVAILABLE
 
@@ -227,16 +227,16 @@ def _supervise(path: Path, logs: list[_LogTail], output: Output) -> None:
 
 def _enable_tls(config: Config, output: Output) -> Config:
     """Enable TLS, issue any missing certificates, and return the updated configuration."""
-    from raftcoord.processes.certificates import is_authority_elsewhere, prepare, with_tls
+    from raftcoord.processes.certificates import enable_tls, is_authority_elsewhere, prepare
     from raftcoord.processes.local_cluster import LocalCluster
-    from raftcoord.tls.listing import listed
+    from raftcoord.tls.listing import list_credentials
 
-    config = with_tls(config)
+    config = enable_tls(config)
     assert config.tls is not None
     if not is_authority_elsewhere(config) and (issued := prepare(config)):
         output.progress(f"issued {format_count(len(issued), 'certificate')} in {config.tls}")
         LocalCluster(config).reload()  # nodes that are already running
-    if late := [row.who for row in listed(config.tls) if row.fault or row.is_late]:
+    if late := [row.who for row in list_credentials(config.tls) if row.fault or row.is_late]:
         output.progress(f"invalid, or expiring soon: {', '.join(late)}; run raftcoord certs show for details")
     return config
 
@@ -289,10 +289,10 @@ class _LogTail:
     """Tails a node's log file."""
 
     def __init__(self, node: str, path: Path) -> None:
-        from raftcoord._internal.logs import Follow
+        from raftcoord._internal.logs import LogFollower
 
         self.node = node
-        self.new_lines = Follow(path).new_lines
+        self.new_lines = LogFollower(path).new_lines
 
 
 class _ForegroundMonitor:

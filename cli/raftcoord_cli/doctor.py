@@ -78,7 +78,7 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
     if files:
         raise click.UsageError("--participant goes with --audit")
     from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
-    from raftcoord.admin.doctor.nodes import as_strict
+    from raftcoord.admin.doctor.nodes import escalate_work_warning
     from raftcoord.admin.doctor.runner import examine
 
     def print_line(text: str) -> None:
@@ -87,7 +87,7 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
 
     report = examine(config, print_line)
     if strict:
-        report = report._replace(rows=[as_strict(row) for row in report.rows])
+        report = report._replace(rows=[escalate_work_warning(row) for row in report.rows])
     found = {verdict.name.lower(): report.count(verdict) for verdict in Severity}
     rows = [row.to_json() for rows in report.by_subject().values() for row in rows]
     output.result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _render_report(report))

@@ -306,9 +306,9 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
 
 @contextmanager
 def _open_home_databases(config: Config) -> Iterator[Homes]:
-    from raftcoord.admin.jobs import homes_of
+    from raftcoord.admin.jobs import open_homes
 
-    with homes_of(config) as homes:
+    with open_homes(config) as homes:
         for name, error in homes.unreachable.items():
             click.echo(f"warning: {name} was not searched: {sanitize_line(error)}", err=True)
         yield homes
@@ -330,7 +330,7 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
-    return history.inferred(
+    return history.infer_failure(
         attempt._replace(reason="the transaction is still running, or its program exited before the commit")
     )
 

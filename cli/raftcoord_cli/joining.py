@@ -156,12 +156,12 @@ def join(
 
 
 def _read_token(words: tuple[str, ...], file: IO[bytes] | None) -> str:
-    from raftcoord._internal.text_files import decoded
+    from raftcoord._internal.text_files import decode_text
 
     if words and file is not None:
         raise click.UsageError("pass either TOKEN or --token-file, not both")
     if file is not None:
-        return decoded(file.read(_TOKEN_FILE_BYTES_MAX), Path(getattr(file, "name", "-")))
+        return decode_text(file.read(_TOKEN_FILE_BYTES_MAX), Path(getattr(file, "name", "-")))
     if text := "".join(words) or os.environ.get(_TOKEN_ENV_VAR):
         return text
     raise click.UsageError(f"the token is missing; pass it as TOKEN, with --token-file or in {_TOKEN_ENV_VAR}")

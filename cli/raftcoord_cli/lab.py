@@ -92,7 +92,7 @@ def run(
 
     protocols = [_load_protocol(name) for name in dict.fromkeys(names or PROTOCOLS)]
     seeds, kinds = parse_seed_range(span), _parse_faults(faults)
-    records = {protocol.name: study.Record(protocol.name) for protocol in protocols}
+    records = {protocol.name: study.ProtocolStats(protocol.name) for protocol in protocols}
     findings = LabFindings(protocols, seeds, kinds, records)
     results = study.study(list(records), seeds, kinds, workers=workers)
     with contextlib.ExitStack() as stack:
@@ -110,7 +110,7 @@ def run(
             results.close()  # type: ignore[attr-defined]
         if file is not None:
             file.write(page.page(findings))
-    output.result(findings.to_json(), lambda: _results_table(page.HEADS, page.rows(findings)))
+    output.result(findings.to_json(), lambda: _results_table(page.RESULT_HEADERS, page.rows(findings)))
     _print_details(findings, output)
     own = records.get("raftcoord")
     if own is not None and own.worst is not None and own.worst.severity[0]:
@@ -133,16 +133,16 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
     outcomes, and 0 otherwise.
     """
     from raftcoord.tools.lab.diagram import SequenceDiagram
-    from raftcoord.tools.lab.page import story
+    from raftcoord.tools.lab.page import describe_result
     from raftcoord.tools.lab.play import play
     from raftcoord.tools.lab.scenario import draw
-    from raftcoord.tools.lab.study import judge
+    from raftcoord.tools.lab.study import evaluate_run
 
     protocol = _load_protocol(name)
     scenario = draw(parse_seed(seed), _parse_faults(faults))
     with _open_svg(svg) as draws:
         course = play(protocol, scenario, letters=True)
-        ruling = judge(course)
+        ruling = evaluate_run(course)
         diagram = SequenceDiagram(course, ruling.worst.transaction)
         draws(diagram)
     lines = diagram.text()
@@ -153,8 +153,8 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
         "faults": [str(fault) for fault in scenario.faults],
         "transactions": {
             fate.transaction: {
-                "outcome": fate.verdict_label,
-                "what": story(fate),
+                "outcome": fate.word,
+                "what": describe_result(fate),
                 "messages": messages[fate.transaction],
             }
             for fate in ruling.fates
@@ -167,7 +167,10 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
         f"{protocol.title}, seed {scenario.seed}",
         *(f"  {remark.text}, at {remark.at_s:.4f} s" for remark in course.remarks),
         "",
-        *(f"{fate.transaction}  {story(fate)} ({messages[fate.transaction]} messages)" for fate in ruling.fates),
+        *(
+            f"{fate.transaction}  {describe_result(fate)} ({messages[fate.transaction]} messages)"
+            for fate in ruling.fates
+        ),
         "",
         f"{ruling.worst.transaction}:",
         *lines,
@@ -252,7 +255,7 @@ def _results_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Print
 
 def _print_details(findings: LabFindings, output: Output) -> None:
     """Print details that are not in the table: the worst runs, and runs that ended early."""
-    from raftcoord.tools.lab.page import differences, replay_command, story
+    from raftcoord.tools.lab.page import describe_result, find_cost_mismatches, replay_command
 
     lines: list[str] = []
     if any(record.worst is not None and any(record.worst.severity) for record in findings.records.values()):
@@ -261,7 +264,7 @@ def _print_details(findings: LabFindings, output: Output) -> None:
         record = findings.records[protocol.name]
         if record.worst is not None and any(record.worst.severity):
             lines += [
-                f"{protocol.name}, seed {record.worst.seed}: {story(record.worst.worst)}",
+                f"{protocol.name}, seed {record.worst.seed}: {describe_result(record.worst.worst)}",
                 f"  {replay_command(protocol.name, record.worst.seed, findings.kinds)}",
             ]
         lines += [f"{protocol.name}, seed {seed}, is incomplete: {why}" for seed, why in record.cut_short.items()]
@@ -270,7 +273,7 @@ def _print_details(findings: LabFindings, output: Output) -> None:
             "Without faults, the numbers of messages, forced writes and message delays per commit match the published "
             "figures."
         )
-        lines += ["", *(differences(findings) or [text])]
+        lines += ["", *(find_cost_mismatches(findings) or [text])]
     if findings.ended_early:
         lines.append(f"interrupted after {findings.seeds_run:,} seeds: {findings.ended_early}")
     output.progress("\n".join(["", *lines]))

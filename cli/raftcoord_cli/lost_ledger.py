@@ -12,7 +12,7 @@ from raftcoord_cli.options import Output, confirm, format_count, with_cluster, w
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
-    from raftcoord.resolver.lost import Choices, Plan, Survey
+    from raftcoord.resolver.lost import Choices, EvidenceCollector, Plan
 
 _TRACE_DESCRIPTIONS: Final = {
     "committed": "committed",
@@ -75,7 +75,7 @@ def finish_lost(
     cluster, resources = checked_cluster_id(cluster), named(config)
     chosen = _parse_choices(cluster, commit, roll_back)
     _check_lost(config, cluster, has_choices=bool(chosen))
-    survey = lost.Survey(resources, cluster, lost.txids_of(chosen))
+    survey = lost.EvidenceCollector(resources, cluster, lost.chosen_txids(chosen))
     plans = lost.plans(survey, chosen)
     is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
     warnings = [_NO_MARKER_WARNING] * is_unknown + [_UNCHECKED_WARNING] * bool(plans)
@@ -86,7 +86,7 @@ def finish_lost(
         commits = format_count(verdicts.count(Verdict.COMMIT), "branch", "branches")
         question = f"Commit {commits} and roll back {verdicts.count(Verdict.ABORT)}?"
         confirm(f"{question} Continue only if cluster {cluster} will never run again.", yes)
-        ended = list(lost.carry_out(resources, cluster, plans, chosen))
+        ended = list(lost.apply_plans(resources, cluster, plans, chosen))
     done = [each.verdict for each in ended if not each.error]
     failed = {str(each.gid): each.error for each in ended if each.error}
     left = sum(len(plan.evidence.prepared) + len(plan.evidence.unlisted) for plan in plans) - len(done)
@@ -129,14 +129,14 @@ def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
         )
 
 
-def _format_evidence(survey: Survey, plans: list[Plan]) -> Iterator[str]:
+def _format_evidence(survey: EvidenceCollector, plans: list[Plan]) -> Iterator[str]:
     from raftcoord._internal.env import wall_ms
-    from raftcoord.api.times import span_text
+    from raftcoord.api.times import format_duration
     from raftcoord.resolver.lost import ACTIONS
 
     yield from (click.style(error, fg="red") for error in survey.unreadable.values())
     for plan in plans:
-        yield f"transaction {plan.txid}, begun {span_text(max(0, wall_ms() - plan.txid.ms))} ago"
+        yield f"transaction {plan.txid}, begun {format_duration(max(0, wall_ms() - plan.txid.ms))} ago"
         yield from (f"  {name}: {_TRACE_DESCRIPTIONS[trace]}" for name, trace in sorted(plan.evidence.traces.items()))
         yield from (f"  {gid.branch}: prepared in an unlisted database" for gid in sorted(plan.evidence.unlisted))
         yield click.style(f"  -> {plan.action}: {plan.why}", bold=True)

@@ -98,12 +98,12 @@ def resume(name: str, config: Config, output: Output) -> None:
 @with_cluster
 def logs(name: str, lines: int, follow: bool, config: Config, output: Output) -> None:
     """Show the log of node NAME."""
-    from raftcoord._internal.logs import Follow, files, last_lines
+    from raftcoord._internal.logs import LogFollower, files, last_lines
     from raftcoord.errors import ConfigError
 
     _check_local(config, name)
     path = _local_cluster(config).log_path(name)
-    following = Follow(path)
+    following = LogFollower(path)
     try:
         if not files(path):
             raise ConfigError(
@@ -183,7 +183,7 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
 
     The node can be offline. Stop it afterwards. If you maintain cluster.yaml yourself, remove the node from it.
     """
-    from raftcoord.client.members import remember_answers
+    from raftcoord.client.members import save_latest_members
     from raftcoord.storage.known_members import is_grown
 
     confirm(f"remove node {name} from the cluster permanently?", yes)
@@ -191,7 +191,7 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
     with connect(config, "remove") as client:
         done = client.remove_node(name, why=why, timeout=_TIMEOUT_S)
         if is_grown(config):
-            remember_answers(config, client.nodes())
+            save_latest_members(config, client.nodes())
             advice = f"run `raftcoord certs revoke node:{name}`"
     output.result(
         done, f"node {name} is no longer a member; the members are {_format_members(done)}. Stop it, and {advice}"

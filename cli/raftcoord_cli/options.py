@@ -213,9 +213,9 @@ def _config_from_environment(ctx: click.Context, path: Path) -> Config:
     url = environment.cluster_source().url
     config = _discover(ctx, url) if url else Config.load(path)
     if urls := environment.resource_urls():
-        from raftcoord.client.asynchronous import _with_urls
+        from raftcoord.client.asynchronous import _merge_resource_urls
 
-        config = replace(config, resources=tuple(_with_urls(config.resources, urls)))
+        config = replace(config, resources=tuple(_merge_resource_urls(config.resources, urls)))
     return config
 
 
@@ -337,9 +337,9 @@ def with_cluster(function: Function) -> Function:
 
 def format_time(at_ms: int) -> str:
     """Format a ledger timestamp."""
-    from raftcoord.api.times import clock_text
+    from raftcoord.api.times import format_timestamp
 
-    return clock_text(at_ms)
+    return format_timestamp(at_ms)
 
 
 def format_count(number: int, one: str, many: str = "") -> str:

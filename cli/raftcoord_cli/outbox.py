@@ -66,7 +66,7 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
 def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
     """Parse the --to options into URLs keyed by topic. Raises ConfigError."""
     from raftcoord.errors import ConfigError
-    from raftcoord.outbox.targets.urls import with_variables
+    from raftcoord.outbox.targets.urls import expand_target_url
 
     by_topic: dict[str, str] = {}
     for each in targets:
@@ -76,7 +76,7 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
             raise ConfigError(f"--to {before}: expected TOPIC=URL, such as --to orders=https://shop.example.org/hooks")
         if topic in by_topic:
             raise ConfigError(f"--to {topic}: this topic already has a target; specify only one")
-        by_topic[topic] = with_variables(url, os.environ)
+        by_topic[topic] = expand_target_url(url, os.environ)
     return by_topic
 
 
@@ -164,13 +164,13 @@ def run(
 @with_cluster
 def ls(resource: str, config: Config, output: Output) -> None:
     """List the waiting messages of RESOURCE by topic."""
-    from raftcoord.api.times import span_text
-    from raftcoord.outbox.serve import waiting
+    from raftcoord.api.times import format_duration
+    from raftcoord.outbox.serve import list_backlog
 
-    found = waiting(config, resource)
+    found = list_backlog(config, resource)
     lines = [
         f"{each.topic}: {format_count(each.messages, 'message')}, the oldest waiting for "
-        f"{span_text(each.oldest_s * 1000)}"
+        f"{format_duration(each.oldest_s * 1000)}"
         for each in found
     ]
     output.result({"topics": [each._asdict() for each in found]}, "\n".join(lines) or "nothing waits")

@@ -30,7 +30,7 @@ from raftcoord_cli.tables import Column, PrintedTable
 if TYPE_CHECKING:
     from raftcoord.api.answers import ParticipantRow
     from raftcoord.config import Address, Config
-    from raftcoord.participants.http.checks import CheckedObligation
+    from raftcoord.participants.http.checks import ObligationResult
 
 
 @click.group(cls=Commands)
@@ -158,10 +158,10 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     """
     from raftcoord.participants.http.checks import check_all
     from raftcoord.participants.http.service_under_test import ServiceUnderTest
-    from raftcoord.rpc.http_service import read_secret, trusted
+    from raftcoord.rpc.http_service import make_trusted_service, read_secret
 
     found = []
-    with ServiceUnderTest(trusted(url, read_secret(secret_file)), payload, run, watch) as service:
+    with ServiceUnderTest(make_trusted_service(url, read_secret(secret_file)), payload, run, watch) as service:
         for each in check_all(service):
             found.append(each)
             output.progress(_shown(each))
@@ -178,7 +178,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
         sys.exit(BROKEN)
 
 
-def _shown(each: CheckedObligation) -> str:
+def _shown(each: ObligationResult) -> str:
     if each.held:
         return f"held    {each.claim}"
     if each.held is None:

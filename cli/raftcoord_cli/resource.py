@@ -123,7 +123,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     """
     from raftcoord.errors import Unavailable
     from raftcoord.resolver.listing import cluster_of, of_others, roll_back
-    from raftcoord.resolver.lost import committed_elsewhere, end
+    from raftcoord.resolver.lost import end, find_partly_committed
     from raftcoord.types import Verdict
 
     resource = config.resource(name)
@@ -134,7 +134,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
             "nodes with: raftcoord up -d"
         )
     found = of_others(resource, cluster)
-    proven = committed_elsewhere(config.resources, found)
+    proven = find_partly_committed(config.resources, found)
     others = [each for each in found if each.gid not in proven]
     for gid, names in proven.items():
         click.echo(f"{gid} will be committed, because its transaction is committed in {names}", err=True)
@@ -151,7 +151,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
         what = f"{format_count(len(others), 'branch', 'branches')} of cluster {clusters} in {resource.shown()}"
         what += f", and commit {len(proven)}" if proven else ""
         confirm(f"Roll back {what}? Continue only if this database is a copy that the other cluster does not use.", yes)
-    if not yes and committed_elsewhere(config.resources, others):
+    if not yes and find_partly_committed(config.resources, others):
         raise Unavailable(
             "another branch has just committed, so the cluster that owns these branches is still running. Nothing was "
             "changed"

@@ -19,7 +19,7 @@ from raftcoord_cli.reports import ProgressBar, verdict_text
 if TYPE_CHECKING:
     from rich.table import Table
 
-    from raftcoord.tools.sim.case import Case
+    from raftcoord.tools.sim.case import FailureCase
     from raftcoord.tools.sim.recipe import Recipe
     from raftcoord.tools.sim.seed_runner import Summary
 
@@ -93,7 +93,7 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
     results = hunt(recipe, seeds, workers=workers)
     summary = Summary()
     interrupted = False
-    cases: list[Case] = []
+    cases: list[FailureCase] = []
     unexplained: list[str] = []
     try:
         with ProgressBar(output, len(seeds), "seeds") as bar:
@@ -130,9 +130,9 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
     HELD; 6: BROKEN.
     """
     from raftcoord.errors import ConfigError
-    from raftcoord.tools.sim.case import built_from
+    from raftcoord.tools.sim.case import describe_build
     from raftcoord.tools.sim.recipe import check_plan, plan_to_json, read_plan
-    from raftcoord.tools.sim.timeline import Traced
+    from raftcoord.tools.sim.timeline import TracedRun
 
     number, recipe = parse_seed(seed), _build_recipe(**given)
     plan = None
@@ -145,11 +145,11 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
         recipe = replace(recipe, nodes=recipe.nodes or found.nodes, duration_s=recipe.duration_s or found.duration_s)
         plan = found.faults
         check_plan(plan, recipe.made())
-    with recipe.surroundings():
-        traced = Traced(number, recipe.made(), plan)
+    with recipe.build_context():
+        traced = TracedRun(number, recipe.made(), plan)
     report = traced.report
     broken = report.violation
-    lines = traced.everything() if trace else traced.about(broken.txid if broken is not None else None)
+    lines = traced.format_all() if trace else traced.about(broken.txid if broken is not None else None)
     verdict = "HELD: every promise kept" if broken is None else f"BROKEN: {broken}"
     digest = f"{report.digest:08x}"
     value = {
@@ -157,7 +157,7 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
         "verdict": verdict,
         "seed": number,
         "digest": digest,
-        "raftcoord": built_from(),
+        "raftcoord": describe_build(),
         "invariant": None if broken is None else broken.invariant,
         "what": None if broken is None else broken.what,
         "txid": None if broken is None or broken.txid is None else str(broken.txid),
@@ -165,7 +165,7 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
         "virtual_s": round(report.virtual_s, 4),
         "timeline": lines,
     }
-    text = [*lines, "", f"seed {number}, digest {digest}, {report.virtual_s:.2f} virtual seconds, {built_from()}"]
+    text = [*lines, "", f"seed {number}, digest {digest}, {report.virtual_s:.2f} virtual seconds, {describe_build()}"]
     output.result(value, "\n".join([*text, verdict_text(report.held, verdict)]))
     return 0 if report.held else BROKEN
 
@@ -184,7 +184,7 @@ def _build_recipe(
     return recipe
 
 
-def _explain(summary: Summary, recipe: Recipe, cases: list[Case], unexplained: list[str]) -> None:
+def _explain(summary: Summary, recipe: Recipe, cases: list[FailureCase], unexplained: list[str]) -> None:
     """Shrink the lowest failing seed per invariant, adding results to ``cases`` and errors to ``unexplained``."""
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
@@ -197,15 +197,20 @@ def _explain(summary: Summary, recipe: Recipe, cases: list[Case], unexplained: l
 
 
 def _print_report(
-    output: Output, summary: Summary, cases: list[Case], unexplained: list[str], recipe: Recipe, interrupted: bool
+    output: Output,
+    summary: Summary,
+    cases: list[FailureCase],
+    unexplained: list[str],
+    recipe: Recipe,
+    interrupted: bool,
 ) -> None:
-    from raftcoord.tools.sim.case import built_from
+    from raftcoord.tools.sim.case import describe_build
 
     verdict = f"interrupted; so far {summary.verdict}" if interrupted else summary.verdict
     files = [_save_plan(case) for case in cases]
     if output.as_json:
         data = [case.to_json() | {"file": file} for case, file in zip(cases, files, strict=True)]
-        value = {**summary.to_json(), "interrupted": interrupted, "raftcoord": built_from(), "cases": data}
+        value = {**summary.to_json(), "interrupted": interrupted, "raftcoord": describe_build(), "cases": data}
         output.result({**value, "unexplained": unexplained, "verdict": verdict}, "")
         return
     if summary.seeds:
@@ -217,7 +222,7 @@ def _print_report(
     click.echo(verdict_text(summary.held, verdict))
 
 
-def _save_plan(case: Case) -> str:
+def _save_plan(case: FailureCase) -> str:
     """Write the plan to a file for ``replay --plan``."""
     handle, name = tempfile.mkstemp(prefix=f"raftcoord-sim-{case.seed}-", suffix=".json")
     with os.fdopen(handle, "w", encoding="utf-8") as file:
@@ -225,14 +230,14 @@ def _save_plan(case: Case) -> str:
     return name
 
 
-def _format_case(case: Case, file: str, recipe: Recipe) -> list[str]:
-    from raftcoord.tools.sim.case import built_from, command
+def _format_case(case: FailureCase, file: str, recipe: Recipe) -> list[str]:
+    from raftcoord.tools.sim.case import command, describe_build
 
     shrunk = command(
         "replay", str(case.seed), replace(recipe, nodes=None, kinds=None, duration_s=None), ["--plan", file]
     )
     return [
-        f"seed {case.seed} broke a promise: {case.invariant} ({built_from()})",
+        f"seed {case.seed} broke a promise: {case.invariant} ({describe_build()})",
         f"  {case.what}",
         f"The failure requires {len(case.plan)} of the seed's {case.drawn} faults, in {case.settings.duration_s:g} "
         "virtual seconds:",

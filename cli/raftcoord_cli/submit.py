@@ -111,7 +111,7 @@ def submit(
     next to "branches", you can submit the same file again: finished transactions do not run again, and their outcomes
     are reported.
     """
-    from raftcoord.client.transport.requests import RECOVERED
+    from raftcoord.client.transport.requests import RECOVERED_MESSAGE
     from raftcoord.errors import DecisionLost, Unavailable
     from raftcoord.types import TxId
 
@@ -123,7 +123,7 @@ def submit(
         return _submit_all(
             _TransactionReader(file), {"concurrency": concurrency, "timeout": timeout, "wait": wait}, config, output
         )
-    is_saga, work, written = read_work(file)
+    is_saga, work, written = read_transaction(file)
     named = {"locks": (*written, *locks)} if written or locks else {}
     if is_saga and named:
         raise click.UsageError(
@@ -141,7 +141,7 @@ def submit(
         raise
     except DecisionLost:
         if txid is None:  # the txid is new, so its decision cannot be lost
-            raise Unavailable(RECOVERED) from None
+            raise Unavailable(RECOVERED_MESSAGE) from None
         raise
     output.outcome(_outcome_json(outcome), _format_outcome(outcome))
     return 0 if outcome.committed else ABORTED
@@ -309,7 +309,7 @@ def _format_totals(ended: Counter[int], count: int | None) -> str:
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
-def read_work(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
+def read_transaction(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
     """Read one transaction and return (is_saga, steps or branches, locks).
 
     Raises ConfigError with line and column.
@@ -336,11 +336,11 @@ def _parse_transaction(value: object, where: str) -> tuple[bool, Any, tuple[str,
 
 
 def _parse_locks(value: object, where: str) -> tuple[str, ...]:
-    from raftcoord.api.locks import lock_names
+    from raftcoord.api.locks import validate_lock_names
     from raftcoord.errors import LocalProtocolError
 
     try:
-        return lock_names(value) if isinstance(value, list) else lock_names(())
+        return validate_lock_names(value) if isinstance(value, list) else validate_lock_names(())
     except LocalProtocolError as error:
         _refuse(f"{where}: 'locks': {error}")
 

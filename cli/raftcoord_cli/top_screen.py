@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.sanitize import sanitize
-from raftcoord.api.times import span_text
+from raftcoord.api.times import format_duration
 from raftcoord_cli.options import Output, connect_async, console, format_time
 
 if TYPE_CHECKING:
@@ -133,7 +133,7 @@ class TopScreen:
         lines = [Text(), Text(title, "bold")]
         for number, row in enumerate(self.rows[first : first + room], first):
             about = row["reason"] or (f"waits for {', '.join(row['outstanding'])}" if row["outstanding"] else "")
-            ago = span_text(self.now_ms - row["at_ms"])
+            ago = format_duration(self.now_ms - row["at_ms"])
             txid = str(row["txid"])
             txid = txid if width >= _FULL_TXID_WIDTH_MIN else f"\N{HORIZONTAL ELLIPSIS}{txid[-6:]}"
             line = Text(sanitize(f"{txid}  {row['state'].name:<9}  {ago:>7}  {about}", _LINE_LENGTH_MAX), no_wrap=True)
@@ -250,7 +250,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
 
 async def _update_list(client: AsyncClient, screen: TopScreen) -> None:
     """Refresh the list or the detail view, keeping the old content if no node responds."""
-    from raftcoord.client.overdue import waiting
+    from raftcoord.client.overdue import find_late_decisions
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId
 
@@ -259,7 +259,11 @@ async def _update_list(client: AsyncClient, screen: TopScreen) -> None:
             screen.why = await client.why(screen.opened)
         elif not screen.is_frozen or not screen.rows:
             order = screen.order
-            rows = (await waiting(client)).rows[:_ROWS_MAX] if order else await client.transactions(limit=_ROWS_MAX)
+            rows = (
+                (await find_late_decisions(client)).rows[:_ROWS_MAX]
+                if order
+                else await client.transactions(limit=_ROWS_MAX)
+            )
             if order == screen.order and not (screen.is_frozen and screen.rows):  # no key was pressed since the request
                 screen.rows, screen.now_ms = rows, TxId.new().ms
 

@@ -226,8 +226,8 @@ def _check_resolvable(client: Client, given: str, timeout: float) -> None:
     from raftcoord.types import State, TxId
 
     txid = TxId.parse(given)
-    found = lookups.merged(client.ask_each(operations.LOOK_UP, str(txid)).values())
-    if mistake := found.mistaken_id(txid):
+    found = lookups.merge_results(client.ask_each(operations.LOOK_UP, str(txid)).values())
+    if mistake := found.explain_job_id(txid):
         raise LocalProtocolError(f"{mistake} Nothing was changed")
     if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
         raise LocalProtocolError(
@@ -404,11 +404,11 @@ def _check_services(
 ) -> None:
     """Require an explicit choice for each joined branch, because an unnamed branch would be rolled back."""
     from raftcoord.errors import LocalProtocolError
-    from raftcoord.resolver.lost import Survey
+    from raftcoord.resolver.lost import EvidenceCollector
     from raftcoord.types import TxId
 
     txid = TxId.parse(given)
-    survey = Survey(config.resources, cluster, [txid])
+    survey = EvidenceCollector(config.resources, cluster, [txid])
     found = survey.transactions[txid]
     for gid in sorted({*found.prepared, *found.markers}):
         if gid in found.joined and gid.branch not in (*branches, *without):
@@ -429,11 +429,11 @@ def _check_services(
 
 def _check_no_marker(config: Config, cluster: str, given: str) -> None:
     """Refuse an abort if a commit marker exists. Unreadable databases only warn, as operators may lack access."""
-    from raftcoord.resolver.lost import Survey, refuse_rollback
+    from raftcoord.resolver.lost import EvidenceCollector, refuse_rollback
     from raftcoord.types import TxId
 
     txid = TxId.parse(given)
-    survey = Survey(config.resources, cluster, [txid])
+    survey = EvidenceCollector(config.resources, cluster, [txid])
     refuse_rollback(survey, txid, "Record it as committed")
     for name, error in survey.unreadable.items():
         click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)

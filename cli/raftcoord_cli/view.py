@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.admin import advice
-from raftcoord.api.leader import Leader, leader_among, not_voting, waiting
-from raftcoord.api.problems import ProblemKind, problems_of
-from raftcoord.api.times import quantile_ms, span_text
+from raftcoord.api.leader import Leader, find_leader, find_waiting_nodes, not_voting
+from raftcoord.api.problems import ProblemKind, find_problems
+from raftcoord.api.times import format_duration, quantile_ms
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.storage.known_members import is_grown, local_nodes
 from raftcoord_cli.tables import Column, PrintedTable
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.config import Config
     from raftcoord.processes.local_cluster import LocalCluster
-    from raftcoord.tls.expiry import Expiring
+    from raftcoord.tls.expiry import ExpiryWarning
 
 LEADER_TIMEOUT_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.05
@@ -55,12 +55,12 @@ class ClusterView:
     resolver: int | None = None
     pace: ClusterThroughput | None = None
     is_grown: bool = False
-    expiring: Sequence[Expiring] = ()
+    expiring: Sequence[ExpiryWarning] = ()
 
     @property
     def leader(self) -> Leader | None:
         """The leader, or None."""
-        return leader_among(self.answers)
+        return find_leader(self.answers)
 
     def to_json(self) -> dict[str, Any]:
         leader = self.leader
@@ -82,7 +82,7 @@ class ClusterView:
             "leader": leader.name if leader else None,
             "term": leader.term if leader else None,
             "nodes": nodes,
-            "problems": [problem.to_json() for problem in problems_of(self.answers)],
+            "problems": [problem.to_json() for problem in find_problems(self.answers)],
             **({"expiring": [each._asdict() for each in self.expiring]} if self.expiring else {}),
             **({} if self.pace is None else {"pace": self.pace._asdict()}),
         }
@@ -105,7 +105,7 @@ class ClusterView:
             names_of.setdefault(why, []).append(name)
         grouped = [(", ".join(names), why) for why, names in names_of.items()]
         if self.is_grown and self.leader is None:
-            grouped = [(name, advice.NO_DATA) for name in waiting(self.answers)]
+            grouped = [(name, advice.NO_DATA) for name in find_waiting_nodes(self.answers)]
         lines = [
             Text(sanitize(f"{name}: {why}", _LINE_LENGTH_MAX), style="red")
             for name, why in [*unreachable, *grouped, *not_members.items()]
@@ -123,7 +123,7 @@ class ClusterView:
                 repair = f"{start}raftcoord doctor"
             lines.append(Text(f"next: {repair}"))
         lines += self._warnings()
-        problems = problems_of(self.answers)
+        problems = find_problems(self.answers)
         lines += [Text(sanitize(problem.text, _LINE_LENGTH_MAX), "red") for problem in problems]
         has_none = any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems)
         if self.resolver or (self.resolver is not None and not has_none):
@@ -137,9 +137,9 @@ class ClusterView:
         """Yield warnings about damage, old transactions, the horizon, certificates and versions."""
         from rich.text import Text
 
-        from raftcoord.api.answers import not_raised
-        from raftcoord.client.overdue import LATE_MS
-        from raftcoord.tls.keyring import expiry_text, is_late, node_renewal
+        from raftcoord.api.answers import describe_pending_upgrade
+        from raftcoord.client.overdue import LATE_THRESHOLD_MS
+        from raftcoord.tls.keyring import expiry_text, is_late, node_renewal_advice
 
         statuses = dict(self._reachable_nodes())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
@@ -148,8 +148,8 @@ class ClusterView:
             )
         behind = [status for status in statuses.values() if status.get("oldest_open_ms")]
         waited_ms = max((status["wall_ms"] - status["oldest_open_ms"] for status in behind), default=0)
-        if waited_ms >= LATE_MS:
-            what = f"a decided transaction has waited {span_text(waited_ms)} for a branch"
+        if waited_ms >= LATE_THRESHOLD_MS:
+            what = f"a decided transaction has waited {format_duration(waited_ms)} for a branch"
             yield Text(f"{what}; list open transactions with `raftcoord txn ls --state open`", "yellow")
         retentions = {name: status.get("retention_ms") for name, status in statuses.items()}
         if len(set(retentions.values())) > 1:
@@ -170,7 +170,7 @@ class ClusterView:
             for name in late:
                 if not any(each.who in (f"node:{name}", "authority") for each in self.expiring):
                     what = f"the certificate of node:{name} {expiry_text(expiring[name])}"
-                    yield Text(f"{what}; {node_renewal(name)}", "yellow")
+                    yield Text(f"{what}; {node_renewal_advice(name)}", "yellow")
         elif late:
             which = " ".join(f"node:{name}" for name in late)
             what = f"certificates expire within 30 days: {', '.join(late)}"
@@ -179,7 +179,7 @@ class ClusterView:
         if len(set(releases.values())) > 1:
             each = ", ".join(f"{name} {release}" for name, release in releases.items())
             yield Text(f"the nodes run different releases: {each}", "yellow")
-        if len(statuses) == len(self.answers) and (what := not_raised(statuses)):
+        if len(statuses) == len(self.answers) and (what := describe_pending_upgrade(statuses)):
             yield Text(f"{what} (raftcoord upgrade)")
 
     def explain_non_voters(self, ended: Collection[str]) -> dict[str, str]:
@@ -267,7 +267,7 @@ class ClusterView:
         leader = self.leader
         if leader is not None:
             return f"{leader.name} leads in term {leader.term}"
-        awaited = "; ".join(f"{name} {why}" for name, why in waiting(self.answers).items())
+        awaited = "; ".join(f"{name} {why}" for name, why in find_waiting_nodes(self.answers).items())
         reachable = f"no leader, {len(self._reachable_nodes())} of {len(self.answers)} nodes reachable"
         return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited and not self.is_grown else reachable
 
@@ -324,7 +324,7 @@ def _resolver_line(pid: int, reported_ms: int | None) -> Text:
         return Text(f"resolver: running (pid {pid}); list prepared branches with `raftcoord resource ls`")
     if reported_ms is not None:
         return Text(
-            f"resolver: not started locally; another resolver reported to the nodes {span_text(reported_ms)} ago"
+            f"resolver: not started locally; another resolver reported to the nodes {format_duration(reported_ms)} ago"
         )
     advice = "if no resolver is running elsewhere, start one: raftcoord up, or raftcoord resolver run"
     return Text(f"resolver: not started locally; {advice}", style="yellow")

@@ -11,7 +11,7 @@ from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
-from raftcoord.client.txn.retry import RetryPolicy, run_request, work_done
+from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import as_unavailable, transient_cause
 from raftcoord.errors import LocalProtocolError
@@ -63,7 +63,7 @@ def require_sync_client(client: object, function: str) -> Client:
     )
 
 
-def run_in_blocks(
+def run_with_retries(
     request: Request,
     block: Callable[[], AbstractContextManager[Transaction]],
     work: Callable[[], _T],
@@ -81,7 +81,7 @@ def run_in_blocks(
         last = None
         try:
             with block() as last:
-                result = work_done(last, work())
+                result = finalize_result(last, work())
         except Exception as error:
             if last is not None and last._coordinator.has_committed:  # never retry a commit or report it as refused
                 raise after_commit(error) from error

@@ -18,7 +18,7 @@ from raftcoord._frameworks.idempotency import ErrorResponse, StoredResponse
 from raftcoord._internal.env import monotonic
 from raftcoord.client.txn.joined.join import Join, refuse
 from raftcoord.client.txn.request import DUPLICATE_WAIT_S, KeyOptions, Request
-from raftcoord.client.txn.retry import PAUSE_S_MIN
+from raftcoord.client.txn.retry import BACKOFF_S_MIN
 from raftcoord.errors import LocalProtocolError, RequestInProgress
 
 _ERROR_STATUSES: Final = range(400, 1000)
@@ -28,7 +28,7 @@ _log: Final = logging.getLogger("raftcoord.http")
 
 
 @dataclass(frozen=True)
-class Rules:
+class ResponseRules:
     """The decorator options that all frameworks share. Invalid values raise LocalProtocolError."""
 
     rollback_statuses: Collection[int] | None = None
@@ -66,7 +66,7 @@ class Exchange(ABC):
     framework must add its headers to the final response, even if ``respond`` raises an exception.
     """
 
-    def __init__(self, request: Any, rules: Rules, *, is_plain: bool = False, join: Join | None = None) -> None:
+    def __init__(self, request: Any, rules: ResponseRules, *, is_plain: bool = False, join: Join | None = None) -> None:
         self.join = join
         self.request = request
         self._rules = rules
@@ -89,11 +89,11 @@ class Exchange(ABC):
         """Call the view once and return its response. Raise ErrorResponse to roll back regardless of the status."""
 
     @abstractmethod
-    def parts(self, response: Any) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:
+    def split_response(self, response: Any) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:
         """Return the status, the view's own headers, and the body (None for a stream). Only keys and joins need it."""
 
     @abstractmethod
-    def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
+    def build_replay(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
         """Build a framework response from a stored one. ``headers`` includes Idempotent-Replayed."""
 
     @abstractmethod
@@ -127,7 +127,7 @@ class Exchange(ABC):
             if (response := self._error_response(error)) is None:
                 raise
             return response
-        return self.replayed(*replay)
+        return self.build_replay(*replay)
 
     def _run_until(self, until: float | None) -> Any:
         while True:  # a new transaction per wait gives the view its full timeout if the first request fails
@@ -137,7 +137,7 @@ class Exchange(ABC):
             except RequestInProgress:
                 if until is None or self._options.key is None or monotonic() >= until:
                     raise
-            sleep(PAUSE_S_MIN)
+            sleep(BACKOFF_S_MIN)
 
     def _run_view(self) -> StoredResponse | None:
         self._last_response, stored = None, None
@@ -145,10 +145,10 @@ class Exchange(ABC):
             response = self.call_view()
             if self.should_roll_back(getattr(response, "status_code", 0)):
                 raise ErrorResponse(response)
-        if self.join is not None and self.parts(response)[2] is None:
+        if self.join is not None and self.split_response(response)[2] is None:
             raise LocalProtocolError("a joined view cannot stream its response, whose code would run after the prepare")
         if self._options.key is not None:
-            status, headers, body = self.parts(response)
+            status, headers, body = self.split_response(response)
             if body is None:
                 raise LocalProtocolError(
                     "a streaming response cannot be stored with an idempotency key; return the content in an ordinary "

@@ -15,7 +15,13 @@ from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._frameworks import http
-from raftcoord.client.txn.request import HttpFingerprint, KeyOptions, checked_id, id_text, key_reused
+from raftcoord.client.txn.request import (
+    HttpFingerprint,
+    KeyOptions,
+    format_id,
+    make_key_reused_error,
+    validate_request_id,
+)
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
 from raftcoord.steps import values
@@ -63,7 +69,7 @@ def parse_key_header(name: str, value: str | None) -> str:
 def validate_key(key: object) -> str:
     """Validate and return a key that a web client has sent. Raises InvalidKey."""
     try:
-        return checked_id(key, "").key
+        return validate_request_id(key, "").key
     except LocalProtocolError:
         raise InvalidKey(
             f"the idempotency key must have 1 to {limits.REQUEST_KEY_LENGTH_MAX} printable characters"
@@ -117,7 +123,7 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
             f"the authenticated {caller.user_class} has no pk, so this caller could get the stored response of "
             "another caller. Nothing was done. Pass a function that returns the caller's id as the `scope` argument"
         )
-    scope = "" if owner is None else id_text(owner, "scope")
+    scope = "" if owner is None else format_id(owner, "scope")
     identity = [_tenant_host(caller.host), caller.tenant, caller.user_class if caller.scope is None else ""]
     current = values.fingerprints([identity, [] if scope else list(caller.credentials), method, path, content])[0]
     earlier: tuple[str, ...] = ()
@@ -148,7 +154,7 @@ def to_replayed_response(stored: StoredResponse, options: KeyOptions) -> StoredR
     """Return the response for a retry. Raises KeyReused if it was stored for another caller or request."""
     status, headers, body = stored
     if any(name == _FINGERPRINT_HEADER and value != _short_fingerprint(options) for name, value in headers):
-        raise key_reused(checked_id(options.key, options.scope))
+        raise make_key_reused_error(validate_request_id(options.key, options.scope))
     return status, [*(each for each in headers if each[0] != _FINGERPRINT_HEADER), (REPLAYED_HEADER, "true")], body
 
 

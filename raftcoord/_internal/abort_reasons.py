@@ -13,7 +13,7 @@ from raftcoord.errors import AbortCause, code_of
 
 PRESUMED_SUFFIX: Final = "(presumed abort)"
 RETRY_SUFFIX: Final = "try again later"
-LATE: Final = "the prepare came after its deadline"
+LATE_PREPARE_REASON: Final = "the prepare came after its deadline"
 _LOCK_PREFIX: Final = "the lock "
 _DEADLOCK_PREFIX: Final = "deadlock over "
 PRESUMED_ABORT: Final = f"it was undecided when its outcome was asked for {PRESUMED_SUFFIX}"
@@ -36,7 +36,7 @@ def is_presumed(reason: str) -> bool:
     return reason.endswith(PRESUMED_SUFFIX)
 
 
-def not_connected(branch: str) -> str:
+def not_connected_reason(branch: str) -> str:
     """Return the abort reason for a participant that is not connected to the coordinating node."""
     return (
         f"participant {branch!r} is not connected to this node: start it, or correct the name; if it is connected to "
@@ -44,17 +44,17 @@ def not_connected(branch: str) -> str:
     )
 
 
-def no_vote(branch: str, why: str) -> str:
+def no_vote_reason(branch: str, why: str) -> str:
     """Return the abort reason for a prepare request that failed without a vote."""
     return f"participant {branch!r} gave no vote: {why}"
 
 
-def too_late(branch: str, after_ms: int) -> str:
+def vote_timeout_reason(branch: str, after_ms: int) -> str:
     """Return the abort reason for a prepare request that timed out."""
     return f"participant {branch!r} did not vote within {after_ms} ms"
 
 
-def lock_not_free(names: str, why: str) -> str:
+def lock_timeout_reason(names: str, why: str) -> str:
     """Return the abort reason for a lock timeout."""
     return f"{_LOCK_PREFIX}{names} was not free in time: {why}"
 
@@ -64,7 +64,7 @@ def deadlock(names: str, why: str) -> str:
     return f"{_DEADLOCK_PREFIX}{names}: {why}"
 
 
-def not_now(why: str) -> str:
+def retryable_reason(why: str) -> str:
     """Mark ``why`` as retryable: the participant refused the request before doing any work."""
     return why if why.endswith(RETRY_SUFFIX) else f"{why}; {RETRY_SUFFIX}"
 
@@ -81,7 +81,7 @@ def cause_of(reason: str, branch: str | None) -> AbortCause:
         return AbortCause.LOCKED if _LOCK_PREFIX in reason else AbortCause.OTHER
     if reason.endswith(RETRY_SUFFIX):
         return AbortCause.UNAVAILABLE
-    if LATE in reason:
+    if LATE_PREPARE_REASON in reason:
         return AbortCause.NO_ANSWER
     return next(
         (cause for what, cause in _CAUSES_BY_PHRASE if f"participant {branch!r} {what}" in reason), AbortCause.VOTED_NO

@@ -39,7 +39,7 @@ def has_ledger(directory: Path) -> bool:
         return False
 
 
-def relocated(text: str, path: Path) -> str:
+def relocate_data_dir(text: str, path: Path) -> str:
     """Return ``text`` with a relative ``data_dir`` if the only ledger is next to ``path``, and otherwise unchanged."""
     written, beside = data_dir(text), path.parent / DATA
     with suppress(OSError):

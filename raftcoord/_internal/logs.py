@@ -104,7 +104,7 @@ def last_lines(path: Path, count: int) -> list[str]:
     return [line.decode(errors="replace") for line in lines[-count:]] if count else []
 
 
-class Follow:
+class LogFollower:
     """Reads new lines of the log at ``path``, across rotations."""
 
     def __init__(self, path: Path) -> None:

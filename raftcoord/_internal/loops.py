@@ -27,7 +27,7 @@ def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
     return new_loop
 
 
-def unfrozen() -> asyncio.AbstractEventLoop:
+def new_unfrozen_loop() -> asyncio.AbstractEventLoop:
     """Return an asyncio loop whose clock keeps running while a test freezes the time; see ``env.monotonic``."""
     greenlets.isolate_event_loops()
     loop = asyncio.new_event_loop()

@@ -32,7 +32,7 @@ def make_directory(directory: Path) -> None:
     directory.parent.mkdir(parents=True, exist_ok=True)
     directory.mkdir(mode=0o700, exist_ok=True)
     for each in missing:
-        sync_name(each)
+        sync_parent_directory(each)
 
 
 def make_file(path: Path) -> None:
@@ -61,17 +61,17 @@ def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
         file.flush()
         portable.sync(descriptor)
     temporary.replace(path)
-    sync_name(path)
+    sync_parent_directory(path)
 
 
 def remove_file(path: Path) -> None:
     """Durably delete ``path`` if it exists. Raises OSError."""
     with suppress(FileNotFoundError):
         path.unlink()
-        sync_name(path)
+        sync_parent_directory(path)
 
 
-def sync_name(path: Path) -> None:
+def sync_parent_directory(path: Path) -> None:
     """Sync the parent directory after ``path`` was created, renamed or deleted. Raises OSError."""
     try:
         descriptor = os.open(path.parent, os.O_RDONLY)

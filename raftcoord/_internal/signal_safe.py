@@ -14,7 +14,7 @@ from typing import TypeVar
 _T = TypeVar("_T")
 
 
-def holding(lock: threading.Lock | threading.RLock, work: Callable[[], _T]) -> _T:
+def call_with_lock(lock: threading.Lock | threading.RLock, work: Callable[[], _T]) -> _T:
     """Run ``work`` while holding ``lock``, and return its result."""
     held: list[bool] = []
     try:

@@ -66,7 +66,7 @@ def variables(written: str) -> frozenset[str]:
     return frozenset(found[1] for found in _VARIABLE.finditer(written) if found[1])
 
 
-def holds_variable(text: str) -> bool:
+def has_variable(text: str) -> bool:
     """Return whether ``text`` contains ``${``, except as the escape ``$${``."""
     return any(found[0] != "$${" for found in _VARIABLE.finditer(text))
 
@@ -247,7 +247,7 @@ class Value:
 
     def _read_number(self, pattern: re.Pattern[str], kind: str, least: float, most: float, unit: str) -> str:
         node = self._node
-        plain = isinstance(node, yaml.ScalarNode) and (node.style is None or holds_variable(node.value))
+        plain = isinstance(node, yaml.ScalarNode) and (node.style is None or has_variable(node.value))
         written = str(node.value) if plain else ""
         value = self._expand(written)
         if pattern.fullmatch(value) is None or not least <= float(value) <= most:
@@ -271,7 +271,7 @@ class Value:
         if not isinstance(node, yaml.ScalarNode):
             raise self.error(f"{self._what} must be {kind}, but is {self._describe()}; write one value on that line")
         # The value of a variable always has the requested type.
-        fits = node.tag == _TAG + tag or holds_variable(node.value)
+        fits = node.tag == _TAG + tag or has_variable(node.value)
         return str(node.value) if fits else None
 
     def _expand(self, written: str) -> str:

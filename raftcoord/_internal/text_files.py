@@ -10,7 +10,7 @@ from raftcoord.errors import ConfigError
 _UTF_16_BOMS: Final = (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
 
 
-def decoded(raw: bytes, name: object) -> str:
+def decode_text(raw: bytes, name: object) -> str:
     """Decode the contents of the file ``name``, dropping any byte-order mark.
 
     Raises ConfigError with the line number if the contents are neither UTF-8 nor UTF-16.
@@ -22,17 +22,17 @@ def decoded(raw: bytes, name: object) -> str:
         raise ConfigError(f"{name}:{line}: not UTF-8; save the file as UTF-8 text") from None
 
 
-def credential(text: str) -> str:
+def strip_credential(text: str) -> str:
     """Strip the byte-order mark and surrounding whitespace from a password, token or secret."""
     return text.strip().removeprefix("\ufeff").strip()
 
 
-def plain_lines(raw: bytes, name: object) -> str:
+def normalize_lines(raw: bytes, name: object) -> str:
     """Decode a credentials file, removing the whitespace and empty lines that editors add."""
-    return "".join(f"{line}\n" for line in map(credential, decoded(raw, name).splitlines()) if line)
+    return "".join(f"{line}\n" for line in map(strip_credential, decode_text(raw, name).splitlines()) if line)
 
 
-def secret_in(raw: bytes) -> bytes:
+def parse_secret(raw: bytes) -> bytes:
     """Extract a secret from a file's contents, which may be text or random bytes. PowerShell writes text as UTF-16."""
     if raw.startswith(_UTF_16_BOMS) and (text := raw.decode("utf-16", "replace")).isascii():
         raw = text.encode()

@@ -96,7 +96,7 @@ def lower_host(host: str) -> str:
     return name.lower() + percent + rest
 
 
-def expanded_url(written: str, environ: Mapping[str, str]) -> str:
+def expand_url(written: str, environ: Mapping[str, str]) -> str:
     """Substitute the variables in ``written``. Values in the user and password are encoded if necessary."""
     login, at, rest = written.rpartition("@")
     used = {name: environ[name] for name in re.findall(r"\w+", login) if name in environ}

@@ -4,9 +4,9 @@ Calling an ``async def`` function or a generator function runs none of its body.
 object, it would record work as done that never started. So every call goes through one of these functions:
 
     call             in a thread that can block: an awaitable result is awaited in the caller's event loop (see
-                     ``awaiting_with``), or else in a loop that the process keeps
+                     ``use_runner``), or else in a loop that the process keeps
     call_from_loop   in an event loop: a plain function goes to ``call`` in another thread
-    start_apart      ``call`` in a new thread, without the caller's context variables
+    start_in_thread      ``call`` in a new thread, without the caller's context variables
     run_to_end       in a thread of raftcoord: an awaitable result is awaited in a new loop in that thread
     await_result     in an event loop: both kinds of function run in that loop
     call_blocking    in the application's thread, whose event loop raftcoord must not replace: an awaitable
@@ -60,7 +60,7 @@ portable.at_fork(after_in_child=_create_threads)
 
 
 @contextmanager
-def awaiting_with(runner: Runner) -> Iterator[None]:
+def use_runner(runner: Runner) -> Iterator[None]:
     """Make ``call`` pass coroutines to ``runner`` inside the block."""
     token = _runner.set(runner)
     try:
@@ -69,7 +69,7 @@ def awaiting_with(runner: Runner) -> Iterator[None]:
         _runner.reset(token)
 
 
-def run_in(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
+def run_in_loop(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:
     """Run ``work`` in ``loop`` if another thread is running that loop, and otherwise in the shared background loop."""
     if loop is None or not loop.is_running() or loop is asyncio._get_running_loop():
         return _background_loop.run(work)
@@ -90,15 +90,15 @@ async def call_from_loop(function: Callable[..., Any], /, *arguments: Any, **key
     if inspect.iscoroutinefunction(function):
         return await await_result(function, *arguments, **keywords)
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
-    context.run(_runner.set, partial(run_in, loop))
+    context.run(_runner.set, partial(run_in_loop, loop))
     calling = partial(_call_for_future, function, *arguments, **keywords)
     return await loop.run_in_executor(_threads, context.run, calling)
 
 
-def start_apart(function: Callable[[], Any]) -> Future[Any]:
+def start_in_thread(function: Callable[[], Any]) -> Future[Any]:
     """Start ``call(function)`` in a new daemon thread. The returned future cannot be cancelled.
 
-    The thread inherits no context variable except the runner of ``awaiting_with``.
+    The thread inherits no context variable except the runner of ``use_runner``.
     """
     future: Future[Any] = Future()
     future.set_running_or_notify_cancel()

@@ -17,7 +17,7 @@ def _pack_fields(ms: int, rand_a: int, rand_b: int) -> bytes:
     return (ms << 80 | 7 << 76 | rand_a << 64 | 2 << 62 | rand_b).to_bytes(16, "big")
 
 
-def made(ms: int, tail80: int) -> bytes:
+def from_timestamp(ms: int, tail80: int) -> bytes:
     """Build a UUIDv7 from the Unix time ``ms``, taking the other 74 bits from ``tail80``."""
     return _pack_fields(ms & (1 << 48) - 1, tail80 >> 64 & 0xFFF, tail80 & _LOW_BITS)
 

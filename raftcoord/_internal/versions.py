@@ -16,7 +16,7 @@ TESTED: Final = {
 """The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
 
 
-def untested(*names: str) -> list[str]:
+def find_untested(*names: str) -> list[str]:
     """Return a warning for each of the named packages (default: all) whose installed version is untested."""
     found = []
     for name in names or TESTED:

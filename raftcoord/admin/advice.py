@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftcoord.api.leader import leader_among
+from raftcoord.api.leader import find_leader
 
 NO_DATA: Final = "the node has no data, and cannot be added or replaced until there is a leader"
 
@@ -13,7 +13,7 @@ NO_DATA: Final = "the node has no data, and cannot be added or replaced until th
 def for_down_node(name: str, answers: Mapping[str, Any]) -> str:
     """Return advice for an unreachable member. ``answers`` maps each node to its status or error."""
     start = f"on the machine of {name}, start its service or run `raftcoord node start {name}`"
-    if leader_among(answers) is None:
+    if find_leader(answers) is None:
         return start
     return (
         f"{start}. If that machine is lost, run `raftcoord node remove {name}` and `raftcoord node invite` in the "

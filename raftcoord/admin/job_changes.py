@@ -9,9 +9,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
-from raftcoord.steps.jobs import Jobs, error_text
+from raftcoord.steps.jobs import Jobs, format_error
 from raftcoord.steps.origin import ANY_ORIGIN
-from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition, releases
+from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition, release_transitions
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO
 
@@ -69,7 +69,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
             ids.append(job.id)
     held = jobs.table.where(id=ids, state=JobState.HELD)
     jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=ANY_ORIGIN)
-    changes.count += sum(jobs.apply(each, held) for each in releases(is_forced=is_forced and is_step))
+    changes.count += sum(jobs.apply(each, held) for each in release_transitions(is_forced=is_forced and is_step))
 
 
 def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
@@ -79,7 +79,7 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
         for error in {job.last_error for job in rows}:
             note = f"given up by {who}{remark}: {why}" + f" (last error: {error})" * bool(error)
             ids = [job.id for job in rows if job.last_error == error]
-            page.jobs.apply(transition, page.jobs.table.where(id=ids), last_error=error_text(note))
+            page.jobs.apply(transition, page.jobs.table.where(id=ids), last_error=format_error(note))
 
     rows = [job for job in page.read() if _ensure_undo_claim(page, job, changes)]
     page = page._replace(ids=[job.id for job in rows])
@@ -96,7 +96,7 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
 
 
 def _has_grace(store: Store, job: Job) -> bool:
-    return job.state is JobState.OPEN and job.has_grace(store.now_ms())
+    return job.state is JobState.OPEN and job.is_in_grace_period(store.now_ms())
 
 
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:

@@ -18,8 +18,8 @@ from raftcoord.admin.stored_values import as_json
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.steps import overdue, restores
-from raftcoord.steps.history import KEPT_MS, JobRow, RequestHistory, histories, row_of
-from raftcoord.steps.home import homes_among
+from raftcoord.steps.history import DEFAULT_RETENTION_MS, JobRow, RequestHistory, make_job_row, read_histories
+from raftcoord.steps.home import find_homes
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import PENDING, Job, RequestId, Value
 from raftcoord.steps.store import Store
@@ -56,7 +56,7 @@ class Homes:
     def _matching_tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
         """Yield each table that ``selection`` can match, with its store and SQL condition."""
         for store in self._stores:
-            with store.reporting():
+            with store.convert_errors():
                 _settle_claims(store)
             for kind, jobs in (("step", store.steps), ("task", store.tasks)):
                 parts = [jobs.table.where(state=selection.states or PENDING)]
@@ -71,9 +71,9 @@ class Homes:
         """Return the oldest unfinished jobs. ``filters`` takes the fields of Selection, except ``ids``."""
         found: list[JobRow] = []
         for store, jobs, condition in self._matching_tables(Selection(**filters)):
-            with store.reporting():
+            with store.convert_errors():
                 rows = jobs.select(f"{condition} ORDER BY at_ms LIMIT {limit}", has_values=False)
-            found += [row_of(store, jobs, job) for job in rows]
+            found += [make_job_row(store, jobs, job) for job in rows]
         return sorted(found, key=lambda row: row.at_ms)[:limit]
 
     def totals(self, **filters: Any) -> list[FunctionTotal]:
@@ -81,7 +81,7 @@ class Homes:
         found = []
         for store, jobs, condition in self._matching_tables(Selection(**filters)):
             place = store.resource.name, "step" if jobs is store.steps else "task"
-            with store.reporting():
+            with store.convert_errors():
                 tallies = overdue.tallies(jobs, condition, store.now_ms())
             found += [FunctionTotal(*place, each.name, each.total, each.overdue, each.held) for each in tallies]
         return sorted(found, key=lambda each: (-each.total, each))
@@ -96,7 +96,7 @@ class Homes:
             return list({job.id: Page(store, jobs, [job.id]) for store, jobs, job in found}.values())
         pages, size = [], limits.JOB_PAGE_ROWS
         for store, jobs, condition in self._matching_tables(selection):
-            with store.reporting():  # newest first, because a request's steps are undone in that order
+            with store.convert_errors():  # newest first, because a request's steps are undone in that order
                 ids = sorted((each for (each,) in jobs.columns("id", condition)), reverse=True)
             pages += [Page(store, jobs, ids[first : first + size]) for first in range(0, len(ids), size)]
         return pages
@@ -122,7 +122,7 @@ class Homes:
 
     def find(self, job_id: str) -> JobRow:
         """Return an unfinished job. Raises LocalProtocolError if the job is unknown or finished."""
-        return row_of(*self._find(job_id))
+        return make_job_row(*self._find(job_id))
 
     def give_up(self, job_id: str, who: str, why: str) -> JobRow:
         """Give up a job without running it. Raises LocalProtocolError if its transaction can still commit."""
@@ -135,7 +135,7 @@ class Homes:
 
     def _find(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
         for store, jobs, _ in self._matching_tables(Selection()):
-            with store.reporting():
+            with store.convert_errors():
                 if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
                     continue
             if not (job.is_pending or allows_finished):
@@ -148,13 +148,13 @@ class Homes:
         columns: dict[str, Value] = {"request_key": key} if scope is None else RequestId(key, scope).columns()
         found: list[RequestHistory] = []
         for store in self._stores:
-            with store.reporting():
-                found += histories(store, columns)
+            with store.convert_errors():
+                found += read_histories(store, columns)
         return found
 
 
 @contextmanager
-def homes_of(config: Config) -> Iterator[Homes]:
+def open_homes(config: Config) -> Iterator[Homes]:
     """Open the cluster's home databases.
 
     Raises ConfigError or Unavailable if none is found and some resource is unreachable.
@@ -169,13 +169,15 @@ def homes_of(config: Config) -> Iterator[Homes]:
             f"keys, steps and tasks are stored in a database, but {config.path} lists no resources. For Client.local "
             "or Django, pass the data directory, such as -c raftcoord-data"
         )
-    found, errors = homes_among(config.resources)
+    found, errors = find_homes(config.resources)
     if errors and not found:
         raise next(iter(errors.values()))
     with ExitStack() as stack:
-        stores = [stack.enter_context(closing(Store(each, prefix, KEPT_MS))) for each, prefix in found.items()]
+        stores = [
+            stack.enter_context(closing(Store(each, prefix, DEFAULT_RETENTION_MS))) for each, prefix in found.items()
+        ]
         for store in stores:
-            with store.reporting():  # after a restore, an operator can decide before the first worker starts
+            with store.convert_errors():  # after a restore, an operator can decide before the first worker starts
                 restores.hold_dumped(store)
         yield Homes(stores, {each.name: str(error) for each, error in errors.items()})
 
@@ -184,21 +186,21 @@ def change(pages: Iterable[Page], action: Callable[[Page, Changes], None], chang
     """Apply a ``job_changes`` function to each page. After an error, ``changes`` reflects the earlier pages."""
     changes = changes or Changes()
     for page in pages:
-        with page.store.reporting():
+        with page.store.convert_errors():
             action(page, changes)
     return changes
 
 
 def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
     for page in pages:
-        with page.store.reporting():
-            yield from (row_of(page.store, page.jobs, job) for job in page.read())
+        with page.store.convert_errors():
+            yield from (make_job_row(page.store, page.jobs, job) for job in page.read())
 
 
 def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
     """Yield each job with its stored values as JSON. Unknown and erased values are omitted."""
     for page in pages:
-        with page.store.reporting():
+        with page.store.convert_errors():
             found = page.read(has_values=True)
         for job in found:
             stored = {"arguments": job.arguments, "result": job.result}
@@ -208,7 +210,7 @@ def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
                     values["arguments"] = {str(place): each for place, each in enumerate(args, 1)} | kwargs
             if page.jobs is page.store.steps:
                 values["undo_key"] = f"{job.id}-undo"
-            yield row_of(page.store, page.jobs, job), values
+            yield make_job_row(page.store, page.jobs, job), values
 
 
 def _settle_claims(store: Store) -> None:

@@ -11,7 +11,7 @@ from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of
-from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError, cause_named, code_of, is_code
+from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError, code_of, is_code, parse_abort_cause
 from raftcoord.types import State, TxId, TxnStatus, Vote, VoteKind
 
 T = TypeVar("T")
@@ -168,7 +168,7 @@ class NodeStatus(TypedDict, total=False):
     certificate: CertificateStatus
 
 
-def not_raised(answering: Mapping[str, NodeStatus]) -> str:
+def describe_pending_upgrade(answering: Mapping[str, NodeStatus]) -> str:
     """Return a warning if every node supports a newer version than the cluster uses, or else ""."""
     version = max((info.get("cluster_version", 0) for info in answering.values()), default=0)
     newest = min((info.get("newest_version", 0) for info in answering.values()), default=0)
@@ -217,7 +217,7 @@ def _read_txn_status(result: Any) -> TxnStatus:
             return TxnStatus(state, reason, branch, term, index, *_infer_cause_and_code(state, reason, branch))
         match more:
             case [str() | None as cause, code] if code is None or is_code(code):
-                known = cause_named(cause) if state is State.ABORTED else None
+                known = parse_abort_cause(cause) if state is State.ABORTED else None
                 return TxnStatus(state, reason, branch, term, index, known, code)
     raise UnreadableAnswer(result)
 
@@ -242,8 +242,8 @@ def _read_final_status(result: Any) -> TxnStatus:
     return known
 
 
-KNOWN: Final[Codec[TxnStatus]] = Codec(_read_txn_status, _write_txn_status)
-SETTLED: Final[Codec[TxnStatus]] = Codec(_read_final_status, _write_txn_status)
+TXN_STATUS: Final[Codec[TxnStatus]] = Codec(_read_txn_status, _write_txn_status)
+FINAL_STATUS: Final[Codec[TxnStatus]] = Codec(_read_final_status, _write_txn_status)
 """The codec for a final transaction status. It rejects UNDECIDED."""
 
 # -- rows ---------------------------------------------------------------------------------------------------------
@@ -299,7 +299,7 @@ def _read_row(result: Any) -> Row:
         try:
             state = State(result["state"])
             if "cause" in result:
-                cause, code = cause_named(result["cause"]) if state is State.ABORTED else None, result.get("code")
+                cause, code = parse_abort_cause(result["cause"]) if state is State.ABORTED else None, result.get("code")
             else:
                 cause, code = _infer_cause_and_code(state, result["reason"], result["branch"])
             return {**result, "txid": TxId(result["txid"]), "state": state, "cause": cause, "code": code}
@@ -465,7 +465,7 @@ def _read_vote(result: Any) -> Vote:
         case {"vote": "read-only"}:
             return Vote.read_only()
         case {"vote": "no", "reason": str(reason), "cause": str(cause), "code": code} if code is None or is_code(code):
-            return Vote.no(reason)._replace(cause=cause_named(cause), code=code)
+            return Vote.no(reason)._replace(cause=parse_abort_cause(cause), code=code)
         case {"vote": "no", "reason": str(reason)}:  # from an earlier release
             return Vote.no(reason)._replace(cause=cause_of(reason, "participant"), code=code_of(reason))
     raise UnreadableAnswer(result)

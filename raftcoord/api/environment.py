@@ -33,9 +33,9 @@ def cluster_source() -> ClusterSource:
 
 def credentials_file() -> Path | None:
     """Return the file in RAFTCOORD_CREDENTIALS. With a URL, it also turns TLS on."""
-    from raftcoord.tls.keyring import VARIABLE  # it brings ssl, which most commands do not need
+    from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR  # it brings ssl, which most commands do not need
 
-    return Path(named) if (named := os.environ.get(VARIABLE)) else None
+    return Path(named) if (named := os.environ.get(CREDENTIALS_ENV_VAR)) else None
 
 
 def resource_urls() -> dict[str, str]:

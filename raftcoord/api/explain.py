@@ -16,7 +16,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord._internal.abort_reasons import LOST_CODE
 from raftcoord.api.answers import DamageRow, Row
 from raftcoord.api.problems import Problem, ProblemKind
-from raftcoord.api.times import clock_text, span_text
+from raftcoord.api.times import format_duration, format_timestamp
 from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, collect_votes
 from raftcoord.errors import AbortCause, RaftcoordError
 from raftcoord.types import Answer, State, TxId
@@ -76,7 +76,7 @@ class Why(NamedTuple):
         }
 
 
-def explained(
+def explain_transaction(
     txid: TxId,
     responses: Mapping[str, Trace | RaftcoordError],
     answer: Answer | RaftcoordError | None,
@@ -143,7 +143,7 @@ class _ExplanationBuilder:
 
     def _describe_outcome(self, row: Row) -> Iterator[str]:
         # A presumed abort was caused by a request for the outcome, not by the coordinator.
-        at, by = clock_text(row["at_ms"]), "" if _is_presumed_abort(row) else self._find_coordinator()
+        at, by = format_timestamp(row["at_ms"]), "" if _is_presumed_abort(row) else self._find_coordinator()
         how = f"{at}{f' by {by}' if by else ''} in term {row['term']}"
         if row["state"] is State.COMMITTED:
             yield f"Committed at {how}."
@@ -174,7 +174,7 @@ class _ExplanationBuilder:
                 f"{name} cannot carry it out: {damage.what}. Compare its data with the outcome and correct it, then "
                 f"run raftcoord txn acknowledge {self._txid} {name} --as YOUR-NAME."
             )
-        late = f"{name} has not acknowledged for {span_text(self._now_ms - row['at_ms'])}"
+        late = f"{name} has not acknowledged for {format_duration(self._now_ms - row['at_ms'])}"
         for problem in self._problems:
             if name in problem.branches:
                 return f"{late}. {problem.text}"
@@ -208,7 +208,7 @@ class _ExplanationBuilder:
             count = f"{postponed.times} times, the last time" if postponed.times > 1 else "once,"
             return f"it could not carry it out {count} because: {postponed.detail}. It gets the outcome again."
         if sent is not None:
-            return f"it got the outcome at {clock_text(sent.last_ms)} and has not answered. Check its log."
+            return f"it got the outcome at {format_timestamp(sent.last_ms)} and has not answered. Check its log."
         if not any(_has_leader(trace) for trace in self._traces):
             return (
                 f"it is connected to {', '.join(where)}, but there is no leader, and only the leader delivers open "
@@ -226,13 +226,14 @@ class _ExplanationBuilder:
         postponed = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
         for name in sorted(postponed.union(self._find_called_participants()).difference(row["branches"])):
             if undone := self._find_latest_step(StepKind.ACKNOWLEDGED, name):
-                yield f"{name} undid its part at {clock_text(undone.last_ms)}."
+                yield f"{name} undid its part at {format_timestamp(undone.last_ms)}."
             elif (step := self._find_latest_step(StepKind.POSTPONED, name)) is None:
                 yield f"{name} was called, and has not reported that it has undone its part."
             else:
                 count = f"{step.times} times until" if step.times > 1 else "at"
                 yield (
-                    f"{name} could not carry it out {count} {clock_text(step.last_ms)}: {step.detail}. It tries again."
+                    f"{name} could not carry it out {count} {format_timestamp(step.last_ms)}: "
+                    f"{step.detail}. It tries again."
                 )
 
     def _describe_closed_branches(self, row: Row) -> Iterator[str]:
@@ -265,7 +266,7 @@ class _ExplanationBuilder:
             return
         trace, progress = running[0]
         submitted = _find_step(trace, StepKind.SUBMITTED)
-        since = f" for {span_text(trace.now_ms - submitted.first_ms)}" if submitted else ""
+        since = f" for {format_duration(trace.now_ms - submitted.first_ms)}" if submitted else ""
         if waits_for := progress.get("waits_for"):
             yield (
                 f"Not decided yet: {trace.node} has run it{since} and waits: {waits_for}. "
@@ -314,7 +315,8 @@ class _ExplanationBuilder:
                 )
             elif abs(ahead) >= _SKEW_WARNING_MS:
                 yield (
-                    f"The clock of {trace.node} is {span_text(abs(ahead))} {'ahead' if ahead > 0 else 'behind'}; all "
+                    f"The clock of {trace.node} is {format_duration(abs(ahead))} "
+                    f"{'ahead' if ahead > 0 else 'behind'}; all "
                     f"times follow the clock of {self._reference.node}."
                 )
 
@@ -329,7 +331,9 @@ class _ExplanationBuilder:
         began_ms = min(self._txid.ms, row["at_ms"])
         if self._silent or began_ms < since_ms or any(self._describe_trace_gaps()):
             how = "began" if kinds else "ran"
-            yield f"No reachable node has a record of how it {how}; their history starts at {clock_text(since_ms)}."
+            yield (
+                f"No reachable node has a record of how it {how}; their history starts at {format_timestamp(since_ms)}."
+            )
         elif _is_presumed_abort(row):
             yield (
                 "No reachable node recorded its start: a program ran it itself, or the node that ran it was restarted."
@@ -356,7 +360,7 @@ class _ExplanationBuilder:
             spans = [(from_ms - ahead_ms, until_ms - ahead_ms) for from_ms, until_ms in trace.unseen]
             found = [span for span in spans if span[0] <= ended_ms and span[1] >= began_ms]
             if found:
-                first = " to ".join(map(clock_text, found[0]))
+                first = " to ".join(map(format_timestamp, found[0]))
                 more = f", and {len(found) - 1} times since," if len(found) > 1 else ""
                 yield (f"{trace.node} has no history from {first}{more}: it was not running, or could not store it.")
 
@@ -448,7 +452,7 @@ def _format_decision(row: Row) -> str:
 
 
 def _format_step(step: TraceStep, row: Row | None) -> str:
-    again = f", {step.times} times until {clock_text(step.last_ms)}" if step.times > 1 else ""
+    again = f", {step.times} times until {format_timestamp(step.last_ms)}" if step.times > 1 else ""
     match step.kind:
         case StepKind.SUBMITTED:
             return f"submitted, for {step.detail}"

@@ -27,7 +27,7 @@ _FAILING_STATES: Final = ("undoing", "waiting", "recheck", "held")
 
 def add_job_history(why: Why, found: HomeRows) -> Why:
     """Return ``why``, extended with the attempts, steps and tasks found in the home databases."""
-    if mistake := found.mistaken_id(why.txid):
+    if mistake := found.explain_job_id(why.txid):
         return Why(why.txid, None, [mistake], [], [], [])
     sentences, timeline, state = list(why.sentences), list(why.timeline), why.state
     for home, rows in found.searched.items():

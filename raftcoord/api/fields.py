@@ -15,15 +15,15 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.api.payloads import (
     check_branch_count,
-    checked_payloads,
-    checked_steps,
     read_payload,
     read_payloads,
     read_steps,
     validate_payload,
+    validate_payloads,
+    validate_steps,
     validate_text,
 )
-from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, cause_named, is_code
+from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, is_code, parse_abort_cause
 from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, checked_name, is_identity, received_txid
 
 DECIDED: Final = "decided"
@@ -242,7 +242,7 @@ TXID: Final = WireField(txid, received_txid, TXID_SCHEMA)
 VERDICT: Final = WireField(_validate_verdict, _read_verdict, _enum_schema(Verdict.__members__))
 TIMEOUT_MS: Final = make_field(_validate_timeout_ms, _integer_schema(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
 PAYLOADS: Final = WireField(
-    checked_payloads,
+    validate_payloads,
     read_payloads,
     {
         "type": "object",
@@ -255,7 +255,7 @@ PAYLOADS: Final = WireField(
 )
 PAYLOAD: Final = WireField(validate_payload, read_payload, {"$ref": PAYLOAD_REFERENCE})
 SAGA: Final = WireField(
-    checked_steps,
+    validate_steps,
     read_steps,
     {
         "type": "array",
@@ -346,7 +346,7 @@ def _validate_cause(value: object) -> AbortCause:
 
 def _read_cause(value: object) -> AbortCause:
     """Decode an abort cause. Causes from newer releases are accepted so that the abort still succeeds."""
-    return cause_named(value) if type(value) is str else _validate_cause(value)
+    return parse_abort_cause(value) if type(value) is str else _validate_cause(value)
 
 
 def _validate_code(value: object) -> str:
@@ -359,12 +359,12 @@ CAUSE: Final = WireField(_validate_cause, _read_cause, _enum_schema(cause.value 
 CODE: Final = make_field(_validate_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
 ACTOR_NAME: Final = make_field(_validate_operator_name, line_schema(limits.WHO_LENGTH_MAX))
 """The name of the person or program making the request."""
-WHY: Final = make_field(_validate_operator_reason, line_schema(limits.REASON_LENGTH_MAX))
+OPERATOR_REASON: Final = make_field(_validate_operator_reason, line_schema(limits.REASON_LENGTH_MAX))
 """An operator's reason."""
 REASON: Final = WireField(_validate_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
 ERROR: Final = make_field(_read_reason, {"type": "string"})
 """An error message, truncated if it is too long."""
-WHAT: Final = WireField(
+DESCRIPTION: Final = WireField(
     _validate_description, _read_description, {"type": "string", "minLength": 1, "maxLength": limits.REASON_LENGTH_MAX}
 )
 """A description of what happened to a branch."""
@@ -400,7 +400,7 @@ def _make_name_field(what: str) -> WireField:
     return make_field(lambda value: checked_name(value, what), _NAME_SCHEMA)
 
 
-def up_to(most: int) -> WireField:
+def make_limit_field(most: int) -> WireField:
     """Return a field for a listing's row limit, from 1 to ``most``."""
 
     def check(value: object) -> int:
@@ -461,13 +461,13 @@ TIME_MS: Final = make_field(_validate_time_ms, _integer_schema(0, limits.TIME_MS
 LOG_INDEX: Final = make_field(_validate_log_index, _integer_schema(0, limits.LOG_INDEX_MAX))
 PREFIX: Final = make_field(_validate_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,32}$"})
 """The first hex digits of a txid."""
-KIND: Final = optional(make_field(_validate_state_filter, _enum_schema(STATE_FILTERS)))
+STATE_FILTER: Final = optional(make_field(_validate_state_filter, _enum_schema(STATE_FILTERS)))
 """The state filter for a transaction listing, or None for all states."""
 MEMBERSHIP_CHANGE: Final = _make_choice_field("membership change", MEMBERSHIP_CHANGES)
 NODE: Final = _make_name_field("node")
 PARTICIPANT: Final = _make_name_field("participant")
 DIGEST: Final = make_field(lambda value: _validate_digest(value), {"type": "string", "pattern": "^([0-9a-f]{16})?$"})
-IDENTITY: Final = make_field(lambda value: checked_identity(value), {"type": "string", "pattern": "^[0-9a-f]{32}$"})
+IDENTITY: Final = make_field(lambda value: validate_identity(value), {"type": "string", "pattern": "^[0-9a-f]{32}$"})
 
 
 def _validate_digest(value: object) -> str:
@@ -476,7 +476,7 @@ def _validate_digest(value: object) -> str:
     return value
 
 
-def checked_identity(value: object) -> str:
+def validate_identity(value: object) -> str:
     """Validate and return a participant's storage identity, which has 32 hex digits."""
     if not is_identity(value):
         raise LocalProtocolError(

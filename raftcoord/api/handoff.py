@@ -31,21 +31,21 @@ class PollOutcomesRequest(NamedTuple):
     done: Annotated[tuple[TxId, ...], fields.TXIDS]
 
 
-class HandedOutcome(NamedTuple):
+class BranchOutcome(NamedTuple):
     """The final outcome of one branch."""
 
     txid: Annotated[TxId, fields.TXID]
     verdict: Annotated[Verdict, fields.VERDICT]
 
 
-_ROWS: Final = fields.make_rows_field(HandedOutcome, OUTCOMES_MAX)
+_ROWS: Final = fields.make_rows_field(BranchOutcome, OUTCOMES_MAX)
 
 
-def _read_outcomes(value: Any) -> list[HandedOutcome]:
+def _read_outcomes(value: Any) -> list[BranchOutcome]:
     try:
         return list(_ROWS.read(value))
     except LocalProtocolError:
         raise UnreadableAnswer(value) from None
 
 
-OUTCOMES: Final[Codec[list[HandedOutcome]]] = Codec(_read_outcomes, list)
+OUTCOMES: Final[Codec[list[BranchOutcome]]] = Codec(_read_outcomes, list)

@@ -1,7 +1,7 @@
 """The leader and the voters, as the nodes report them.
 
-A node names the leader in its answer to a client's hello. If that hello has ``FOLLOWS``, the node also notifies the
-client of changes:
+A node names the leader in its answer to a client's hello. If that hello has ``SUBSCRIBE_KEY``, the node also notifies
+the client of changes:
 
     hello          {"leading": [leader, term, is_full], ...}
     notification   "leading" [leader, term, is_full]
@@ -16,10 +16,10 @@ from typing import Any, Final, NamedTuple
 
 LEADER: Final = "leader"
 
-LEADING: Final = "leading"
+LEADER_HINT_KEY: Final = "leading"
 """The notification name, which is also the corresponding key in a node's hello."""
 
-FOLLOWS: Final = "follows"
+SUBSCRIBE_KEY: Final = "follows"
 """The key in a client's hello that subscribes to leader notifications."""
 
 
@@ -30,7 +30,7 @@ class Leader(NamedTuple):
     term: int
 
 
-class Hint(NamedTuple):
+class LeaderHint(NamedTuple):
     """A leader hint sent to clients.
 
     ``leader`` is None if the leader is unknown. ``is_full`` means that the sender is the leader and is overloaded.
@@ -44,15 +44,15 @@ class Hint(NamedTuple):
         return [name, term, self.is_full]
 
 
-def read_hint(value: object) -> Hint | None:
-    """Decode the result of ``Hint.write``. Return None for malformed values, which clients ignore."""
+def read_hint(value: object) -> LeaderHint | None:
+    """Decode the result of ``LeaderHint.write``. Return None for malformed values, which clients ignore."""
     match value:
         case [str(name), int(term), bool(is_full), *_]:
-            return Hint(Leader(name, term) if name else None, is_full)
+            return LeaderHint(Leader(name, term) if name else None, is_full)
     return None
 
 
-def leader_among(statuses: Mapping[str, Any]) -> Leader | None:
+def find_leader(statuses: Mapping[str, Any]) -> Leader | None:
     """Return the leader, given each node's NodeStatus or error.
 
     If several nodes claim leadership during a partition, the highest term wins.
@@ -67,7 +67,7 @@ def leader_among(statuses: Mapping[str, Any]) -> Leader | None:
 
 def not_voting(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return why each reachable non-voter cannot vote, given each node's NodeStatus or error."""
-    found, members = waiting(statuses), _latest_membership(statuses)
+    found, members = find_waiting_nodes(statuses), _latest_membership(statuses)
     for name, status in statuses.items():
         if isinstance(status, dict) and members and name not in found and not members.get(name):
             found[name] = "is catching up and does not vote yet" if name in members else "is not a member"
@@ -87,7 +87,7 @@ def _latest_membership(statuses: Mapping[str, Any]) -> dict[str, bool]:
     return {} if newest is None else {member["name"]: member["voter"] for member in newest["members"]}
 
 
-def waiting(statuses: Mapping[str, Any]) -> dict[str, str]:
+def find_waiting_nodes(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return the nodes that are still waiting for their peers, as a mapping from name to reason."""
     found = {}
     for name, status in statuses.items():

@@ -27,7 +27,7 @@ def validate_lock_name(value: object) -> str:
     )
 
 
-def lock_names(value: Iterable[str]) -> tuple[str, ...]:
+def validate_lock_names(value: Iterable[str]) -> tuple[str, ...]:
     """Validate a group of unique lock names, and return them sorted."""
     if isinstance(value, (str, bytes)) or not isinstance(value, Iterable):
         raise LocalProtocolError(f"locks must be a list of names, even for a single lock, got {repr(value)[:80]}")
@@ -41,7 +41,7 @@ def lock_names(value: Iterable[str]) -> tuple[str, ...]:
 
 
 def _validate_optional_names(value: Iterable[str]) -> tuple[str, ...]:
-    return () if value in ((), []) else lock_names(value)
+    return () if value in ((), []) else validate_lock_names(value)
 
 
 def _validate_ttl_ms(value: object) -> int:
@@ -82,7 +82,7 @@ _NAME_SCHEMA: Final = fields.line_schema(limits.LOCK_NAME_LENGTH_MAX)
 _NUMBER_SCHEMA: Final = {"type": "integer", "minimum": 1, "maximum": limits.LOCK_NUMBER_MAX}
 _NAME: Final = fields.make_field(validate_lock_name, _NAME_SCHEMA)
 _NAMES: Final = fields.make_field(
-    lock_names,
+    validate_lock_names,
     {
         "type": "array",
         "items": _NAME_SCHEMA,
@@ -165,7 +165,7 @@ class RenewRequest(NamedTuple):
 class LockListing(NamedTuple):
     """List up to ``limit`` tickets, optionally of one lock."""
 
-    limit: Annotated[int, fields.up_to(limits.ROWS_MAX)] = 100
+    limit: Annotated[int, fields.make_limit_field(limits.ROWS_MAX)] = 100
     name: Annotated[str | None, fields.optional(_NAME)] = None
 
 
@@ -174,7 +174,7 @@ class BreakLockRequest(NamedTuple):
 
     name: Annotated[str, _NAME]
     who: Annotated[str, fields.ACTOR_NAME]
-    why: Annotated[str, fields.WHY]
+    why: Annotated[str, fields.OPERATOR_REASON]
 
 
 # -- answers ------------------------------------------------------------------------------------------------------

@@ -18,7 +18,7 @@ from raftcoord.types import TxId
 ROWS_MAX: Final = 100
 """The maximum number of rows that one home database returns for a lookup."""
 
-WAITING_MAX: Final = 16
+PENDING_LOOKUPS_MAX: Final = 16
 """The maximum number of pending lookups per node."""
 
 POLL_MS: Final = 1_000
@@ -86,7 +86,7 @@ class HomeRows(NamedTuple):
     searched: dict[str, tuple[HomeRow, ...]]
     silent: list[str]
 
-    def mistaken_id(self, txid: TxId) -> str:
+    def explain_job_id(self, txid: TxId) -> str:
         """Return a hint if ``txid`` is actually a step or task id, which has the same format. Otherwise return ""."""
         job = next((row for rows in self.searched.values() for row in rows if row.id == str(txid)), None)
         return "" if job is None else f"This is the id of the {job.kind} {job.name}. Its transaction is {job.txid}."
@@ -96,7 +96,7 @@ class HomeRows(NamedTuple):
         return any((row.txid, row.state) == (txid, "committed") for rows in self.searched.values() for row in rows)
 
 
-def merged(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
+def merge_results(answers: Iterable[HomeRows | RaftcoordError]) -> HomeRows:
     """Merge the lookup results from all nodes, ignoring errors."""
     found = [each for each in answers if isinstance(each, HomeRows)]
     searched = {name: rows for each in found for name, rows in each.searched.items()}

@@ -103,7 +103,7 @@ class _CopiedValue:
     value: Any
 
 
-class Snapshots:
+class SnapshotEncoder:
     """Encodes objects as snapshots.
 
     If ``is_payload`` is true, unsupported values are omitted. Otherwise they are stored as their base type or rejected.

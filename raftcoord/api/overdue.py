@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from typing import Annotated, Final, NamedTuple
 
 from raftcoord.api import fields
-from raftcoord.api.times import span_text
+from raftcoord.api.times import format_duration
 
 COUNT_MAX: Final = 1_000
 """The cap on a node's branch count for an unresponsive participant. Release 0.3.0 resolvers cap all their counts."""
@@ -50,7 +50,7 @@ class OverdueWork(NamedTuple):
 OVERDUE: Final = fields.make_rows_field(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
-def oldest_of_each_kind(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
+def limit_report_rows(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
     """Keep the oldest NAMES_MAX rows of each kind, and sum the rest under OTHERS.
 
     The extra rows fit into a report because resolvers never report the BRANCHES kind.
@@ -116,7 +116,7 @@ _ADVICE: Final[dict[tuple[str, bool], tuple[str, str, str]]] = {
 
 def describe_overdue_work(branch: str, work: OverdueWork) -> tuple[str, str, str, str]:
     """Return the problem, its cause, the recommended action, and the command to run."""
-    age = span_text(work.age_ms)
+    age = format_duration(work.age_ms)
     error = f" Last error: {work.last_error.rstrip('.')}." if work.last_error else ""
     if work.kind == WorkKind.UNKNOWN and work.items:
         what = f"No worker has recorded the committed steps in {branch} for {age}."

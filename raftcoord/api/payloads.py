@@ -13,7 +13,12 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.plain import plain
-from raftcoord.core.protocols.results import check_references, filled, named_in, replaced
+from raftcoord.core.protocols.results import (
+    check_references,
+    referenced_values,
+    resolve_references,
+    substitute_placeholders,
+)
 from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
 from raftcoord.rpc.frames import check_shape
@@ -31,7 +36,7 @@ _CONVERSION_HINTS: Final = (
 """Suggested conversions for unsupported types that database drivers return."""
 
 
-def checked_payloads(value: object) -> dict[str, Payload]:
+def validate_payloads(value: object) -> dict[str, Payload]:
     """Validate a mapping of 1 to BRANCHES_MAX participants to payloads, and return it as plain values."""
     if not isinstance(value, Mapping):
         raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
@@ -73,7 +78,7 @@ def read_payloads(value: object) -> dict[str, Payload]:
     return value
 
 
-def digest_of(value: Payload) -> str:
+def compute_digest(value: Payload) -> str:
     """Return a hash of the payload as 16 hex digits, ignoring key order."""
     return blake2b(frames.packer()(_sort_keys(value)), digest_size=8).hexdigest()
 
@@ -84,9 +89,9 @@ def _sort_keys(value: Payload) -> Payload:
     return [_sort_keys(each) for each in value] if isinstance(value, list | tuple) else value
 
 
-def checked_steps(value: object) -> dict[str, Payload]:
+def validate_steps(value: object) -> dict[str, Payload]:
     """Validate saga steps, given as one mapping or as a list of single-entry mappings. Return them in order."""
-    steps = checked_payloads(_steps_to_dict(value) if isinstance(value, list | tuple) else value)
+    steps = validate_payloads(_steps_to_dict(value) if isinstance(value, list | tuple) else value)
     check_references(steps)
     return steps
 
@@ -115,19 +120,19 @@ def _steps_to_dict(value: Iterable[object]) -> dict[Any, Payload]:
     return made
 
 
-def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload]) -> Payload:
+def build_step_payload(step: str, payload: Payload, results: Mapping[str, Payload]) -> Payload:
     """Return ``payload`` with its references replaced by the results of earlier steps.
 
     Raises NoSuchResult, or LocalProtocolError if it does not fit into a frame. The sizes are added up before anything
     is built, because a short payload can refer to a long result ten thousand times.
     """
     pack, size = frames.packer(), 0
-    for result in named_in(payload, results):
+    for result in referenced_values(payload, results):
         size += len(pack(result))
         _check_size(size)
     if not size:
         return payload
-    made = filled(payload, results)
+    made = resolve_references(payload, results)
     packed = pack([[made]])  # match the nesting depth in the frame
     _check_size(len(packed) - 2)
     try:
@@ -141,10 +146,12 @@ def payload_of_step(step: str, payload: Payload, results: Mapping[str, Payload])
 
 def payload_with_token(payload: Payload, token: int) -> Payload:
     """Replace each ``{"$lock": "token"}`` in ``payload`` with the fencing token. The payload never grows."""
-    return replaced(plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what})
+    return substitute_placeholders(
+        plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what}
+    )
 
 
-def checked_result(value: object, participant: str) -> Payload:
+def validate_result(value: object, participant: str) -> Payload:
     """Validate a saga step's result, and return it as plain values. Raises LocalProtocolError."""
     where = f"the result of {participant!r}"
     value = _validate_and_convert(value, where)

@@ -1,7 +1,7 @@
 """Health reports from resolvers and participants, and the problems derived from them.
 
-``problems_of`` computes the problems from the status of all nodes. The dashboard, ``raftcoord status``, ``txn why`` and
-``doctor`` show its sentences, and the metrics count them, so they always agree.
+``find_problems`` computes the problems from the status of all nodes. The dashboard, ``raftcoord status``, ``txn why``
+and ``doctor`` show its sentences, and the metrics count them, so they always agree.
 
 A node has only the reports that it received since it started. So "no resolver has reported" always names a period.
 """
@@ -16,7 +16,7 @@ from raftcoord import limits
 from raftcoord.api import fields
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, describe_overdue_work
-from raftcoord.api.times import span_text
+from raftcoord.api.times import format_duration
 
 DATABASE_TAG: Final = "da7aba5e"
 """Distinguishes the reporter ids that identify a database from random ones."""
@@ -114,7 +114,7 @@ class Problem(NamedTuple):
         return {**self._asdict(), "kind": self.kind.value, "work": self.work and self.work._asdict()}
 
 
-def problems_of(statuses: Mapping[str, Any]) -> list[Problem]:
+def find_problems(statuses: Mapping[str, Any]) -> list[Problem]:
     """Return the current database and participant problems, given each node's NodeStatus or error.
 
     Nodes of earlier releases receive no reports, so they are ignored here.
@@ -168,11 +168,12 @@ def _find_missing_resolvers(
         elif not _filter_recent(received[name]):
             silent[name] = min(each.ago_ms for each in received[name])
     if silent:
-        what = f"No resolver has reported on {_format_names(silent)} for {span_text(min(silent.values()))}."
+        what = f"No resolver has reported on {_format_names(silent)} for {format_duration(min(silent.values()))}."
         yield _make_no_resolver_problem(silent, what, _NO_RESOLVER_WARNING)
     if never and listened_ms >= limits.REPORT_SILENT_MS:
         what = (
-            f"No resolver has reported on {_format_names(never)} since the nodes started {span_text(listened_ms)} ago."
+            f"No resolver has reported on {_format_names(never)} since the nodes started "
+            f"{format_duration(listened_ms)} ago."
         )
         yield _make_no_resolver_problem(never, what, f"{_NO_REPORTS_HINT} {_NO_RESOLVER_WARNING}")
 
@@ -199,14 +200,14 @@ def _find_database_problems(
             what = f"The resolver does not touch some branches in {name}."  # such as those of an unknown resource
             if oldest.prepared:
                 number = "1 branch has" if oldest.prepared == 1 else f"{oldest.prepared} branches have"
-                what = f"{number} been prepared in {name} for up to {span_text(oldest.prepared_ms)}."
+                what = f"{number} been prepared in {name} for up to {format_duration(oldest.prepared_ms)}."
             why = f"{left.rstrip('.')}." if left else "The resolver keeps trying to finish them."
             todo = "See which transactions they belong to:"
             yield Problem(ProblemKind.LEFT_PREPARED, [name], what, why, todo, "raftcoord resource ls")
 
 
 def _make_unreachable_problem(who: str, name: str, report: ReportRequest) -> Problem:
-    what = f"{who} had no access to {name} for {span_text(report.trouble_ms)}."
+    what = f"{who} had no access to {name} for {format_duration(report.trouble_ms)}."
     return Problem(
         ProblemKind.UNREACHABLE,
         [name],

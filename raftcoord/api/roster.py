@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import checked_name
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 ROSTER: Final = "roster"
 """The notification name, which is also the corresponding key in both hello messages."""
 
-RESOLVES: Final = "resolves"
+RESOLVER_DATABASES_KEY: Final = "resolves"
 """The key in a resolver's hello that lists its databases, for nodes that have none in their cluster.yaml."""
 
 
@@ -67,7 +67,7 @@ class LearnedMembers:
         usable = [node for node in members if self.allow_remote or node.client.loopback]
         rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
         if members is not config.nodes:
-            holding(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
+            call_with_lock(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
         if is_grown(config):  # cluster.yaml is not updated when a node leaves
             self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
         self.stamp = object()
@@ -82,10 +82,10 @@ class LearnedMembers:
             case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
                 usable = [each for row in rows if (each := self._parse_member(row, host)) is not None]
                 names = [row[0] for row in rows if isinstance(row, list) and row]
-                holding(self._changing, lambda: self._store((recovery, epoch), usable, names))
+                call_with_lock(self._changing, lambda: self._store((recovery, epoch), usable, names))
         self.stamp = object()
 
-    def besides(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
+    def list_unconfigured(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
         """Return the members that match no ``configured`` node by name or address."""
         taken = {each.node or (each.host, each.port) for each in configured}
         return [each for each in self._members.values() if not taken & {each.node, (each.host, each.port)}]

@@ -11,13 +11,13 @@ from typing import Final
 from raftcoord import limits
 
 
-def clock_text(at_ms: int) -> str:
+def format_timestamp(at_ms: int) -> str:
     """Format a Unix time in milliseconds as a UTC timestamp."""
     within_ms = max(0, min(at_ms, limits.TIME_MS_MAX))  # correcting for clock skew may have moved the time out of range
     return datetime.fromtimestamp(within_ms / 1000, UTC).strftime("%Y-%m-%d %H:%M:%S.%f")[:-3] + "Z"
 
 
-def span_text(ms: int) -> str:
+def format_duration(ms: int) -> str:
     """Format a duration, such as ``350 ms``, ``41 s``, ``3 min``, ``5 h`` or ``9 days``."""
     for unit, least_ms, each_ms in _UNITS:
         if ms >= least_ms:
@@ -36,7 +36,7 @@ BOUNDS_MS: Final = (1, 2, 3, 5, 7, 10, 15, 20, 30, 50, 70, 100, 150, 200, 300, 5
 """The upper bounds of the histogram buckets (ms). An extra bucket holds longer durations."""
 
 
-class Durations:
+class DurationHistogram:
     """A duration histogram. ``counts`` holds the number of samples in each bucket."""
 
     def __init__(self) -> None:

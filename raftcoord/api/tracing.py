@@ -26,7 +26,7 @@ class StepKind(enum.StrEnum):
     DAMAGED = "damaged"
 
 
-BY: Final = "; by "
+CALLER_SEPARATOR: Final = "; by "
 """Separates the branch names from the optional caller name in a SUBMITTED event's detail."""
 
 NO_VOTE: Final = "none: "
@@ -215,7 +215,7 @@ def _votes_from_trace(
     voted = {step.branch: step.detail for step in trace.steps if step.kind is StepKind.VOTED}
     saw_its_end = any(step.kind is StepKind.DECIDED for step in trace.steps)
     was_killed = not saw_its_end and any(until_ms >= submitted.first_ms for _, until_ms in trace.unseen)
-    for branch in submitted.detail.partition(BY)[0].split(", "):
+    for branch in submitted.detail.partition(CALLER_SEPARATOR)[0].split(", "):
         if branch in voted:
             vote, _, reason = voted[branch].partition(NO_VOTE[-2:])
             yield BranchVote(branch, vote, reason)

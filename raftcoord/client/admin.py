@@ -12,12 +12,12 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
-from raftcoord.api.explain import Why, explained
+from raftcoord.api.explain import Why, explain_transaction
 from raftcoord.api.explain_steps import add_job_history
-from raftcoord.api.leader import leader_among
+from raftcoord.api.leader import find_leader
 from raftcoord.api.locks import LockRow
 from raftcoord.api.operations import A, Operation, R
-from raftcoord.api.problems import problems_of
+from raftcoord.api.problems import find_problems
 from raftcoord.api.tracing import Trace
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.cluster_requests import Request
@@ -28,7 +28,7 @@ from raftcoord.client.transport.requests import as_answer
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.thread_requests import ThreadRequests
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
-from raftcoord.rpc.dial import briefly
+from raftcoord.rpc.dial import shorten_dial_error
 from raftcoord.types import Answer, State, TxId, Verdict
 
 _T = TypeVar("_T")
@@ -152,26 +152,26 @@ class AsyncAdmin:
         checked = fields.txid(txid)
         looking = asyncio.ensure_future(self._look_up(str(checked), timeout))
         try:
-            return add_job_history(await self._why_of_nodes(checked, timeout), await looking)
+            return add_job_history(await self._explain_from_traces(checked, timeout), await looking)
         finally:
             looking.cancel()
             await asyncio.gather(looking, return_exceptions=True)
 
     async def _look_up(self, text: str, timeout: float = 2.0) -> lookups.HomeRows:
-        return lookups.merged((await self.ask_each(operations.LOOK_UP, text, timeout=timeout)).values())
+        return lookups.merge_results((await self.ask_each(operations.LOOK_UP, text, timeout=timeout)).values())
 
-    async def _why_of_nodes(self, checked: TxId, timeout: float) -> Why:
+    async def _explain_from_traces(self, checked: TxId, timeout: float) -> Why:
         replies = await self.ask_each(operations.TRACE, checked, timeout=timeout)
         traces = [each for each in replies.values() if isinstance(each, Trace)]
         if not traces:
-            each = "; ".join(f"{name}: {briefly(str(error))}" for name, error in replies.items())
+            each = "; ".join(f"{name}: {shorten_dial_error(str(error))}" for name, error in replies.items())
             raise Unavailable(
                 f"no node is reachable ({each}). Run `raftcoord status` to see which nodes are down, and start them"
             )
         is_finished = any(
             trace.row and trace.row["state"] is not State.UNDECIDED and not trace.row["outstanding"] for trace in traces
         )
-        problems = [] if is_finished else problems_of(await self.nodes(timeout=timeout))
+        problems = [] if is_finished else find_problems(await self.nodes(timeout=timeout))
         answer: Answer | RaftcoordError | None = None
         if not any(trace.row and trace.row["state"] is not State.UNDECIDED for trace in traces):
             try:
@@ -180,7 +180,7 @@ class AsyncAdmin:
                 answer = error
             if isinstance(answer, Answer) and answer.final:  # it was decided a moment ago
                 replies = await self.ask_each(operations.TRACE, checked, timeout=timeout)
-        return explained(checked, replies, answer, problems)
+        return explain_transaction(checked, replies, answer, problems)
 
     async def add_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Add a node to the cluster.
@@ -437,7 +437,7 @@ class AsyncAdmin:
     async def _ask_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
         args = operation.given(*values)
         deadline = asyncio.get_running_loop().time() + fields.seconds(timeout)
-        leader = leader_among(await self.nodes(timeout=min(timeout, 2.0)))
+        leader = find_leader(await self.nodes(timeout=min(timeout, 2.0)))
         link = None if leader is None else self._requests.nodes.find_link(leader.name)
         if link is None:
             raise Unavailable("there is no leader, so nothing was changed; start the nodes that are down")

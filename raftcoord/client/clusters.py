@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Generic, Self, TypeVar
 from unicodedata import normalize
 
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import GRACE_S
@@ -70,7 +70,7 @@ class _ClustersBase(Generic[_C]):
     def named(self, cluster: str) -> _C:
         """Return the client for the named cluster. Raises ConfigError if the name is unknown."""
         client = self._clients.get(cluster)
-        return holding(self._lock, lambda: self._open(cluster)) if client is None else client
+        return call_with_lock(self._lock, lambda: self._open(cluster)) if client is None else client
 
     def _open(self, cluster: str) -> _C:
         if self._closed:
@@ -92,7 +92,7 @@ class _ClustersBase(Generic[_C]):
             clients, self._clients = list(self._clients.values()), {}
             return clients
 
-        return holding(self._lock, take)
+        return call_with_lock(self._lock, take)
 
 
 class Clusters(_ClustersBase[Client]):

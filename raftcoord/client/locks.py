@@ -24,7 +24,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
-from raftcoord.api.locks import LockAnswer, lock_names
+from raftcoord.api.locks import LockAnswer, validate_lock_names
 from raftcoord.client.transport.runtime import ForkGuard
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
@@ -49,7 +49,7 @@ class AsyncLock:
     def __init__(
         self, locking: ClientLocks, names: Iterable[str], shared: bool, timeout: float, ttl: float, wound: bool
     ) -> None:
-        self.names: Final = lock_names(names)
+        self.names: Final = validate_lock_names(names)
         self._locking = locking
         self._shared = shared
         self._wound = wound
@@ -210,7 +210,7 @@ class _Lease:
         self.id = ""
         """A random id, generated with the first ticket because lock objects may be created before a fork."""
         self.ttl_ms: Final = ttl_ms
-        self.lasts_s: Final = ttl_ms / 1000 * (1 - limits.LOCK_CLOCKS_APART)
+        self.lasts_s: Final = ttl_ms / 1000 * (1 - limits.LOCK_CLOCK_DRIFT_MARGIN)
         self._locking = locking
         self._next = 1
         self._locks: dict[int, AsyncLock] = {}
@@ -415,7 +415,7 @@ class ClientLocks:
         """
         held = {name for lease in tuple(self._leases.values()) for name in lease.held_by(flow)}
         task = asyncio.current_task()
-        if task is not None and held.intersection(lock_names(names)):
+        if task is not None and held.intersection(validate_lock_names(names)):
             self._flows[task] = flow
 
     def new_number(self) -> int:

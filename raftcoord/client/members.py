@@ -10,7 +10,7 @@ from typing import Any
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
-from raftcoord.storage.known_members import MemberRecord, is_grown, remember
+from raftcoord.storage.known_members import MemberRecord, is_grown, save_record
 from raftcoord.tls.keyring import node_credentials
 
 
@@ -19,19 +19,19 @@ def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any
     credentials = credentials or node_credentials(config.tls)
     with suppress(ConfigError), Client.from_config(config, name="members", credentials=credentials) as client:
         answers = client.nodes()
-        remember_answers(config, answers)
+        save_latest_members(config, answers)
         return answers
     return {}
 
 
-def remember_answers(config: Config, answers: Mapping[str, Any]) -> None:
+def save_latest_members(config: Config, answers: Mapping[str, Any]) -> None:
     """Store the membership from the most up-to-date node, if nodes were added by invitation."""
     found = [each for each in answers.values() if isinstance(each, dict) and each.get("members") and each["cluster"]]
     if found and is_grown(config):
-        remember_status(config, max(found, key=lambda each: each["applied_index"]))
+        save_reported_members(config, max(found, key=lambda each: each["applied_index"]))
 
 
-def remember_status(config: Config, status: Mapping[str, Any]) -> None:
+def save_reported_members(config: Config, status: Mapping[str, Any]) -> None:
     """Store the membership reported in one node's status."""
     rows = [(each["name"], each["peer"], each["client"]) for each in status["members"]]
-    remember(config, MemberRecord(status["cluster"], status["applied_index"], rows))
+    save_record(config, MemberRecord(status["cluster"], status["applied_index"], rows))

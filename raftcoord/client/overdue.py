@@ -11,10 +11,10 @@ from raftcoord.api.answers import Row
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.types import TxId
 
-LATE_MS: Final = 2_000
+LATE_THRESHOLD_MS: Final = 2_000
 """A decision counts as late after this time (ms). An acknowledgement normally takes a fraction of a second."""
 
-ROWS: Final = 500
+PAGE_SIZE: Final = 500
 """The number of rows per request."""
 
 
@@ -25,9 +25,9 @@ class LateDecisions(NamedTuple):
     is_all: bool
 
 
-async def waiting(client: AsyncClient, rows_max: int = ROWS) -> LateDecisions:
-    """Return the unacknowledged decisions that are older than LATE_MS. Raises Unavailable."""
-    late_ms = TxId.new().ms - LATE_MS
+async def find_late_decisions(client: AsyncClient, rows_max: int = PAGE_SIZE) -> LateDecisions:
+    """Return the unacknowledged decisions that are older than LATE_THRESHOLD_MS. Raises Unavailable."""
+    late_ms = TxId.new().ms - LATE_THRESHOLD_MS
     newest = await _list_open_before(client, late_ms, rows_max)
     is_all = len(newest) < rows_max
     oldest = newest if is_all else await _find_oldest(client, newest[-1]["txid"].ms, rows_max)

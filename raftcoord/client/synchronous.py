@@ -29,7 +29,7 @@ from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.deadlines import ATTEMPTS, GRACE_S, TIMEOUT_S
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.client.transport.thread_requests import ThreadRequests
-from raftcoord.client.txn.context import warn_inside
+from raftcoord.client.txn.context import warn_if_nested
 from raftcoord.client.txn.locks import TransactionLocks
 from raftcoord.client.txn.services import ClientServices, bind_decide
 from raftcoord.errors import AbortCause
@@ -324,7 +324,7 @@ class Client(Admin):
             if not outcome:
                 print(outcome.cause, outcome.reason)
         """
-        warn_inside(self, "submit")
+        warn_if_nested(self, "submit")
         wanted = self._make_transaction_locks(locks)
         if wanted is None:
             return self._request(lambda executor: executor.submit(payloads, timeout, txid, wait, self.grace))
@@ -359,7 +359,7 @@ class Client(Admin):
             steps = {"trips": {"guest": "alice"}, "flights": {"trip": {"$result": "trips.number"}}}
             outcome = client.saga(steps, timeout=30)
         """
-        warn_inside(self, "saga")
+        warn_if_nested(self, "saga")
         return self._request(lambda executor: executor.submit(steps, timeout, txid, wait, self.grace, operations.SAGA))
 
     def submit_many(
@@ -388,7 +388,7 @@ class Client(Admin):
             for result in client.submit_many(batch):
                 print(bool(result))
         """
-        warn_inside(self, "submit_many")
+        warn_if_nested(self, "submit_many")
         self._requests.check_usable()
         submissions = BatchSubmitter(self._client, self._locking, concurrency, timeout, wait)
         return submissions.iter_results_blocking(self._background, transactions, current_lock_owner())
@@ -524,7 +524,7 @@ class Client(Admin):
                 parcel = tx.call("warehouse", {"item": "tea"})
                 db.execute("INSERT INTO orders (parcel) VALUES (?)", [parcel["number"]])
         """
-        warn_inside(self, "transaction")
+        warn_if_nested(self, "transaction")
         from raftcoord.client.txn.transaction import Transaction
 
         return Transaction(self, timeout, locks=self._make_transaction_locks(locks), wait=wait)
@@ -597,7 +597,7 @@ class Client(Admin):
 
             client.run(buy, key="order-4711", timeout=30)
         """
-        warn_inside(self, "run")
+        warn_if_nested(self, "run")
         from raftcoord.client.txn import retry
         from raftcoord.client.txn.request import Request
 

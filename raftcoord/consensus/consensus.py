@@ -16,7 +16,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.engine import EngineTiming, Message
-from raftcoord.consensus.entries import commands_in
+from raftcoord.consensus.entries import decode_commands
 from raftcoord.consensus.group import Group, MembersDone, load_initial_state, log_of
 from raftcoord.consensus.host import DiskJob, Host
 from raftcoord.consensus.identity import ConfiguredNode, Identities, MemberAddresses, find_legacy_data_conflict
@@ -27,11 +27,11 @@ from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.snapshot_transfer import SnapshotInstaller, SnapshotSender
 from raftcoord.consensus.sync_thread import Runner, SyncThread
 from raftcoord.consensus.wire import size_of
-from raftcoord.core.commands import SINCE, check_version, encode_decisions
+from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, check_version, encode_decisions
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.releases import NodeRelease
 from raftcoord.core.tables.decisions import Decide, DecideResult
-from raftcoord.core.tables.members import ClusterMembers, Member, Members, described
+from raftcoord.core.tables.members import ClusterMembers, Member, Members, format_members
 from raftcoord.core.tables.table import Command, TableChange
 from raftcoord.errors import (
     ConfigError,
@@ -174,9 +174,9 @@ class Consensus:
             has_room=lambda: has_spare_space(self._directory),
         )
 
-    def check_proven(self) -> None:
+    def recheck_credentials(self) -> None:
         """Close the connections of nodes whose certificate is no longer valid. They will reconnect."""
-        self._peers.check_proven()
+        self._peers.recheck_credentials()
 
     async def start(self) -> None:
         """Open the peer port, dial the peers and start Raft.
@@ -210,13 +210,13 @@ class Consensus:
                 break
         if self._identities.config_conflict:
             raise ConfigError(self._identities.config_conflict)
-        if self.file_is_old:
+        if self.is_config_outdated:
             log.info("%s: the members have changed, so cluster.yaml only supplies addresses", self._name)
 
     @property
-    def file_is_old(self) -> bool:
+    def is_config_outdated(self) -> bool:
         """Whether the members have changed and differ from cluster.yaml."""
-        return self._identities.file_is_old
+        return self._identities.is_config_outdated
 
     def addresses_of(self, member: Member) -> MemberAddresses:
         """Return the current addresses of a member, as far as they are known here."""
@@ -266,7 +266,7 @@ class Consensus:
         """
         if not self._host.running:
             self._check_running()
-        if type(command) in SINCE:
+        if type(command) in MIN_VERSION_BY_COMMAND:
             check_version(command, self.ledger.version)
         self._group.propose(command, deadline, done)
         if self.events.decisions_wanted:
@@ -366,7 +366,7 @@ class Consensus:
         group = self._group
         self._host.enqueue(lambda now: group.raft.measured(node, round_trip_s))
 
-    def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
+    def on_snapshot_request(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
         """Handle a snapshot transfer request from the leader. See ``SnapshotInstaller.receive``."""
         self._copy_installer.receive(node, step, params, reply)
         if self._copy_installer.is_due:
@@ -507,7 +507,7 @@ class Consensus:
         self._identities.follow(members, applied)
         self._peers.follow_members()
         if new:
-            log.info("%s: members (epoch %d): %s", self._name, members.epoch, described(members))
+            log.info("%s: members (epoch %d): %s", self._name, members.epoch, format_members(members))
 
     # -- state ----------------------------------------------------------------------------------------------------
 
@@ -562,7 +562,7 @@ class Consensus:
         if not group.log.first_index < index <= group.applied_index:
             return None
         ((data, _, term),) = group.log.between(index - 1, index)
-        return term, commands_in(data)
+        return term, decode_commands(data)
 
     @property
     def _role(self) -> str:

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple, NoReturn
 from raftcoord import limits
 from raftcoord.consensus.engine import MEMBERS, NO_OP, REGULAR, CurrentMembers, Log, NewEntries
 from raftcoord.consensus.proposals import Batch, Proposals
-from raftcoord.core.commands import Sealed, open_entry
-from raftcoord.core.tables.decisions import plain_decides
-from raftcoord.core.tables.members import Members, decode, follows
+from raftcoord.core.commands import RawEntry, open_entry
+from raftcoord.core.tables.decisions import decode_plain_decides
+from raftcoord.core.tables.members import Members, decode, is_valid_successor
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, RemoteProtocolError, check
 from raftcoord.storage.records import Entry
@@ -75,7 +75,7 @@ def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
     return DecodedEntry(data, batch.commands, batch)
 
 
-def commands_in(data: bytes) -> Sequence[Command]:
+def decode_commands(data: bytes) -> Sequence[Command]:
     """Return the commands of an applied entry. Entries of other kinds have none."""
     return open_entry(data[1:]).commands() if data[:1] == REGULAR else ()
 
@@ -126,7 +126,7 @@ class DecodedEntries:
         return kept if kept is not None and kept.data is data else None
 
 
-def _open(entry: bytes) -> Sealed:
+def _open(entry: bytes) -> RawEntry:
     if len(entry) > limits.ENTRY_BYTES_MAX + limits.PAYLOAD_BYTES_MAX:
         _refuse(f"an entry of {len(entry)} bytes")
     try:
@@ -143,13 +143,13 @@ def _next_members(data: bytes, before: Members | None) -> Members:
     members = decode(data[1:])
     if members is None:
         _refuse("a set of members that this version cannot read")
-    if before is not None and not follows(before, members):
+    if before is not None and not is_valid_successor(before, members):
         _refuse(f"the members of epoch {members.epoch}, which are not one step after those of epoch {before.epoch}")
     return members
 
 
-def _validate_commands(sealed: Sealed, horizon_ms_max: int) -> Sequence[Command]:
-    decides = plain_decides(sealed.rows) if len(sealed.rows) >= _COLUMNAR_COMMANDS_MIN else None
+def _validate_commands(sealed: RawEntry, horizon_ms_max: int) -> Sequence[Command]:
+    decides = decode_plain_decides(sealed.rows) if len(sealed.rows) >= _COLUMNAR_COMMANDS_MIN else None
     if decides is not None:
         return decides
     try:
@@ -185,7 +185,7 @@ class MembershipHistory:
         self._reset_to(CurrentMembers(members, applied_index, from_peer and members is not None))
         for data, index, term in entries:
             if data[:1] == MEMBERS:
-                self.add(index, term, members_in(data))
+                self.add(index, term, decode_members(data))
 
     def _reset_to(self, in_force: CurrentMembers) -> None:
         self._sets = [(0, in_force)]
@@ -223,7 +223,7 @@ class MembershipHistory:
         self._reset_to(CurrentMembers(members, index))
 
 
-def members_in(data: bytes) -> Members:
+def decode_members(data: bytes) -> Members:
     """Return the membership in an entry. Raises Halt if this release cannot read it."""
     members = decode(data[1:])
     if members is None:

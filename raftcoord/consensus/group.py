@@ -42,13 +42,13 @@ from raftcoord.consensus.entries import (
     MembershipHistory,
     acceptable,
     decode_logged,
-    members_in,
+    decode_members,
 )
 from raftcoord.consensus.proposals import BarrierDone, Batch, Done, Proposals
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.horizon import LowerHorizon
-from raftcoord.core.tables.members import Members, encode, follows
+from raftcoord.core.tables.members import Members, encode, is_valid_successor
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, NotKnown, RaftcoordError, Unavailable, check
 from raftcoord.limits import NodeBounds
@@ -58,7 +58,7 @@ from raftcoord.storage.write import Write
 
 MembersDone = Callable[[Members | RaftcoordError], None]
 
-STORE_DELAY: Final = 0.5
+STORE_DELAY_S: Final = 0.5
 """How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
 URGENT_STORE_DELAY_S: Final = 0.05
@@ -73,7 +73,7 @@ many times.
 """
 
 
-class Start(NamedTuple):
+class InitialState(NamedTuple):
     """The initial state of a group.
 
     ``applied`` is the (index, term) of the last entry in ``ledger``, and ``members`` the membership at that point.
@@ -91,16 +91,16 @@ def log_of(stored: Stored) -> StoredLog:
     return StoredLog(stored.log, stored.term, stored.vote, stored.applied_index)
 
 
-def load_initial_state(stored: Stored) -> Start:
+def load_initial_state(stored: Stored) -> InitialState:
     """Return the group's initial state from ``stored``.
 
     The members that another node reported are used only if the ledger has none.
     """
     applied = (stored.applied_index, stored.applied_term)
-    return Start(ledger_of(stored), applied, stored.members or stored.joined, from_peer=stored.members is None)
+    return InitialState(load_ledger(stored), applied, stored.members or stored.joined, from_peer=stored.members is None)
 
 
-def ledger_of(stored: Stored) -> Ledger:
+def load_ledger(stored: Stored) -> Ledger:
     """Return the ledger from ``stored``. It reads from disk what it does not keep in memory."""
     return Ledger(stored.tables)
 
@@ -118,7 +118,7 @@ class Group:
     def __init__(
         self,
         engine: Engine,
-        start: Start,
+        start: InitialState,
         boot: int,
         now: float,
         bounds: NodeBounds,
@@ -180,7 +180,7 @@ class Group:
     @property
     def is_idle(self) -> bool:
         """Whether the group is idle: a leader is known, and no proposal, urgent write or change is pending."""
-        is_urgent = self._unstored and self._store_delay < STORE_DELAY
+        is_urgent = self._unstored and self._store_delay < STORE_DELAY_S
         return not (self.proposals.open or is_urgent or self._leaving or self._changing) and (
             self.raft.leader is not None
         )
@@ -207,7 +207,7 @@ class Group:
         Raises Unavailable if nothing was proposed.
         """
         before = self.members
-        check(before is not None and follows(before, members), "members would change in more than one step")
+        check(before is not None and is_valid_successor(before, members), "members would change in more than one step")
         if not self.raft.may_change_members or self._changing is not None:
             raise Unavailable(
                 "this node is not the leader, or the last change of the members is not committed yet; try again"
@@ -286,7 +286,7 @@ class Group:
         """Apply committed entries, and answer the proposals that are committed or overdue."""
         if committed := self.raft.take_committed():
             self._apply(committed)
-            if self._store_delay < STORE_DELAY:
+            if self._store_delay < STORE_DELAY_S:
                 self._unstored = self.ledger.changed_count
             else:  # counting in all tables would cost more than applying a decision
                 self._unstored = self.ledger[Decisions].pending.count
@@ -311,7 +311,7 @@ class Group:
         if drop_before is not None:
             self._sets.drop_superseded(self.applied_index)
         applied = (self.applied_index, self.applied_term)
-        self._unstored, self._store_delay, self._storing_index = 0, STORE_DELAY, self.applied_index
+        self._unstored, self._store_delay, self._storing_index = 0, STORE_DELAY_S, self.applied_index
         changes = self.ledger.take_changes()
         return Write(changes=changes, applied=applied, drop_log_before=drop_before, synced=False)
 
@@ -419,7 +419,7 @@ class Group:
             if data[:1] == REGULAR:
                 self._apply_entry(data, term, index)
             elif data[:1] == MEMBERS:
-                self._apply_members(members_in(data), term, index)
+                self._apply_members(decode_members(data), term, index)
             elif data != NO_OP:
                 raise Halt(
                     f"log entry {index} is of a kind this version does not know; it was written by a newer version of "

@@ -217,7 +217,7 @@ class Identities:
     def config_conflict(self) -> str:
         """An error message that blocks startup if cluster.yaml was edited to change the members, otherwise ""."""
         newest = self.reported or self.members
-        if newest is None or set(newest.names) == set(self._file) or self.file_is_old:
+        if newest is None or set(newest.names) == set(self._file) or self.is_config_outdated:
             return ""
         return (
             f"cluster.yaml names the nodes {', '.join(sorted(self._file))}, and the members of this cluster are "
@@ -227,7 +227,7 @@ class Identities:
         )
 
     @property
-    def file_is_old(self) -> bool:
+    def is_config_outdated(self) -> bool:
         """Whether the members have changed and differ from cluster.yaml, which then only supplies addresses."""
         newest = self.reported or self.members
         names = tuple(sorted(self._file))

@@ -40,7 +40,7 @@ from raftcoord.consensus.identity import Identities, Introduction, parse_introdu
 from raftcoord.consensus.link_ends import ROLE, Inbound, Outbound
 from raftcoord.consensus.round_trips import RoundTrips
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import NodeRelease, check_fits, release_in, release_of
+from raftcoord.core.releases import NodeRelease, check_release_compatible, parse_release, release_of
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, Superseded, Unavailable
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection
@@ -297,7 +297,7 @@ class Peers:
         """The members that reject this node because it is not a member."""
         return [name for name, dialer in self._dialers.items() if dialer.is_no_member]
 
-    def check_proven(self) -> None:
+    def recheck_credentials(self) -> None:
         """Close the connections of nodes whose certificate is no longer valid. They will reconnect."""
         accepted = () if self._server is None else tuple(self._server.connections)
         for conn in (*accepted, *(dialer.conn for dialer in self._dialers.values())):
@@ -378,8 +378,8 @@ class Peers:
             )
         if details.get("cluster"):
             self._check_recovery(intro.name, details)
-        release = release_in(details.get("release"))
-        check_fits(intro.name, release, release_of(__version__, self._ledger()))
+        release = parse_release(details.get("release"))
+        check_release_compatible(intro.name, release, release_of(__version__, self._ledger()))
         self._identities.check(intro)
         self._releases[intro.identity] = release
         return intro
@@ -522,4 +522,4 @@ class Peers:
         node = self._identities.id_of(inbound.name, inbound.identity)
         if node is None:
             raise Unavailable("the sender is not a member")
-        self._listener.on_copy(node, step, params, reply)
+        self._listener.on_snapshot_request(node, step, params, reply)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.core.commands import Sealed, encode_command, encode_entry
+from raftcoord.core.commands import RawEntry, encode_command, encode_entry
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable, check
@@ -25,7 +25,7 @@ BatchCallback = Callable[[Sequence[Result] | RaftcoordError], None]
 BarrierDone = Callable[[tuple[int, int] | RaftcoordError], None]
 
 NEVER: Final = float("inf")
-NEVER_HANDED_OVER: Final = (
+NO_LEADER_MESSAGE: Final = (
     "no leader could be reached before the deadline, so nothing was attempted; check that a majority of the nodes is "
     "up (raftcoord status) and try again"
 )
@@ -202,7 +202,7 @@ class Proposals:
 
     # -- answering ------------------------------------------------------------------------------------------------
 
-    def batch_of(self, entry: Sealed) -> Batch | None:
+    def batch_of(self, entry: RawEntry) -> Batch | None:
         """Return the batch that waits for ``entry``, or None.
 
         The node's current id is not compared: a joining node proposes before its log has reached the entry with its id.
@@ -233,7 +233,7 @@ class Proposals:
         late: list[tuple[Callable[[RaftcoordError], None], RaftcoordError]] = []
         for batch in self.gathering:
             before = batch.count + len(batch.barriers)
-            late += [(done, Unavailable(NEVER_HANDED_OVER)) for done in batch.drop_expired(now)]
+            late += [(done, Unavailable(NO_LEADER_MESSAGE)) for done in batch.drop_expired(now)]
             self.open -= before - batch.count - len(batch.barriers)
         self.gathering = [batch for batch in self.gathering if batch.proposals or batch.barriers]
         for batch in list(self.flying.values()):

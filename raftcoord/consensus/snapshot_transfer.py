@@ -22,7 +22,7 @@ from typing import Any, Final
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.consensus.engine import NUMBER_MAX, check_snapshot_position
-from raftcoord.consensus.group import Group, ledger_of
+from raftcoord.consensus.group import Group, load_ledger
 from raftcoord.consensus.host import DiskJob
 from raftcoord.consensus.peers import Peers
 from raftcoord.errors import (
@@ -311,7 +311,7 @@ class SnapshotInstaller:
             return
         if error is not None or result is None:
             raise error or Halt("the copy of the ledger was not loaded")
-        self._group().installed(ledger_of(result), result.applied_index, result.applied_term)
+        self._group().installed(load_ledger(result), result.applied_index, result.applied_term)
         self._on_installed()
         reply(True)
 

@@ -36,19 +36,22 @@ KINDS: Final[dict[int, type[Command]]] = {
 check(len(KINDS) == sum(len(table.commands) for table in TABLES), "two commands have one number")
 _TYPE_CODES: Final[dict[type[Command], int]] = {kind: number for number, kind in KINDS.items()}
 
-SINCE: Final[dict[type[Command], int]] = {
+MIN_VERSION_BY_COMMAND: Final[dict[type[Command], int]] = {
     kind.type: since
     for table in TABLES
     for kind in table.commands.values()
     if (since := max(kind.since, table.rows.since if table.rows else 0)) > OLDEST
 }
 """The minimum cluster version of each command that older releases cannot read."""
-check(max(SINCE.values()) <= NEWEST, "a command or a table is of a later version than this release writes")
+check(
+    max(MIN_VERSION_BY_COMMAND.values()) <= NEWEST,
+    "a command or a table is of a later version than this release writes",
+)
 
 
 def check_version(command: Command, version: int) -> None:
     """Raise NotYet if some member of a cluster of this version might not be able to read ``command``."""
-    since = SINCE.get(type(command), 0)
+    since = MIN_VERSION_BY_COMMAND.get(type(command), 0)
     if since > version:
         raise NotYet(
             f"this needs version {since} of the cluster, which has {version} so that nodes can go back to an earlier "
@@ -92,7 +95,7 @@ def _encode_array_header(length: int) -> bytes:
     raise LocalProtocolError(f"an entry of {length} commands: at most 65535 fit; propose fewer at a time")
 
 
-class Sealed(NamedTuple):
+class RawEntry(NamedTuple):
     """An entry whose header is decoded and whose commands are not."""
 
     origin: int
@@ -105,7 +108,7 @@ class Sealed(NamedTuple):
         return tuple([_decode_command(row) for row in self.rows])
 
 
-def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> Sealed:
+def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> RawEntry:
     """Decode an entry's header. Raises Halt for anything that this release would not have written.
 
     ``items_max`` limits array lengths, because the parser allocates memory for the length that each (possibly nested)
@@ -127,7 +130,7 @@ def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> Sealed:
         case (int(form), *_) if form != FORMAT:
             raise unreadable_entry_error(f"entry format {form}, this version reads {FORMAT}")
         case (int(), int(origin), int(boot), int(seq), tuple(rows)):
-            return Sealed(origin, boot, seq, rows)
+            return RawEntry(origin, boot, seq, rows)
     raise unreadable_entry_error("not an entry")
 
 

@@ -31,7 +31,7 @@ from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS
+from raftcoord.core.tables.version import DIGESTS_VERSION
 from raftcoord.errors import (
     AbortCause,
     DecisionLost,
@@ -42,16 +42,16 @@ from raftcoord.errors import (
     NotKnown,
     TxidUsed,
     Unavailable,
-    cause_named,
     code_of,
+    parse_abort_cause,
 )
 from raftcoord.limits import ClockBounds
 from raftcoord.types import State, TxId, TxnStatus, Verdict, fast_constructor
 
-RUNS_HERE: Final = "the node that was asked coordinates it, and decides it by its deadline"
+RUNNING_HERE_REASON: Final = "the node that was asked coordinates it, and decides it by its deadline"
 PROGRAM_ALIVE: Final = "its program is alive, and decides it by its timeout"
-FATE_UNKNOWN: Final = "the decision was proposed, but no majority confirmed it in time"
-FORGOTTEN_SINCE: Final = (
+UNCONFIRMED_REASON: Final = "the decision was proposed, but no majority confirmed it in time"
+FORGOTTEN_AFTER_PROPOSAL_REASON: Final = (
     "it was proposed and may have been recorded, but it is now older than what the cluster remembers"
 )
 FORGOTTEN_REASON: Final = "older than the horizon: it was finished and forgotten, or was never committed"
@@ -106,7 +106,7 @@ def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
     """Return an abort's cause and code. For decisions from before version CAUSES, parse them from the reason."""
     if abort.cause is None:
         return cause_of(abort.reason, abort.branch), code_of(abort.reason)
-    return cause_named(abort.cause), abort.code
+    return parse_abort_cause(abort.cause), abort.code
 
 
 def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCause, now_ms: int) -> Decide:
@@ -114,7 +114,7 @@ def abort_command(applied: AppliedState, txid: TxId, reason: str, cause: AbortCa
     return Decide(txid, Verdict.ABORT, (), reason, "", now_ms, None, cause.value).for_version(applied.ledger.version)
 
 
-def with_running_reason(known: TxnStatus, reason: str = RUNS_HERE) -> TxnStatus:
+def with_running_reason(known: TxnStatus, reason: str = RUNNING_HERE_REASON) -> TxnStatus:
     """Add ``reason`` to an UNDECIDED status, to show that a coordinator is still expected to decide."""
     return known._replace(reason=reason) if known.state is State.UNDECIDED else known
 
@@ -194,7 +194,7 @@ def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied:
     return known if branch is None else for_branch(known, txid, branch, applied)
 
 
-NOT_THE_LATEST: Final = (
+READ_BARRIER_FAILED_MESSAGE: Final = (
     "this node could not confirm in time that it has the latest decisions; retry, or ask another node"
 )
 
@@ -214,7 +214,7 @@ def status(applied: AppliedState, txid: TxId, branch: str | None = None) -> Quer
     """Return the status of ``txid`` without changing it, optionally from the perspective of ``branch``."""
     known = recorded_status(txid, applied)
     if known is None:
-        term, index = yield from read_barrier(NOT_THE_LATEST)
+        term, index = yield from read_barrier(READ_BARRIER_FAILED_MESSAGE)
         known = final_status(txid, applied) or undecided_status(term, index)
     return status_for_caller(branch, known, txid, applied)
 
@@ -225,12 +225,12 @@ def resolve(
     """Return the outcome of ``txid``, proposing ABORT if it is undecided.
 
     ``who`` names the requesting operator in the recorded reason, and is "" for programs. If ``digest`` is given and a
-    different transaction was recorded under this txid, TxidUsed is raised. Clusters below version DIGESTS cannot detect
-    that case.
+    different transaction was recorded under this txid, TxidUsed is raised. Clusters below DIGESTS_VERSION cannot
+    detect that case.
     """
     known = recorded_status(txid, applied)
     if known is None and is_expired(txid, applied):
-        yield from read_barrier(NOT_THE_LATEST)
+        yield from read_barrier(READ_BARRIER_FAILED_MESSAGE)
         known = final_status(txid, applied)
     if known is None:
         check_decidable(txid, now_ms)
@@ -240,9 +240,9 @@ def resolve(
                 abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms)
             )
         except NotKnown:
-            raise InDoubt(txid, FATE_UNKNOWN) from None
+            raise InDoubt(txid, UNCONFIRMED_REASON) from None
         known = status_of_result(txid, result, applied)
-    decision = applied.ledger.decision(txid) if digest and applied.ledger.version >= DIGESTS else None
+    decision = applied.ledger.decision(txid) if digest and applied.ledger.version >= DIGESTS_VERSION else None
     if decision is not None and not is_same_transaction(decision, digest, applied):
         raise txid_used_error(txid, decision, digest)
     return status_for_caller(branch, known, txid, applied)
@@ -273,7 +273,7 @@ def record(
         try:
             result: DecideResult = yield Propose(RecordLostOutcome(txid, verdict, branches, who, why, now_ms))
         except NotKnown:
-            raise InDoubt(txid, FATE_UNKNOWN) from None
+            raise InDoubt(txid, UNCONFIRMED_REASON) from None
         known = status_of_result(txid, result, applied)
     return known
 

@@ -158,12 +158,12 @@ def refusal(state: BranchState, txid: TxId) -> str:
     return f"transaction {txid} {_REFUSALS[state]}"
 
 
-def other_payload(txid: TxId) -> str:
+def payload_mismatch_reason(txid: TxId) -> str:
     """Return the reason for the no vote if the action is VOTE_AGAIN and the payload differs."""
     return f"transaction {txid} is already prepared here with another payload: use a new txid for another payload"
 
 
-def not_prepared(state: BranchState, txid: TxId) -> str:
+def not_prepared_message(state: BranchState, txid: TxId) -> str:
     """Return the NotPrepared message for a branch that cannot commit and needs an operator's attention."""
     return (
         f"told to commit transaction {txid}, but {_NOT_PREPARED[state]}; nothing was changed. "
@@ -171,7 +171,7 @@ def not_prepared(state: BranchState, txid: TxId) -> str:
     )
 
 
-def already_committed(txid: TxId) -> str:
+def already_committed_message(txid: TxId) -> str:
     """Return the AlreadyCommitted message for an abort of a committed branch."""
     return (
         f"told to abort transaction {txid}, but it is committed here; nothing was changed. "

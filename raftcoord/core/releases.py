@@ -32,7 +32,7 @@ class NodeRelease(NamedTuple):
         return f"release {self.name}" if self.name else "an earlier release"
 
 
-EARLIER: Final = NodeRelease("", 3, 3, 0)
+UNREPORTED_RELEASE: Final = NodeRelease("", 3, 3, 0)
 """The release assumed for a node that predates release reporting."""
 
 
@@ -41,17 +41,17 @@ def release_of(name: str, ledger: Ledger) -> NodeRelease:
     return NodeRelease(name, OLDEST, NEWEST, ledger.version if ledger.cluster else 0)
 
 
-def release_in(value: object) -> NodeRelease:
+def parse_release(value: object) -> NodeRelease:
     """Parse the release in a peer's hello. Raises ConfigError if it is malformed."""
     match value:
         case None:
-            return EARLIER
+            return UNREPORTED_RELEASE
         case [str(name), int(oldest), int(newest), int(version)] if len(name) <= limits.NAME_LENGTH_MAX:
             return NodeRelease(name, oldest, newest, version)
     raise ConfigError("it does not report which release it runs; install the same raftcoord release on every node")
 
 
-def check_fits(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
+def check_release_compatible(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
     """Raise ConfigError if ``node`` and this node cannot run in the same cluster.
 
     The higher of the two reported versions counts, because one node may not have applied the latest upgrade yet. Before
@@ -72,7 +72,7 @@ def check_fits(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
             )
 
 
-def read_by_all(others: Iterable[NodeRelease | None]) -> int:
+def highest_common_version(others: Iterable[NodeRelease | None]) -> int:
     """Return the highest version that this node and all ``others`` can read.
 
     A peer that has not reported its release (None) counts as OLDEST.

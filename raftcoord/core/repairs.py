@@ -53,7 +53,7 @@ def listed(applied: AppliedState, txid: TxId | None) -> list[Damage]:
     return found
 
 
-def too_many_damages(unseen: int) -> str:
+def damage_limit_message(unseen: int) -> str:
     """Return the error message for reaching the limit of unacknowledged damage records."""
     return (
         f"{unseen} damaged branches are not acknowledged, which is the limit, so no more are recorded: list them with "
@@ -92,16 +92,16 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
     if of_it >= limits.BRANCHES_MAX:
         raise LocalProtocolError(f"{of_it} branches of transaction {txid} are already damaged, which is the limit")
     if ledger.damages_unseen >= unseen_max:
-        raise Overloaded(too_many_damages(ledger.damages_unseen))
+        raise Overloaded(damage_limit_message(ledger.damages_unseen))
 
 
-def record_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Query[None]:
+def record_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Query[None]:
     """Record an operator's action in the audit log. Ignores an unknown result, because the action itself is done."""
     with suppress(NotKnown):
         yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
 
 
-def require_act(what: str, who: str, now_ms: int, random_bytes: bytes, why: str) -> Query[None]:
+def require_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, why: str) -> Query[None]:
     """Record an action that must not continue without its entry in the audit log. Raises Unavailable."""
     try:
         yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))

@@ -53,7 +53,7 @@ def async_session(connection: Any, branch: Branch) -> AsyncDriverSession | Drive
     return made
 
 
-def session_of_either_kind(connection: Any, branch: Branch) -> BaseSession:
+def sync_or_async_session(connection: Any, branch: Branch) -> BaseSession:
     """Return the session for a synchronous or asynchronous ``connection``.
 
     Raises LocalProtocolError if its type is not supported.
@@ -89,7 +89,7 @@ class Connector:
     """Opens sessions for a URL. ``hosts`` lists its hosts in connection order. An invalid URL raises ConfigError."""
 
     def __init__(self, url: str) -> None:
-        kind = registry.of_url(url)
+        kind = registry.database_for_url(url)
         if kind is None:
             raise ConfigError(f"a database URL must begin with {registry.format_url_prefixes()}")
         driver = kind.synchronous_driver()
@@ -97,7 +97,7 @@ class Connector:
             raise ConfigError(f"no driver for {kind.name} is installed: pip install '{kind.package}'")
         self._session_class = driver.session_class()
         base, options = kind.place.split(url)
-        self._warnings = tuple(options.remove_unsupported(self._session_class.supports_option, driver.called))
+        self._warnings = tuple(options.remove_unsupported(self._session_class.supports_option, driver.display_name))
         for warning in self._warnings:
             _warn_once(warning)
         self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.get_int(name)) is not None}
@@ -187,7 +187,7 @@ def _format_driver_names() -> str:
     """Return the names of all drivers, for messages."""
     drivers = [driver for each in registry.DATABASES for driver in each.drivers]
     synchronous, asynchronous = (
-        registry.join_words([driver.called for driver in drivers if driver.asynchronous is kind], "and")
+        registry.join_words([driver.display_name for driver in drivers if driver.asynchronous is kind], "and")
         for kind in (False, True)
     )
     return f"{synchronous} (synchronous), {asynchronous} (asynchronous)"

@@ -23,11 +23,13 @@ def transient_cause(error: BaseException) -> AbortCause | None:
     """Return the abort cause for a transient database error, or None for any other error."""
     for database in registry.DATABASES:
         if any(driver.is_error_type(type(error)) for driver in database.drivers):
-            return next((database.transient[code] for code in _codes(error) if code in database.transient), None)
+            return next(
+                (database.transient[code] for code in _candidate_error_codes(error) if code in database.transient), None
+            )
     return None
 
 
-def _codes(error: BaseException) -> Iterator[str]:
+def _candidate_error_codes(error: BaseException) -> Iterator[str]:
     """Yield each value that may be the error code. Some MariaDB drivers have both an error number and a SQLSTATE."""
     for name in _CODE_ATTRIBUTES:
         yield str(getattr(error, name, None))

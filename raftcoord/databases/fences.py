@@ -29,7 +29,7 @@ from raftcoord.errors import AbortCause
 TABLE: Final = "rc_fences"
 
 
-def moved(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
+def advance_fence(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
     """Advance the fence ``name`` to ``token`` and return its newest token. A larger result means that the lock was
     lost.
 
@@ -59,7 +59,7 @@ def moved(database: Database, name: str, token: int, mark: int, place: str = "")
     return token
 
 
-def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> SqlProgram[bool]:
+def holds_fences(database: Database, tokens: Mapping[str, int], mark: int, place: str = "") -> SqlProgram[bool]:
     """Return whether the transaction identified by ``mark`` still holds all its fences.
 
     ``tokens`` contains the transaction's fencing tokens, keyed by fence name.
@@ -70,7 +70,7 @@ def still_passed(database: Database, tokens: Mapping[str, int], mark: int, place
     return sorted(int(token) for (token,) in found.rows) == sorted(tokens.values())
 
 
-def place_of(database: Database) -> SqlProgram[str]:
+def find_table_prefix(database: Database) -> SqlProgram[str]:
     """Return the fence table's schema prefix, or "" if none is needed."""
     found = yield from database.dialect.places(TABLE)
     return found[0] if found else ""
@@ -86,7 +86,7 @@ def make_table(session: DriverSession) -> None:
     try:
         session.run(_execute_outside_transaction(f"SELECT token FROM {TABLE} LIMIT 1"))
     except SqlError:
-        prefix, suffix = session.run(session.dialect.make_home()), session.database.statements.table
+        prefix, suffix = session.run(session.dialect.ensure_schema()), session.database.statements.table
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 

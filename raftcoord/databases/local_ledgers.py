@@ -22,11 +22,11 @@ RECENT_MS: Final = 5 * 60_000
 _RENEW_MS: Final = 2 * 60_000
 _PREFIX: Final = "local."
 
-RISK: Final = (
+SEPARATE_LEDGERS_RISK: Final = (
     "Locks on one node do not exclude the programs of another, and a prepared transaction stays locked or half "
     "committed if its node's directory is lost"
 )
-FIX: Final = (
+SEPARATE_LEDGERS_FIX: Final = (
     "connect all programs to one cluster with RAFTCOORD_URL; on a single server, give them one data directory and keep "
     "it across deployments"
 )
@@ -37,7 +37,7 @@ class _LocalLedgerRow(Owner):
         return f"{_PREFIX}{checked_cluster_id(self.cluster)}"
 
 
-def recent(session: DriverSession, now_ms: int) -> set[str]:
+def recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
     """Return the ids of the clusters with a recent row. The marker table must exist."""
     return {cluster for cluster, at_ms in _read_timestamps(session).items() if now_ms - at_ms < RECENT_MS}
 
@@ -50,7 +50,7 @@ def renew(session: DriverSession, cluster: str, now_ms: int) -> None:
     with suppress(SqlError):
         for each, at_ms in rows.items():
             if each == cluster or now_ms - at_ms >= RECENT_MS:
-                session.run(dialect.deleted(f"FROM {dialect.marks} WHERE gid = '{_LocalLedgerRow(each, '')}'"))
+                session.run(dialect.delete_rows(f"FROM {dialect.marks} WHERE gid = '{_LocalLedgerRow(each, '')}'"))
     with suppress(SqlError):
         session.run(dialect.add_owner(_LocalLedgerRow(cluster, "")))
 

@@ -23,7 +23,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord.databases.gid import Gid
 from raftcoord.errors import AbortCause, RaftcoordError
 
-NO_TABLE: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
+NO_TABLE_CODES: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
 """The error codes for a missing table or schema.
 
 SQLite has only a general code, which has no other cause in raftcoord's statements.
@@ -224,7 +224,7 @@ class BranchStatus(enum.Enum):
     """The branch is not prepared, and there is no marker table to show whether it committed."""
 
 
-class PreparedHere(NamedTuple):
+class PreparedBranchInfo(NamedTuple):
     """A prepared branch, as a database lists it."""
 
     gid: Gid
@@ -235,7 +235,7 @@ class PreparedHere(NamedTuple):
     """Whether this session can finish the branch. PostgreSQL also lists branches in the server's other databases."""
 
 
-class Holders(NamedTuple):
+class HoldingSessions(NamedTuple):
     """Session ids on a server that binds each prepared branch to the session that prepared it."""
 
     locking: Mapping[Gid, int]
@@ -258,7 +258,7 @@ class PrimaryTimeline(NamedTuple):
         return self.system == other.system and self.number > other.number
 
 
-INIT: Final = "raftcoord resource init"
+INIT_COMMAND: Final = "raftcoord resource init"
 """The command that creates the marker table."""
 
 

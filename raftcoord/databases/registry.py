@@ -26,7 +26,7 @@ def named(name: str) -> Database:
     return {database.name: database for database in (*DATABASES, *VARIANTS)}[name]
 
 
-def of_url(url: str) -> Database | None:
+def database_for_url(url: str) -> Database | None:
     """Return the database product for ``url``, or None if its scheme is not supported."""
     scheme, separator, _ = url.partition("://")
     scheme = scheme.partition("+")[0]

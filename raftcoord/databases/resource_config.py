@@ -12,8 +12,8 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from raftcoord._internal.strict_yaml import escape, expand, holds_variable
-from raftcoord._internal.urls import Url, expanded_url
+from raftcoord._internal.strict_yaml import escape, expand, has_variable
+from raftcoord._internal.urls import Url, expand_url
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -34,7 +34,7 @@ class ResourceConfig:
     directory: Path = field(default=Path(), repr=False, compare=False)
 
     @classmethod
-    def of_program(cls, name: str, url: object) -> ResourceConfig:
+    def from_url(cls, name: str, url: object) -> ResourceConfig:
         """Create a resource from a URL passed by the application. Raises ConfigError or LocalProtocolError.
 
         Variables are not expanded, and paths are relative to the working directory.
@@ -55,7 +55,7 @@ class ResourceConfig:
             checked_name(self.name, "resource")
         except LocalProtocolError as error:
             raise self._error(str(error)) from None
-        if not holds_variable(self.written):
+        if not has_variable(self.written):
             self.url()
 
     def url(self, environ: Mapping[str, str] | None = None) -> str:
@@ -64,8 +64,8 @@ class ResourceConfig:
         Variables are read from ``environ`` (default: ``os.environ``). Raises ConfigError if the URL is invalid or a
         variable is not set.
         """
-        kind = registry.of_url(self.written)
-        substitute = expanded_url if kind is None or kind.place.has_login else expand
+        kind = registry.database_for_url(self.written)
+        substitute = expand_url if kind is None or kind.place.has_login else expand
         try:
             url = substitute(self.written, os.environ if environ is None else environ)
             what, absolute = _validate_url(url, self.directory)
@@ -110,7 +110,7 @@ class ResourceConfig:
 
 def _validate_url(url: str, directory: Path) -> tuple[str, str]:
     """Validate ``url``, and return a description of the problem ("" if none) and the normalized URL."""
-    kind = registry.of_url(url)
+    kind = registry.database_for_url(url)
     if kind is None:
         return f"does not begin with {registry.format_url_prefixes()}", ""
     if not url.isprintable() or " " in url:
@@ -119,6 +119,6 @@ def _validate_url(url: str, directory: Path) -> tuple[str, str]:
 
 
 def _require_database(url: str) -> Database:
-    kind = registry.of_url(url)
+    kind = registry.database_for_url(url)
     assert kind is not None, "url() has checked that"
     return kind

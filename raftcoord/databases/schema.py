@@ -61,7 +61,7 @@ def version(missing: Iterable[Column]) -> int:
     return min((column.version - 1 for column in missing), default=VERSION)
 
 
-def columns_of(session: DriverSession, prefix: str, table: str) -> list[str]:
+def read_columns(session: DriverSession, prefix: str, table: str) -> list[str]:
     """Return the column names of ``table``, or [] if it does not exist. ``prefix`` is "schema." or ""."""
     statements = session.database.statements
     sql = statements.schema.columns.format(prefix=statements.outbox.text(prefix), table=table)
@@ -71,7 +71,7 @@ def columns_of(session: DriverSession, prefix: str, table: str) -> list[str]:
 def missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
     """Return the columns that ``tables`` lack."""
     wanted = [each for each in MIGRATIONS if each.table in tables]
-    present = {table: columns_of(session, prefix, table) for table in {each.table for each in wanted}}
+    present = {table: read_columns(session, prefix, table) for table in {each.table for each in wanted}}
     return [each for each in wanted if each.name not in present[each.table]]
 
 
@@ -86,14 +86,14 @@ def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> No
 def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
     """Create the marker table if it is missing. A Published error also lists the ``related`` statements."""
     dialect = session.dialect
-    if dialect.home and not columns_of(session, dialect.home, dialect.marks.removeprefix(dialect.home)):
+    if dialect.home and not read_columns(session, dialect.home, dialect.marks.removeprefix(dialect.home)):
         # A row that a subscriber has inserted itself would conflict with the replicated one.
-        definitions = [sql for sql in marks_sql(session.database) if not sql.startswith("INSERT")]
+        definitions = [sql for sql in marker_table_sql(session.database) if not sql.startswith("INSERT")]
         check_unpublished(session, dialect.home, [*definitions, *related])
     session.run(dialect.create_marks())
 
 
-def marks_sql(database: Database) -> list[str]:
+def marker_table_sql(database: Database) -> list[str]:
     """Return the statements that create the marker table in a new database on a server."""
     statements: list[str] = []
 
@@ -110,7 +110,7 @@ def check_unpublished(session: DriverSession, prefix: str, statements: Iterable[
     """Raise Published if a publication would include the tables that ``statements`` create."""
     if names := session.run(session.dialect.publications(prefix)):
         first = [f"CREATE SCHEMA IF NOT EXISTS {prefix[:-1]}"] if prefix else []
-        sql = script(dict.fromkeys([*first, *statements]))
+        sql = format_script(dict.fromkeys([*first, *statements]))
         raise Published(
             f"raftcoord has not created its tables, because publication {', '.join(names)} would include them, and a "
             "subscriber that lacks them stops replicating. Limit the publication to your own tables. Or run this SQL "
@@ -158,7 +158,7 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
 
 def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
     """Return whether the user lacks a required privilege on ``table``. Uses EXPLAIN, so no data is changed."""
-    name, column = prefix + table, next(iter(columns_of(session, prefix, table)), "id")
+    name, column = prefix + table, next(iter(read_columns(session, prefix, table)), "id")
     for sql in (
         f"INSERT INTO {name} ({column}) SELECT {column} FROM {name}",
         f"UPDATE {name} SET {column} = {column}",
@@ -172,7 +172,7 @@ def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
     return False
 
 
-def grants(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
+def grant_statements(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
     """Return the GRANT statements that the session's user needs. ``tables`` maps names to schema prefixes."""
     if not (query := session.database.statements.schema.user):
         return []
@@ -183,6 +183,6 @@ def grants(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
     ]
 
 
-def script(statements: Iterable[str]) -> str:
+def format_script(statements: Iterable[str]) -> str:
     """Format the statements as an indented block for a message."""
     return textwrap.indent("".join(f"{each};\n" for each in statements), "    ")

@@ -50,7 +50,7 @@ class BaseSession(abc.ABC):
         self.branch = branch
 
     @property
-    def lasting(self) -> Any:
+    def physical_connection(self) -> Any:
         """The object that stays the same while the connection is open.
 
         A pool may hand it out in a new wrapper each time.
@@ -99,13 +99,13 @@ class BaseSession(abc.ABC):
         """Return whether the application's next statement would commit at once. This may take a round trip."""
         return self.is_autocommit() and not self.has_explicit_transaction()
 
-    def check_work(self) -> None:  # noqa: B027 - only SQLite needs it
+    def check_changes_recorded(self) -> None:  # noqa: B027 - only SQLite needs it
         """Raise CannotPrepare if the application made changes that prepare would miss."""
 
-    def check_held(self) -> None:  # noqa: B027 - only where the application can commit the branch itself
+    def check_not_released(self) -> None:  # noqa: B027 - only where the application can commit the branch itself
         """Raise BranchEnded if the application closed the connection, because it may have committed before."""
 
-    def taken_back(self) -> None:  # noqa: B027 - few drivers need it
+    def on_application_done(self) -> None:  # noqa: B027 - few drivers need it
         """Notify the session that the application has stopped using the connection for now."""
 
     def was_closed_by_application(self) -> bool:

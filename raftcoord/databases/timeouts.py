@@ -20,7 +20,7 @@ from raftcoord import limits
 from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.portable import KEEPIDLE
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.databases.programs import ConnectionLost
 
 CONNECT_TIMEOUT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
@@ -98,7 +98,7 @@ class _WatchdogThread:
         self._waits.add(wait)
         if not self._has_waits.is_set():
             if self._thread is None:
-                holding(self._lock, self._start)
+                call_with_lock(self._lock, self._start)
             self._has_waits.set()
         wait.is_watched = True  # last, in case Ctrl-C interrupts this
 
@@ -112,7 +112,7 @@ class _WatchdogThread:
 
     def has_hung_up(self, wait: _StatementTimeout) -> bool:
         """Return whether the socket was shut down, waiting for any shutdown in progress."""
-        return holding(self._lock, lambda: wait.hung_up)
+        return call_with_lock(self._lock, lambda: wait.hung_up)
 
     def _start(self) -> None:
         if self._thread is None:
@@ -174,7 +174,7 @@ class RunningTimer(Protocol):
 
 
 class StatementWatchdog:
-    """Applies timeouts to a series of statements on several sessions. Call ``let_go`` after the last statement."""
+    """Applies timeouts to a series of statements on several sessions. Call ``release_all`` after the last statement."""
 
     def __init__(self) -> None:
         self._waits: dict[HasSocket, _StatementTimeout] = {}
@@ -198,7 +198,7 @@ class StatementWatchdog:
         if wait is not None:
             _watch.remove(wait)
 
-    def let_go(self) -> None:
+    def release_all(self) -> None:
         """Stop monitoring all sessions until their next statement."""
         for wait in self._waits.values():
             _watch.remove(wait)
@@ -222,7 +222,7 @@ def within(session: HasSocket, seconds: float | None) -> contextlib.AbstractCont
 _NO_TIMEOUT: Final = contextlib.nullcontext()
 
 
-class LoopWait:
+class AsyncStatementTimeout:
     """A statement timeout for asynchronous sessions. On expiry it calls ``hang_up`` to make the statement fail."""
 
     __slots__ = ("_call_later", "_hang_up", "_hung_up", "_seconds", "_timer")

@@ -67,7 +67,7 @@ def create_tables(using: str, **_: Any) -> None:
             with closing(Home([resource])) as home:
                 store = home.open()
                 if IS_FLUSHING.get():
-                    with store.reporting():
+                    with store.convert_errors():
                         store.delete_keys_and_tasks()
     except RaftcoordError as error:
         raise CommandError(str(error)) from None

@@ -16,8 +16,8 @@ from raftcoord.databases.postgresql.dialect import MAX_PREPARED_ADVICE
 from raftcoord.django import conf, decorator, runtime
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.steps.functions import STEPS
-from raftcoord.steps.home import Home, homes_among
-from raftcoord.steps.pending import unrunnable
+from raftcoord.steps.home import Home, find_homes
+from raftcoord.steps.pending import describe_unrunnable_jobs
 from raftcoord.steps.store import Store
 
 _PREPARE_DISABLED_QUERIES: Final = {"postgresql": "SELECT current_setting('max_prepared_transactions') = '0'"}
@@ -49,7 +49,7 @@ def check_settings(**_: Any) -> list[Any]:
 
 def _check_versions() -> Iterator[Any]:
     hint = "raftcoord uses private names of this package. Install a tested version, or upgrade raftcoord."
-    for message in versions.untested():
+    for message in versions.find_untested():
         yield checks.Warning(message, hint=hint, id="raftcoord.W006")
 
 
@@ -127,10 +127,12 @@ def check_pending_jobs(databases: Sequence[str] | None = None, **_: Any) -> list
         if options.home not in (databases or ()) or conf.is_in_memory(options.home):
             return []
         runtime.import_views()
-        for resource, prefix in homes_among([options.resource(options.home)])[0].items():
-            with closing(Store(resource, prefix, 0)) as store, store.reporting():
+        for resource, prefix in find_homes([options.resource(options.home)])[0].items():
+            with closing(Store(resource, prefix, 0)) as store, store.convert_errors():
                 hint = "Ignore this if another program runs the job."
-                return [checks.Warning(text, hint=hint, id="raftcoord.W003") for text in unrunnable(store)]
+                return [
+                    checks.Warning(text, hint=hint, id="raftcoord.W003") for text in describe_unrunnable_jobs(store)
+                ]
     except RaftcoordError:  # check_settings or Django reports it
         pass
     return []

@@ -104,9 +104,9 @@ class BlockConnection:
                 error.args = (f"{advice.format(alias=wrapper.alias)}: {error}",)
             raise
         if given is not self.raw:  # SQLite: a recorder of the application's changes
-            from raftcoord.django.sqlite import Recorded
+            from raftcoord.django.sqlite import RecordedConnection
 
-            wrapper.connection = Recorded(given)
+            wrapper.connection = RecordedConnection(given)
         wrapper.rollback_exc = None
         if self._atomic is None:
             atomic = transaction.atomic(using=wrapper.alias)

@@ -20,17 +20,17 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord._internal.env import wall_ms
 from raftcoord.api.tickets import RECEIPT_HEADER, Receipt, ReceiptState, Ticket
-from raftcoord.client.txn.joined.calls import declined
-from raftcoord.client.txn.joined.sending import Sending
-from raftcoord.client.txn.operations import Operation, Operations, Turn
-from raftcoord.client.txn.request import KeyOptions, checked_id, fingerprint_digests, key_reused
+from raftcoord.client.txn.joined.calls import make_declined_error
+from raftcoord.client.txn.joined.sending import OutgoingRequest
+from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
+from raftcoord.client.txn.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
 from raftcoord.django import handover, private
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
 from raftcoord.django.transaction import guard_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
-from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
+from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
 from raftcoord.steps.undo import UNKNOWN, ask_provider
 from raftcoord.types import Payload, TxId, checked_branch
 
@@ -75,7 +75,7 @@ class _RecordedJob:
         """Undo the step, and return whether the undo succeeded."""
         assert step._undo is not None
         try:
-            with context.restoring(self.context):
+            with context.activate(self.context):
                 result = ask_provider(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
                 if result is not UNKNOWN:
                     user_code.call(step._undo, f"{self.key}-undo", result)
@@ -104,7 +104,7 @@ class Rehearsal:
         self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
         self._work: list[_RecordedJob] = []
         self._services: dict[str, _PreparedCallMarker] = {}
-        self._operations = Operations(Turn(False, None))
+        self._operations = Operations(ConnectionLock(False, None))
         self._savepoints = contextlib.ExitStack()
         for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
             self._savepoints.push(block)
@@ -148,7 +148,7 @@ class Rehearsal:
 
     def http(self, service: str, send: Callable[..., _T], /, *args: Any, **options: Any) -> _T:
         """See Transaction.http. A real service refuses the ticket, because no node has its key."""
-        sending, call_id = Sending(send, args, options), secrets.token_hex(8)
+        sending, call_id = OutgoingRequest(send, args, options), secrets.token_hex(8)
         if service in self._services:
             raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
         ticket = Ticket("0" * 16, self.txid, call_id, checked_branch(service), wall_ms(), _TICKET_TTL_MS, ()).signed("")
@@ -160,7 +160,7 @@ class Rehearsal:
         receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
         if receipt == Receipt(call_id, ReceiptState.DECLINED):
             del self._services[service]
-            raise declined(service, response, self.txid)
+            raise make_declined_error(service, response, self.txid)
         if receipt != Receipt(call_id, ReceiptState.PREPARED):
             raise self.aborted("it did not prepare; in a TestCase, mock it with raftcoord.testing.receipt", service)
         for alias in self._branches:
@@ -173,7 +173,7 @@ class Rehearsal:
             return self._step(step, *args, **kwargs)
 
     def _step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        arguments = step_arguments(step, args, kwargs)
+        arguments = dump_step_arguments(step, args, kwargs)
         self._operations.check()
         earlier = self._earlier_call(step, arguments)
         work = self._add(step, arguments, earlier)
@@ -189,7 +189,7 @@ class Rehearsal:
         stored = values.dump(work.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
         self._operations.check()
         work.has_failed = False
-        copy: _T = values.copy_of(work.result, stored)
+        copy: _T = values.copy_value(work.result, stored)
         return copy
 
     def _earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
@@ -218,7 +218,7 @@ class Rehearsal:
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
         self._operations.check()
-        self._add(task, task_arguments(task, args, kwargs))
+        self._add(task, dump_task_arguments(task, args, kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """See Transaction.publish. It only checks the message, which a TestCase would roll back."""
@@ -275,7 +275,7 @@ class Rehearsal:
 def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> None:
     """Call a task with its stored arguments and context, as a worker does."""
     args, kwargs = task._load_arguments(arguments)
-    with context.restoring(saved):
+    with context.activate(saved):
         user_code.call(task.function, key, *args, **kwargs)
 
 
@@ -285,11 +285,11 @@ def run_once(
     """Call ``work`` in ``block``, unless this test has a result for the key already."""
     of_test = [each for each in connections[alias].atomic_blocks if private.is_from_testcase(each)]
     results = vars(of_test[-1]).setdefault("_raftcoord_results", {})
-    request, fingerprint = checked_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]
+    request, fingerprint = validate_request_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]
     if request not in results:
         with block:
             result = values.dump(work(), "the result of a function with a key", limits.REQUEST_RESULT_BYTES_MAX)
         results[request] = fingerprint, result
     if results[request][0] != fingerprint:
-        raise key_reused(request)
+        raise make_key_reused_error(request)
     return values.load(results[request][1])

@@ -14,7 +14,7 @@ from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from raftcoord.databases.sqlite.recorder import Recorder
 
 
-class Recorded:
+class RecordedConnection:
     """Replaces Django's sqlite3.Connection in a block."""
 
     def __init__(self, recorder: Recorder) -> None:

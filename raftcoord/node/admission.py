@@ -24,7 +24,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api.answers import ParticipantRow
-from raftcoord.api.fields import checked_identity
+from raftcoord.api.fields import validate_identity
 from raftcoord.core.outcome_queries import Propose, Query
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
@@ -65,7 +65,7 @@ class Admission:
         if value is None or value == "":
             self._check_without_identity(name)
             return ""
-        identity = checked_identity(value)
+        identity = validate_identity(value)
         binding = self._replica.ledger.participants.get(name)
         if binding is None:
             self._propose(name, identity)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.operations import Operation
-from raftcoord.api.times import clock_text
+from raftcoord.api.times import format_timestamp
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.lost_range import RecordLostOutcome
@@ -51,8 +51,10 @@ def _format_replace(request: Any, result: Any, _: Ledger) -> str:
 
 
 def _format_lower_horizon(request: Any, result: Any, _: Ledger) -> str:
-    after = f", with --after {clock_text(request.after_ms)}" if request.after_ms else ""
-    return f"horizon lowered from {clock_text(result['was_ms'])} to {clock_text(result['horizon_ms'])}{after}"
+    after = f", with --after {format_timestamp(request.after_ms)}" if request.after_ms else ""
+    return (
+        f"horizon lowered from {format_timestamp(result['was_ms'])} to {format_timestamp(result['horizon_ms'])}{after}"
+    )
 
 
 def _format_raise_version(_: Any, result: Any, ledger: Ledger) -> str:

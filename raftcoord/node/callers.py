@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import is_presumed
-from raftcoord.api.operations import INCLUDED, Operation
+from raftcoord.api.operations import INCLUDED_ROLES, Operation
 from raftcoord.errors import LocalProtocolError
 from raftcoord.rpc.codes import unknown_method
 from raftcoord.tls.principals import Principal, Role
@@ -55,7 +55,7 @@ def permission_error(
     wanted = {role for each in operations for role, name in each.methods.items() if name == method}
     if not wanted:
         return LocalProtocolError(str(unknown_method(method)))
-    roles = " or ".join(role.value for role in Role if wanted.intersection(INCLUDED[role]))
+    roles = " or ".join(role.value for role in Role if wanted.intersection(INCLUDED_ROLES[role]))
     elsewhere = ". Run the command in the directory of the authority" if principal.role is Role.NODE else ""
     return LocalProtocolError(
         f"{principal} may not ask for {method!r}, and nothing was done. This needs the role {roles}, from a "

@@ -19,7 +19,7 @@ from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
 from raftcoord.api import fields, operations
-from raftcoord.api.times import Durations
+from raftcoord.api.times import DurationHistogram
 from raftcoord.core import outcome_queries
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
@@ -44,7 +44,7 @@ from raftcoord.node.sessions import Sessions
 from raftcoord.node.transactions import abort_event
 from raftcoord.rpc import frames
 from raftcoord.telemetry.events import BlockDecided, Decided
-from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, first_txid_of, txids_of
+from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, decode_txids, first_txid_of
 
 _TIMEOUT_SPREAD_MAX: Final = 0.05
 """Requests are batched only if their timeouts differ by at most this fraction. The batch uses the shortest."""
@@ -62,7 +62,7 @@ class DecideHandler:
         delivery: Delivery,
         pauses: CommitPauses,
         handlers: RequestHandlers,
-        durations: Durations,
+        durations: DurationHistogram,
         env: Env,
     ) -> None:
         self._loop = asyncio.get_running_loop()
@@ -192,7 +192,11 @@ class DecideHandler:
         decision = result.decision
         if decision is None:
             in_gap = self._replica.ledger.in_gap(txid)
-            return DecisionLost(txid, LOST_REASON) if in_gap else InDoubt(txid, outcome_queries.FORGOTTEN_SINCE)
+            return (
+                DecisionLost(txid, LOST_REASON)
+                if in_gap
+                else InDoubt(txid, outcome_queries.FORGOTTEN_AFTER_PROPOSAL_REASON)
+            )
         if verdict and not result.first and outcome_queries.is_other_transaction(decision, branches, self._replica):
             return outcome_queries.txid_used_error(txid, decision)
         return outcome_queries.status_of_decision(decision)
@@ -213,7 +217,9 @@ class DecideHandler:
 
 def _make_proposal_error(txid: TxId, result: object) -> RaftcoordError:
     """Return the error for a proposal without a result from the ledger."""
-    return result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.FATE_UNKNOWN)
+    return (
+        result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.UNCONFIRMED_REASON)
+    )
 
 
 def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
@@ -233,7 +239,7 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
         branches = list(map(fields.BRANCHES.read, names)) if any(names) else repeat(())
     except (TypeError, ValueError, LocalProtocolError):
         return None
-    txids = txids_of(raw)
+    txids = decode_txids(raw)
     if txids is None or longest - shortest > longest * _TIMEOUT_SPREAD_MAX:
         return None
     if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):

@@ -23,7 +23,7 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
-from raftcoord.core.repairs import too_many_damages
+from raftcoord.core.repairs import damage_limit_message
 from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Result
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
@@ -92,14 +92,14 @@ class Delivery:
         self.env = env
         self.bounds: Final = bounds
         self.log = RateLimitedLogger(log, timers.time)
-        self._routes: dict[str, _Route] = {}
+        self._routes: dict[str, _DeliveryQueue] = {}
         sessions.on_connected.append(self._on_connected)
 
     def deliver(self, txid: TxId, verdict: Verdict, branch: str, on_acknowledged: OnAcknowledged | None = None) -> None:
         """Deliver ``verdict`` to ``branch`` until it acknowledges. Has no effect if this is already in progress."""
         route = self._routes.get(branch)
         if route is None:
-            route = self._routes[branch] = _Route(self, branch)
+            route = self._routes[branch] = _DeliveryQueue(self, branch)
         route.add(txid, verdict, on_acknowledged)
 
     def pending(self, branch: str) -> int:
@@ -137,7 +137,7 @@ class Delivery:
             route.connected()
 
 
-class _Route:
+class _DeliveryQueue:
     """The delivery queue of one participant."""
 
     def __init__(self, delivery: Delivery, name: str) -> None:
@@ -276,7 +276,7 @@ class _Route:
         delivery = self._delivery
         unseen = delivery.replica.ledger.damages_unseen
         if unseen >= self._bounds.damages_unseen_max:
-            log.warning("the damage of %s is not recorded: %s", outcome.txid, too_many_damages(unseen))
+            log.warning("the damage of %s is not recorded: %s", outcome.txid, damage_limit_message(unseen))
             return
         command = Heuristic(outcome.txid, self._name, what[: limits.REASON_LENGTH_MAX], delivery.env.wall_ms())
         try:

@@ -30,7 +30,7 @@ from raftcoord.core.releases import raise_version
 from raftcoord.core.tables.audit_log import AuditLog
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.core.tables.members import Members
-from raftcoord.core.tables.version import DIGESTS, NEWEST
+from raftcoord.core.tables.version import DIGESTS_VERSION, NEWEST
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
@@ -50,7 +50,7 @@ from raftcoord.types import NodeName, TxId, TxnStatus, Verdict
 
 log: Final = logging.getLogger("raftcoord.node")
 
-NOT_ATTEMPTED: Final = f"nothing was attempted: {outcome_queries.NOT_THE_LATEST}"
+NOT_ATTEMPTED: Final = f"nothing was attempted: {outcome_queries.READ_BARRIER_FAILED_MESSAGE}"
 
 HandleRequest = Callable[[Any, Caller, OnAnswer], None]
 """Handles one request. A raised exception is sent as the response."""
@@ -150,7 +150,7 @@ class RequestHandlers:
                 return
             who = getattr(request, "who", callers.get_operator_name(caller))
             log.warning("%s, by %s", what, who or "a caller without a proven name")
-            query = repairs.record_act(
+            query = repairs.record_audit_entry(
                 what, who, self._env.wall_ms(), self._env.rng.randbytes(10), getattr(request, "why", "")
             )
             self._run_query(query, lambda _: answer(result))
@@ -215,10 +215,10 @@ class RequestHandlers:
                 in_order,
                 request.timeout_ms,
                 request.wait == fields.COMPLETED,
-                request.digest if request.digest and replica.ledger.version >= DIGESTS else None,
+                request.digest if request.digest and replica.ledger.version >= DIGESTS_VERSION else None,
                 lambda result: answer(outcome_queries.status_of_result(txid, result, replica)),
                 on_txid_used,
-                lambda: answer(InDoubt(txid, outcome_queries.FATE_UNKNOWN)),
+                lambda: answer(InDoubt(txid, outcome_queries.UNCONFIRMED_REASON)),
                 answer,
                 RequestedLocks(request.locks, request.program, request.flow) if request.locks else None,
             )
@@ -371,7 +371,9 @@ class RequestHandlers:
             answer(None)
             return
         who, env = callers.get_operator_name(caller), self._env
-        self._run_query(repairs.require_act(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer)
+        self._run_query(
+            repairs.require_audit_entry(what, who, env.wall_ms(), env.rng.randbytes(10), request.why), answer
+        )
 
     def raise_version(self, request: operations.RaiseVersionRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._replica.is_leader:
@@ -455,7 +457,7 @@ class RequestHandlers:
         def send_list() -> None:
             self.listings.ask(caller, listings.list_finished_span(self._replica.ledger), answer)
 
-        self.after_read_barrier(outcome_queries.NOT_THE_LATEST, send_list, answer)
+        self.after_read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE, send_list, answer)
 
     def show(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         answer(self._build_row(request.txid))

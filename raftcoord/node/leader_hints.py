@@ -12,7 +12,7 @@ import logging
 from typing import Any, Final
 
 from raftcoord._internal.env import Env
-from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader
+from raftcoord.api.leader import LEADER_HINT_KEY, SUBSCRIBE_KEY, Leader, LeaderHint
 from raftcoord.limits import NodeBounds
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import TimerQueue
@@ -62,14 +62,14 @@ class LeaderHints:
         self._every_ms = bounds.load_ms
         self._load = OverloadDetector(bounds.load_quiet)
         self._subscribers: dict[Connection, None] = {}  # a set that keeps its order
-        self._last_hint = Hint(None)
+        self._last_hint = LeaderHint(None)
         self._began = timers.time(), self._busy_s()
         replica.on_leader_change.append(self._broadcast)
         timers.after(self._every_ms, self._measure)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
-        """Register a client after its hello, and return the LEADING value for the reply."""
-        if details.get(FOLLOWS) is True:
+        """Register a client after its hello, and return the LEADER_HINT_KEY value for the reply."""
+        if details.get(SUBSCRIBE_KEY) is True:
             self._subscribers[conn] = None
         return self._build_hint().write()
 
@@ -77,11 +77,11 @@ class LeaderHints:
         """Remove a closed connection."""
         self._subscribers.pop(conn, None)
 
-    def _build_hint(self) -> Hint:
+    def _build_hint(self) -> LeaderHint:
         replica = self._replica
         name = replica.leader
         leader = None if name is None else Leader(name, replica.term)
-        return Hint(leader, replica.is_leader and self._load.is_overloaded)
+        return LeaderHint(leader, replica.is_leader and self._load.is_overloaded)
 
     def _broadcast(self) -> None:
         hint = self._build_hint()
@@ -90,7 +90,7 @@ class LeaderHints:
         self._last_hint = hint
         written = hint.write()
         for conn in self._subscribers:
-            conn.notify(LEADING, written)
+            conn.notify(LEADER_HINT_KEY, written)
 
     def _measure(self) -> None:
         """Measure the load. Also announces a leader whose link came up only after its election."""

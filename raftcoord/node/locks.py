@@ -23,7 +23,7 @@ from raftcoord.api.locks import (
 )
 from raftcoord.core.outcome_queries import Propose, Query, abort_command, check_decidable, read_barrier
 from raftcoord.core.tables.decisions import Result
-from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, Released, Renew, Ticket
+from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, ReleaseResult, Renew, Ticket
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -79,14 +79,14 @@ class LockHandlers:
         command = Acquire(lease, number, program, ttl_ms, names, shared, flow, now_ms, wounds, branches)
         self._queue.take(
             command,
-            timeout_ms + limits.CLIENT_PATIENCE_MS // 2,  # even a non-blocking request needs time to commit
+            timeout_ms + limits.CLIENT_DEADLINE_SLACK_MS // 2,  # even a non-blocking request needs time to commit
             min(timeout_ms, self._bounds.watch_ms_max),
             lambda result: answer(_make_retryable(result)),
             lambda: caller.gone,
         )
 
     def unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
-        def on_released(result: Released) -> None:
+        def on_released(result: ReleaseResult) -> None:
             answer([LockAnswer(each.number, TicketState(each.state), 0, each.why) for each in result.lost])
 
         self._propose(Release(*request), answer, on_released)

@@ -9,8 +9,8 @@ from functools import partial
 from raftcoord import limits
 from raftcoord.api.lookups import (
     ANSWER_MS,
+    PENDING_LOOKUPS_MAX,
     POLL_MS,
-    WAITING_MAX,
     HomeRow,
     HomeRows,
     LookUpRequest,
@@ -41,8 +41,8 @@ class LookUps:
         self._polled_at: dict[str, float] = {}
 
     def look_up(self, request: LookUpRequest, caller: Caller, answer: OnAnswer) -> None:
-        if len(self._open) >= WAITING_MAX:
-            raise Overloaded(f"{WAITING_MAX} look-ups are waiting at this node; try again in a moment")
+        if len(self._open) >= PENDING_LOOKUPS_MAX:
+            raise Overloaded(f"{PENDING_LOOKUPS_MAX} look-ups are waiting at this node; try again in a moment")
         since = self._timers.time() - limits.REPORT_SILENT_MS / 1000
         new = _LookUp(request.text, answer, {name for name, at in self._polled_at.items() if at > since})
         self._open.append(new)

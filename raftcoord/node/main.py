@@ -48,7 +48,7 @@ log: Final = logging.getLogger("raftcoord.node")
 
 USAGE: Final = "usage: python -m raftcoord.node CLUSTER_YAML NAME"
 
-OPEN_TO_ALL: Final = (
+NO_TLS_WARNING: Final = (
     "without TLS every program that can connect is trusted: protect the port with a firewall or a private network"
 )
 
@@ -220,21 +220,21 @@ def _refresh_members(config: Config, name: str) -> None:
 
 def _check_ledger(config: Config, name: str, consensus: Consensus) -> None:
     """Raise ConfigError if the node would serve a second ledger with the certificate of a grown cluster."""
-    record, cluster = known_members.recorded(config), consensus.ledger.cluster
+    record, cluster = known_members.read_record(config), consensus.ledger.cluster
     if record is not None and cluster not in ("", record.cluster):
         raise ConfigError(
             f"the ledger in {config.node(name).data_dir} has the cluster id {cluster}, but {config.path} belongs to "
             f"{record.cluster}. The node was not started. Move that data directory away, and start the node again"
         )
     if consensus.members is None and known_members.members_of(config) == (config.node(name),):
-        raise started.missing_data(config)
+        raise started.missing_data_error(config)
 
 
 def _save_members(config: Config, consensus: Consensus) -> None:
     ledger = consensus.ledger
     if ledger.members is not None and ledger.cluster and known_members.is_grown(config):
         rows = [(str(each.name), *consensus.addresses_of(each)[:2]) for each in ledger.members.members]
-        known_members.remember(config, MemberRecord(ledger.cluster, consensus.position().applied_index, rows))
+        known_members.save_record(config, MemberRecord(ledger.cluster, consensus.position().applied_index, rows))
 
 
 def _stop_early() -> None:
@@ -246,7 +246,9 @@ def warn_of_open_ports(node: NodeConfig) -> None:
     """Log a warning for each port that other machines can reach without TLS."""
     for what, address in (("peer", node.peer), ("client", node.client)):
         if not address.loopback:
-            log.warning("its %s port %s is open to other machines (allow_remote), and %s", what, address, OPEN_TO_ALL)
+            log.warning(
+                "its %s port %s is open to other machines (allow_remote), and %s", what, address, NO_TLS_WARNING
+            )
 
 
 def raise_open_files() -> None:
@@ -280,7 +282,7 @@ async def _serve(
 
     def reload() -> None:  # only runs during an await, after the variables below are assigned
         if trust is not None:
-            _reload(trust, check_proven)
+            _reload(trust, recheck_credentials)
 
     loops.handle_stop_signals(stop_requested.set, reload)
     env = overrides.env or Env.real()
@@ -300,16 +302,16 @@ async def _serve(
     past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
     node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
 
-    def check_proven() -> None:
-        node.check_proven()
-        consensus.check_proven()
+    def recheck_credentials() -> None:
+        node.recheck_credentials()
+        consensus.recheck_credentials()
 
     def check_periodically() -> None:
         assert trust is not None
         if trust.has_new_files():
             reload()
         trust.keyring.warn_daily()
-        check_proven()
+        recheck_credentials()
         loop.call_later(_CREDENTIALS_CHECK_S, check_periodically)
 
     if overrides.observer is not None:
@@ -337,7 +339,7 @@ async def _serve(
     db.close()
 
 
-def _reload(trust: Trust, check_proven: Callable[[], None]) -> None:
+def _reload(trust: Trust, recheck_credentials: Callable[[], None]) -> None:
     """Reload certificates and tokens, and close connections whose credentials were revoked."""
     try:
         trust.reload()
@@ -345,7 +347,7 @@ def _reload(trust: Trust, check_proven: Callable[[], None]) -> None:
         log.error("certificates and tokens stay as they were: %s", error)
         return
     log.info("the certificate of this node and the tokens were read again")
-    check_proven()
+    recheck_credentials()
 
 
 def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPort | None:
@@ -359,7 +361,7 @@ def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPor
     for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):  # set for programs with several workers
         os.environ.pop(name, None)
     try:
-        from raftcoord.node.http.cluster import nodes_of
+        from raftcoord.node.http.cluster import load_cluster_nodes
         from raftcoord.node.http.port import HttpPort
     except ImportError as error:
         raise ConfigError(
@@ -369,7 +371,7 @@ def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPor
     # The client needs its own keyring. It reloads changed files by itself. With a shared keyring, the node would not
     # notice which certificates were revoked.
     keyring = None if trust is None else Keyring(trust.keyring.path)
-    return HttpPort(node.config.listens_at(address), node, nodes_of(config, keyring), trust)
+    return HttpPort(node.config.listens_at(address), node, load_cluster_nodes(config, keyring), trust)
 
 
 def _halt(name: str, error: Exception) -> NoReturn:

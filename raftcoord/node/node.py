@@ -186,11 +186,11 @@ class Node:
             await self.stop()
             raise
 
-    def check_proven(self) -> None:
+    def recheck_credentials(self) -> None:
         """Close the connections whose certificate or token is no longer valid."""
         if self._server is not None and self._trust is not None:
             for conn in tuple(self._server.connections):
-                self._port.check_proven(conn, self._trust)
+                self._port.recheck_credentials(conn, self._trust)
 
     async def stop(self) -> None:
         """Refuse new work, finish undecided transactions, hand over leadership and leave the cluster."""

@@ -11,12 +11,12 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import cause_of, not_now
+from raftcoord._internal.abort_reasons import cause_of, retryable_reason
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
-from raftcoord.api.leader import LEADING
+from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, Operation
-from raftcoord.api.roster import RESOLVES
+from raftcoord.api.roster import RESOLVER_DATABASES_KEY
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.errors import (
     AbortCause,
@@ -25,9 +25,9 @@ from raftcoord.errors import (
     NotTrusted,
     RemoteProtocolError,
     Unavailable,
-    cause_named,
     code_of,
     is_code,
+    parse_abort_cause,
 )
 from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
@@ -109,7 +109,7 @@ def _on_prepare_response(voted: OnVote, error: RpcError | None, result: Any) -> 
             else vote
         )
     elif error.code in _NOT_SENT_CODES:
-        voted(Vote.no(not_now(error.message), cause=AbortCause.UNAVAILABLE))
+        voted(Vote.no(retryable_reason(error.message), cause=AbortCause.UNAVAILABLE))
     else:
         is_lost = error.code == codes.CONNECTION_LOST
         voted(VoteUnknown(error.message, AbortCause.CONNECTION_LOST if is_lost else AbortCause.PARTICIPANT_FAILED))
@@ -136,7 +136,7 @@ def _read_no_vote(reason: str, more: list[Any]) -> Vote | None:
         case []:  # from an earlier release
             return Vote(VoteKind.NO, reason, None, cause_of(reason, "participant"), code_of(reason))
         case [str(cause), code] if code is None or is_code(code):
-            return Vote(VoteKind.NO, reason, None, cause_named(cause), code)
+            return Vote(VoteKind.NO, reason, None, parse_abort_cause(cause), code)
     return None
 
 
@@ -251,7 +251,7 @@ class ClientPort:
             conn.expendable = True
             conn.set_batch_handler(DECIDE.method, self._on_decisions)
             may = Role.OPERATOR if principal is None else principal.role
-            if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVES), list):
+            if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVER_DATABASES_KEY), list):
                 checked = [checked_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
                 self._sessions.add_resources(name for name in checked if name not in self._replica.ledger.participants)
             conn.context = RpcCaller(conn, self._handlers.methods(may), principal, claimed_name=details.get("name"))
@@ -272,7 +272,7 @@ class ClientPort:
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
-            LEADING: self._leader_hints.connected(conn, details),
+            LEADER_HINT_KEY: self._leader_hints.connected(conn, details),
             **({} if other else self._rosters.connected(conn, details)),
         }
 
@@ -281,7 +281,7 @@ class ClientPort:
         self._leaving = True
         self._fair_queue.refuse_waiting()
 
-    def check_proven(self, conn: Connection, trust: Trust) -> None:
+    def recheck_credentials(self, conn: Connection, trust: Trust) -> None:
         """Close the connection if the caller's certificate or token has expired or was revoked."""
         if isinstance(conn.context, RpcCaller):
             try:

@@ -8,25 +8,27 @@ from typing import Final
 
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
-from raftcoord.storage.directory import NETWORK, kind_of
+from raftcoord.storage.directory import NETWORK_FILE_SYSTEMS, kind_of
 
-LISTEN: Final = "'listen: 0.0.0.0'"
+LISTEN_SETTING: Final = "'listen: 0.0.0.0'"
 
 
 def check_machine(config: Config, node: NodeConfig) -> None:
     """Raise ConfigError if ``node`` cannot run on this machine as configured."""
     kind = kind_of(node.data_dir)
-    if kind in NETWORK and not config.allow_network_disk:
+    if kind in NETWORK_FILE_SYSTEMS and not config.allow_network_disk:
         raise ConfigError(
             f"{node.data_dir} is on a network file system ({kind}). Another machine could write to it at the same time "
             "and destroy the data, so the node was not started. Move data_dir to a local disk. If no other machine can "
             "run this node, accept it with 'allow_network_disk: true' at the top level of cluster.yaml"
         )
-    if (what := why_local_only(node)) and any(_is_remote(other.peer) for other in config.nodes if other is not node):
-        raise ConfigError(f"{what}. The node was not started. Add {LISTEN} to node {node.name} in cluster.yaml")
+    if (what := explain_local_only(node)) and any(
+        _is_remote(other.peer) for other in config.nodes if other is not node
+    ):
+        raise ConfigError(f"{what}. The node was not started. Add {LISTEN_SETTING} to node {node.name} in cluster.yaml")
 
 
-def why_local_only(node: NodeConfig) -> str:
+def explain_local_only(node: NodeConfig) -> str:
     """Return why other machines cannot connect to ``node`` although its addresses are host names; "" if they can.
 
     Debian and Ubuntu map the machine's own name to 127.0.1.1 in /etc/hosts.

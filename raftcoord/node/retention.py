@@ -21,7 +21,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftcoord._internal.env import Env
-from raftcoord.core.releases import read_by_all
+from raftcoord.core.releases import highest_common_version
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -70,7 +70,7 @@ class ClusterIdProposer:
         if self._replica.ledger.cluster or not self._replica.is_leader or self._proposing:
             return
         cluster = f"{self._env.rng.getrandbits(64):016x}"
-        newest = read_by_all(self._replica.releases().values())
+        newest = highest_common_version(self._replica.releases().values())
         if newest > self._replica.ledger.version:
             # This is in the same log entry as the id, so a cluster that has an id also has its version.
             _propose(self._replica, self._timers, RaiseVersion(newest), lambda ok: None)

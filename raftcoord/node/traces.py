@@ -20,7 +20,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.tracing import BY, NO_VOTE, Leadership, StepKind, TraceStep
+from raftcoord.api.tracing import CALLER_SEPARATOR, NO_VOTE, Leadership, StepKind, TraceStep
 from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import TimerQueue
@@ -68,7 +68,10 @@ class _Submitted(NamedTuple):
 
 
 _STEP_FORMATS: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
-    _Submitted: (StepKind.SUBMITTED, lambda event: f"{', '.join(event.branches)}{BY if event.by else ''}{event.by}"),
+    _Submitted: (
+        StepKind.SUBMITTED,
+        lambda event: f"{', '.join(event.branches)}{CALLER_SEPARATOR if event.by else ''}{event.by}",
+    ),
     events.Asking: (StepKind.ASKED, lambda event: ""),
     events.Voted: (StepKind.VOTED, _format_vote),
     events.Decided: (StepKind.DECIDED, lambda event: event.state.name),

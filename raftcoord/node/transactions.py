@@ -19,11 +19,11 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import deadlock, lock_not_free, not_connected
+from raftcoord._internal.abort_reasons import deadlock, lock_timeout_reason, not_connected_reason
 from raftcoord._internal.env import Env
 from raftcoord.api.locks import LockAnswer
-from raftcoord.api.payloads import checked_result, payload_of_step, payload_with_token
-from raftcoord.api.times import Durations
+from raftcoord.api.payloads import build_step_payload, payload_with_token, validate_result
+from raftcoord.api.times import DurationHistogram
 from raftcoord.core.outcome_queries import cause_and_code
 from raftcoord.core.protocols.results import NoSuchResult
 from raftcoord.core.protocols.saga import Saga
@@ -127,7 +127,7 @@ def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) 
     if not needs_result or vote.result is None:
         return vote
     try:
-        return vote._replace(result=checked_result(vote.result, branch))
+        return vote._replace(result=validate_result(vote.result, branch))
     except LocalProtocolError as error:
         return VoteUnknown(str(error), AbortCause.PARTICIPANT_FAILED)
 
@@ -164,7 +164,7 @@ class Transactions:
         self.env = env
         self.on_halt = on_halt
         self._running_max: Final = bounds.transactions_running_max
-        self.durations = Durations()
+        self.durations = DurationHistogram()
         """The times from the submit until the outcome was recorded."""
         self.running: dict[TxId, RunningTransaction] = {}
         self._called: dict[TxId, float] = {}
@@ -264,7 +264,7 @@ class RunningTransaction:
 
         def connected(session: ParticipantSession | None) -> None:
             if session is None:
-                self.feed(NotBegun(not_connected(absent), absent, AbortCause.NOT_CONNECTED))
+                self.feed(NotBegun(not_connected_reason(absent), absent, AbortCause.NOT_CONNECTED))
             else:
                 self.await_locks(locks)
 
@@ -302,7 +302,7 @@ class RunningTransaction:
                 self._request = self._request._replace(payloads=payloads)
                 self.start(frozenset(branch for branch in self._request.payloads if owner.sessions.pick(branch)))
             case LockAnswer(_, TicketState.WAITING, _, why):
-                self.feed(NotBegun(lock_not_free(called, why), "", AbortCause.LOCKED))
+                self.feed(NotBegun(lock_timeout_reason(called, why), "", AbortCause.LOCKED))
             case LockAnswer(_, TicketState.DEADLOCK, _, why):
                 self.feed(NotBegun(deadlock(called, why), "", AbortCause.DEADLOCK))
             case LockAnswer(_, _, _, why):
@@ -394,7 +394,7 @@ class RunningTransaction:
 
     def _send_prepare(self, branch: str, session: ParticipantSession | None) -> None:
         if session is None:
-            self._feed_later(BranchVoted(branch, Vote.no(not_connected(branch), cause=AbortCause.NOT_CONNECTED)))
+            self._feed_later(BranchVoted(branch, Vote.no(not_connected_reason(branch), cause=AbortCause.NOT_CONNECTED)))
             return
         owner, request = self._owner, self._request
         left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
@@ -413,7 +413,7 @@ class RunningTransaction:
         """
         if self._owner.replica.ledger.decision(self._request.txid) is not None:
             raise NoSuchResult("the saga was decided before this step")
-        return payload_of_step(step, self._request.payloads[step], self._results)
+        return build_step_payload(step, self._request.payloads[step], self._results)
 
     def _on_vote(self, branch: str, vote: Vote | VoteUnknown) -> None:
         vote = sanitize_vote(branch, vote, needs_result=self._request.in_order)

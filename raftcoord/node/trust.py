@@ -15,8 +15,8 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.issued import Tokens
-from raftcoord.tls.keyring import Keyring, credentials_of, stamp
-from raftcoord.tls.principals import Principal, Proof, Role
+from raftcoord.tls.keyring import Keyring, credentials_of, file_stamp
+from raftcoord.tls.principals import Principal, Role, VerifiedIdentity
 
 
 class Trust:
@@ -44,7 +44,7 @@ class Trust:
         found: list[object] = []
         for path in (self.keyring.path, self._directory / issued.REVOKED, self._directory / issued.TOKENS):
             with suppress(ConfigError):
-                found.append(stamp(path))
+                found.append(file_stamp(path))
         return found
 
     def revoke(self, lines: Iterable[str]) -> None:
@@ -62,7 +62,7 @@ class Trust:
         self.keyring.reload()
         self._tokens = tokens
 
-    def check(self, proof: Proof | None, token: str) -> None:
+    def check(self, proof: VerifiedIdentity | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.
 
         ``token`` is the digest of the caller's token, and is used only if there is no certificate ``proof``.

@@ -111,7 +111,7 @@ class OutcomeWatchers:
             else:
                 follow()
 
-        self._run_query(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), on_confirmed)
+        self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
     def _follow(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
@@ -190,7 +190,7 @@ class OutcomeWatchers:
             else:
                 self._read(caller, self._made_since(after, names), answer)
 
-        self._run_query(outcome_queries.read_barrier(outcome_queries.NOT_THE_LATEST), on_confirmed)
+        self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
     def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
         """Read the first page immediately, and queue the listing in the rare case that it has more."""

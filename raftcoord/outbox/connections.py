@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.failures import _codes
-from raftcoord.databases.programs import NO_TABLE, ConnectionLost, Result, SqlError, SqlProgram, run
+from raftcoord.databases.failures import _candidate_error_codes
+from raftcoord.databases.programs import NO_TABLE_CODES, ConnectionLost, Result, SqlError, SqlProgram, run
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.errors import LocalProtocolError
@@ -100,7 +100,7 @@ class _RowInserter:
         self._known: dict[str, str] = {}
         if session is not None:
             with suppress(TypeError):  # the connection does not support weak references
-                self._known = _schemas.setdefault(session.lasting, {})
+                self._known = _schemas.setdefault(session.physical_connection, {})
         self._schema = self._known.get(row.table, self._dialect.home)
 
     def find(self) -> SqlProgram[None]:
@@ -122,10 +122,13 @@ class _RowInserter:
         try:
             yield self._row.statements(self._database, self._dialect, f"{self._schema}{self._row.table}")
         except Exception as error:
-            codes = {*_codes(error), *_codes(error.__cause__ or error)}  # a framework wraps the driver's error
+            codes = {
+                *_candidate_error_codes(error),
+                *_candidate_error_codes(error.__cause__ or error),
+            }  # a framework wraps the driver's error
             if self._row.may_exist and codes & self._database.statements.steps.taken:
                 return  # MariaDB and MySQL continue the transaction after this error
-            if codes & NO_TABLE:
+            if codes & NO_TABLE_CODES:
                 self._known.clear()
                 error.add_note("If the outbox tables are missing, create them with `raftcoord outbox init RESOURCE`")
             raise
@@ -205,7 +208,7 @@ def _wrap_connection(connection: Any) -> BaseSession | None:
     if isinstance(getattr(connection, "recorder", None), Recorder):
         return None
     try:
-        return drivers.session_of_either_kind(connection, NO_BRANCH)
+        return drivers.sync_or_async_session(connection, NO_BRANCH)
     except LocalProtocolError:
         if not type(connection).__module__.startswith(("sqlalchemy.", "django.")):
             raise

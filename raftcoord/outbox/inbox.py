@@ -55,8 +55,8 @@ def ensure_inbox(session: DriverSession) -> None:
     database = session.database
     name, key = (database.statements.outbox.name.format(size) for size in (63, KEY_LENGTH_MAX))
     columns = f"consumer {name} NOT NULL, id {key} NOT NULL, at_ms BIGINT NOT NULL, PRIMARY KEY (consumer, id)"
-    prefix, suffix = session.run(session.dialect.make_home()), database.statements.table
-    if not schema.columns_of(session, prefix, TABLE):
+    prefix, suffix = session.run(session.dialect.ensure_schema()), database.statements.table
+    if not schema.read_columns(session, prefix, TABLE):
         schema.create(session, prefix, [f"CREATE TABLE IF NOT EXISTS {prefix}{TABLE} ({columns}){suffix}"])
 
 

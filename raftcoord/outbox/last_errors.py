@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.sanitize import error_for_observers, sanitize
 from raftcoord.databases import schema
-from raftcoord.databases.programs import NO_TABLE, SqlError, text_of
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, text_of
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.outbox.messages import TABLE, error_table_statement, literal, table_in
+from raftcoord.outbox.messages import TABLE, error_table_statement, find_outbox_table, literal
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -27,9 +27,11 @@ class LastError(NamedTuple):
 def read(session: DriverSession) -> dict[str, LastError]:
     """Return each topic's last error, or {} if the table is missing or the user lacks the privilege to read it."""
     try:
-        rows = execute(session, f"SELECT topic, reason, at_ms FROM {table_in(session)}_errors", reads=True).rows
+        rows = execute(
+            session, f"SELECT topic, reason, at_ms FROM {find_outbox_table(session)}_errors", reads=True
+        ).rows
     except SqlError as error:
-        if error.code in NO_TABLE or error.code in session.database.statements.steps.denied:
+        if error.code in NO_TABLE_CODES or error.code in session.database.statements.steps.denied:
             return {}
         raise
     return {text_of(topic): LastError(error_for_observers(text_of(text)), int(at_ms)) for topic, text, at_ms in rows}
@@ -37,11 +39,11 @@ def read(session: DriverSession) -> dict[str, LastError]:
 
 def ensure_table(session: DriverSession) -> None:
     """Create the error table if it is missing. The CREATE privilege is needed only in that case."""
-    outbox = table_in(session)
+    outbox = find_outbox_table(session)
     try:
         execute(session, f"SELECT 1 FROM {outbox}_errors WHERE 1 = 0", reads=True)
     except SqlError as error:
-        if error.code not in NO_TABLE:
+        if error.code not in NO_TABLE_CODES:
             raise
         schema.create(session, outbox.removesuffix(TABLE), [error_table_statement(session.database, outbox)])
 
@@ -91,7 +93,7 @@ class ErrorWriter:
 
     def _write(self, session: DriverSession, text: str) -> bool:
         """Insert, update or delete the row, and return whether anything was written."""
-        table, where = f"{table_in(session)}_errors", f"WHERE topic = '{self._topic}'"
+        table, where = f"{find_outbox_table(session)}_errors", f"WHERE topic = '{self._topic}'"
         exists = bool(execute(session, f"SELECT 1 FROM {table} {where}", reads=True).rows)
         reason, now_ms = literal(session.database, error_for_observers(text)), time.time_ns() // 1_000_000
         if text and exists:

@@ -21,7 +21,7 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.programs import NO_TABLE, SqlError, SqlProgram, Statement, text_of
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, SqlProgram, Statement, text_of
 from raftcoord.databases.schema import create
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
@@ -130,7 +130,7 @@ def ensure_tables(session: DriverSession) -> None:
     try:
         execute(session, f"SELECT number FROM {session.dialect.home}{TABLE} LIMIT 1", reads=True)
     except SqlError:
-        prefix = session.run(session.dialect.make_home())
+        prefix = session.run(session.dialect.ensure_schema())
         create(session, prefix, table_statements(session.database, prefix))
 
 
@@ -169,7 +169,7 @@ def schemas_with_outbox(database: Database) -> SqlProgram[list[str]]:
     return database.dialect.places(TABLE, found_by_name=True)
 
 
-def table_in(session: DriverSession) -> str:
+def find_outbox_table(session: DriverSession) -> str:
     """Return the schema-qualified name of the message table."""
     return f"{(session.run(schemas_with_outbox(session.database)) or [session.dialect.home])[0]}{TABLE}"
 
@@ -182,9 +182,9 @@ class WaitingMessages(NamedTuple):
     oldest_s: int
 
 
-def waiting_in(session: DriverSession) -> list[WaitingMessages]:
+def read_backlog(session: DriverSession) -> list[WaitingMessages]:
     """Return the backlog of each topic in the database."""
-    sql = f"SELECT topic, count(*), min(at_ms) FROM {table_in(session)} GROUP BY topic ORDER BY topic"
+    sql = f"SELECT topic, count(*), min(at_ms) FROM {find_outbox_table(session)} GROUP BY topic ORDER BY topic"
     now_ms = time.time_ns() // 1_000_000
     rows = execute(session, sql, reads=True).rows
     return [
@@ -196,9 +196,9 @@ def all_messages(session: DriverSession) -> list[OutboxMessage]:
     """Return all unsent messages, or [] if the database has no outbox. This is meant for tests."""
     columns = f"number, id, topic, message_key, {session.database.statements.outbox.body}, at_ms"
     try:
-        rows = execute(session, f"SELECT {columns} FROM {table_in(session)} ORDER BY number", reads=True).rows
+        rows = execute(session, f"SELECT {columns} FROM {find_outbox_table(session)} ORDER BY number", reads=True).rows
     except SqlError as error:
-        if error.code not in NO_TABLE:
+        if error.code not in NO_TABLE_CODES:
             raise
         return []
     return [OutboxMessage._make((int(number), *map(text_of, texts), int(at_ms))) for number, *texts, at_ms in rows]
@@ -217,7 +217,7 @@ def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
 
     Each query reads one row through the index, however many messages wait.
     """
-    table, topic = table_in(session), ""
+    table, topic = find_outbox_table(session), ""
     for _ in range(TOPICS_MAX):
         after = f"topic > {literal(session.database, topic)}"
         sql = f"SELECT topic, id, at_ms FROM {table} WHERE {after} ORDER BY topic, number LIMIT 1"
@@ -235,7 +235,7 @@ def count_up_to(session: DriverSession, topic: str, most: int) -> int:
     the next ``most`` rows of the index, and counts those of the topic.
     """
     name = literal(session.database, topic)
-    rows = f"SELECT topic FROM {table_in(session)} WHERE topic >= {name} ORDER BY topic, number LIMIT {most}"
+    rows = f"SELECT topic FROM {find_outbox_table(session)} WHERE topic >= {name} ORDER BY topic, number LIMIT {most}"
     return int(
         execute(session, f"SELECT count(*) FROM ({rows}) AS counted WHERE topic = {name}", reads=True).rows[0][0]
     )
@@ -247,7 +247,7 @@ def prune_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) 
     The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
     topic would wait.
     """
-    table = f"{table_in(session)}_keys"
+    table = f"{find_outbox_table(session)}_keys"
     old = f"topic = '{topic}' AND at_ms < {time.time_ns() // 1_000_000 - bounds.key_kept_ms}"
     select = f"SELECT message_key FROM {table} WHERE {old}"
     found = _select_keys(session, f"{select} LIMIT {bounds.page_rows}")

@@ -11,12 +11,12 @@ from typing import Final
 
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.programs import NO_TABLE, SqlError
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import WaitingMessages, ensure_tables, validate_topic, waiting_in
+from raftcoord.outbox.messages import WaitingMessages, ensure_tables, read_backlog, validate_topic
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
 from raftcoord.processes import daemon
 
@@ -42,15 +42,15 @@ def serve(
     ``targets`` holds the URLs and ``headers`` the webhook headers, both keyed by topic. Each topic has its own relay,
     so that a target that is down does not delay other topics.
     """
-    stop = daemon.begin()
-    with relaying(config, resource, targets, secret, stop, timeout, headers):
+    stop = daemon.set_up_process()
+    with run_relays(config, resource, targets, secret, stop, timeout, headers):
         on_ready(f"raftcoord outbox {resource} ready: {', '.join(targets)}")
         stop.wait()
         log.info("stopping")
 
 
 @contextmanager
-def relaying(
+def run_relays(
     config: Config,
     resource: str,
     targets: Mapping[str, str],
@@ -66,7 +66,7 @@ def relaying(
         end_s = END_S if isinstance(adapter, Webhook) else _BROKER_SHUTDOWN_TIMEOUT_S
         relays.append(OutboxRelay(url, validate_topic(topic), adapter, unserved=unserved, end_s=end_s))
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted
-    with daemon.in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
+    with daemon.run_in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
         yield
 
 
@@ -81,13 +81,13 @@ def make_tables(config: Config, resource: str) -> None:
         session.close()
 
 
-def waiting(config: Config, resource: str) -> list[WaitingMessages]:
+def list_backlog(config: Config, resource: str) -> list[WaitingMessages]:
     """Return the number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
     session = drivers.connect(_resource_url(config, resource))
     try:
-        return waiting_in(session)
+        return read_backlog(session)
     except SqlError as error:
-        advice = f": create it with `raftcoord outbox init {resource}`" if error.code in NO_TABLE else ""
+        advice = f": create it with `raftcoord outbox init {resource}`" if error.code in NO_TABLE_CODES else ""
         raise ConfigError(f"the outbox of {resource} cannot be read ({error}){advice}") from None
     finally:
         session.close()

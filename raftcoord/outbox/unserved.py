@@ -9,7 +9,7 @@ from collections.abc import Collection
 from typing import Final
 
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.api.times import span_text
+from raftcoord.api.times import format_duration
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import count_up_to, first_messages
@@ -60,6 +60,6 @@ class UnservedTopics:
                     "its target may be down",
                     first.topic,
                     f"{count} or more" if count == _BACKLOG_COUNT_MAX else str(count),
-                    span_text(time.time_ns() // 1_000_000 - first.at_ms),
+                    format_duration(time.time_ns() // 1_000_000 - first.at_ms),
                     first.topic,
                 )

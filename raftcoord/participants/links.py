@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord.api.payloads import checked_result
+from raftcoord.api.payloads import validate_result
 from raftcoord.api.roster import ROSTER, NodeAddress
 from raftcoord.config import Address
 from raftcoord.core.tables.version import CAUSES, NEWEST
@@ -27,7 +27,7 @@ from raftcoord.participants.interface import (
 )
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
-from raftcoord.tls.session import MakeSession
+from raftcoord.tls.session import TlsSessionFactory
 from raftcoord.types import TxId, Vote, VoteKind
 
 if TYPE_CHECKING:
@@ -83,7 +83,7 @@ class IncomingRequest:
         """
         if isinstance(reply, Vote) and reply.result is not None:
             try:
-                reply = reply._replace(result=checked_result(reply.result, "prepare"))
+                reply = reply._replace(result=validate_result(reply.result, "prepare"))
             except LocalProtocolError as error:
                 reply = error
         if isinstance(reply, Vote) and reply.reason:
@@ -128,7 +128,7 @@ class WorkerLink:
         details: Callable[[], Mapping[str, str]],
         env: Env,
         worker: Worker,
-        tls: MakeSession | None,
+        tls: TlsSessionFactory | None,
     ) -> None:
         self.address = address = Address(endpoint.host, endpoint.port)
         self.endpoint = endpoint

@@ -23,7 +23,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import run_to_end
 from raftcoord.api.object_snapshots import DoesNotFit
-from raftcoord.api.payloads import checked_result
+from raftcoord.api.payloads import validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState, Rule
 from raftcoord.databases.session import DriverSession
@@ -378,7 +378,7 @@ class ManagedParticipant(SeveralClusters):
                 "VoteNo to vote no"
             )
         try:
-            result = checked_result(returned, self._name)
+            result = validate_result(returned, self._name)
             return stored.with_result([returned], [result]) if in_list else stored.with_result(returned, result)
         except LocalProtocolError as error:
             raise ParticipantFailed(
@@ -411,7 +411,7 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
         return votes.already_finished_vote(state, request.txid)
     stored = StoredBranch.parse(text)
     if not stored.has_payload(request.payload):
-        return Vote.no(table.other_payload(request.txid))
+        return Vote.no(table.payload_mismatch_reason(request.txid))
     return Vote.yes(stored.plain_result())
 
 
@@ -419,9 +419,9 @@ def outcome_rule(request: Commit | Abort, state: BranchState) -> Rule:
     """Return the rule for an outcome. Raises NotPrepared or AlreadyCommitted if it contradicts ``state``."""
     rule = TABLE[state, Ask.COMMIT if isinstance(request, Commit) else Ask.ABORT]
     if rule.action is Action.NOT_PREPARED:
-        raise NotPrepared(table.not_prepared(state, request.txid))
+        raise NotPrepared(table.not_prepared_message(state, request.txid))
     if rule.action is Action.ALREADY_COMMITTED:
-        raise AlreadyCommitted(table.already_committed(request.txid))
+        raise AlreadyCommitted(table.already_committed_message(request.txid))
     return rule
 
 

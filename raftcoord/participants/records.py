@@ -102,7 +102,7 @@ class ThreadSessions:
         self._open: list[DriverSession] = []
         self.trouble = ""
         """Why the last attempt to connect failed, or ""."""
-        database = registry.of_url(url)
+        database = registry.database_for_url(url)
         file = database.place.file(url) if database else None
         self._sqlite_lock: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:

@@ -319,7 +319,7 @@ def serve_http(
         ServiceFailed: The service returned an invalid response.
     """
     from raftcoord.participants.http.participant import HttpParticipant
-    from raftcoord.rpc.http_service import trusted
+    from raftcoord.rpc.http_service import make_trusted_service
 
     first, *others = load_clusters(config)
     if others:
@@ -328,7 +328,7 @@ def serve_http(
             f"URLs, such as {url}/{first.cluster} and {url}/{others[0].cluster}, and store each cluster's branches "
             "separately"
         )
-    service = trusted(url, secret, allow_remote=first.allow_remote)
+    service = make_trusted_service(url, secret, allow_remote=first.allow_remote)
     _prepare_process(name)
     participant = HttpParticipant(service)
     try:

@@ -344,13 +344,13 @@ class SqliteParticipant(SeveralClusters):
         digest = hashlib.blake2b(msgpack.packb(parsed), digest_size=16).digest()
         if action is Action.VOTE_AGAIN:
             same = self._prepared[txid].digest == digest
-            self._reply(request, Vote.yes() if same else Vote.no(table.other_payload(txid)))
+            self._reply(request, Vote.yes() if same else Vote.no(table.payload_mismatch_reason(txid)))
         elif txid in self._waiting:
             waiting = self._waiting[txid]
             if waiting.digest == digest:
                 waiting.requests.append(request)
             else:
-                self._reply(request, Vote.no(table.other_payload(txid)))
+                self._reply(request, Vote.no(table.payload_mismatch_reason(txid)))
         elif request.deadline_ms <= now_ms:
             self._reply(request, votes.late_vote("nothing was done"))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):
@@ -397,10 +397,10 @@ class SqliteParticipant(SeveralClusters):
             case Action.UNDO | Action.TOMBSTONE:
                 self._end(txid, Verdict.ABORT, now_ms)
             case Action.NOT_PREPARED:
-                self._reply(request, NotPrepared(table.not_prepared(state, txid)))
+                self._reply(request, NotPrepared(table.not_prepared_message(state, txid)))
                 return
             case Action.ALREADY_COMMITTED:
-                self._reply(request, AlreadyCommitted(table.already_committed(txid)))
+                self._reply(request, AlreadyCommitted(table.already_committed_message(txid)))
                 return
         self._reply(request, None)
 

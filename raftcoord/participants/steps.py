@@ -22,7 +22,7 @@ from types import MappingProxyType
 from typing import Any, ClassVar, Final, Self, TypeVar
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import LATE
+from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON
 from raftcoord._internal.env import wall_ms
 from raftcoord._internal.user_code import run_to_end
 from raftcoord.core.participant import BranchState
@@ -154,7 +154,7 @@ class RemoteStep(_Step):
         if state is not BranchState.PREPARED:
             return votes.already_finished_vote(state, txid)
         if request.deadline_ms <= wall_ms():
-            raise ParticipantFailed(f"{LATE}, because the database was slow to record the step")
+            raise ParticipantFailed(f"{LATE_PREPARE_REASON}, because the database was slow to record the step")
         return self._do_and_record(request, key, StoredBranch.parse(text)._replace(result="", typed_result=""))
 
     def _do_and_record(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
@@ -226,7 +226,11 @@ class RemoteStep(_Step):
             is_begun = self._find_branch(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
             return error
-        return ParticipantFailed(f"{LATE}, but the step was started earlier") if is_begun else votes.late_vote()
+        return (
+            ParticipantFailed(f"{LATE_PREPARE_REASON}, but the step was started earlier")
+            if is_begun
+            else votes.late_vote()
+        )
 
     def _provider_txid(self, txid: TxId) -> TxId:
         """Return the txid that the service gets as the idempotency key."""

@@ -19,8 +19,8 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
-from raftcoord.api.object_snapshots import EXACT_LEAVES, Restorer, Snapshots
-from raftcoord.api.payloads import digest_of
+from raftcoord.api.object_snapshots import EXACT_LEAVES, Restorer, SnapshotEncoder
+from raftcoord.api.payloads import compute_digest
 from raftcoord.types import Payload
 
 _SEPARATOR: Final = ":"
@@ -51,16 +51,16 @@ class StoredBranch(NamedTuple):
 
     def with_typed_payload(self, payload: object) -> Self:
         """Return a copy that includes a snapshot of the typed ``payload``."""
-        return self._replace(typed_payload=_encode(Snapshots(is_payload=True).of(payload)))
+        return self._replace(typed_payload=_encode(SnapshotEncoder(is_payload=True).of(payload)))
 
     def with_result(self, returned: object, result: Payload) -> Self:
         """Return a copy with the ``returned`` value and its plain form ``result``. Raises LocalProtocolError."""
-        typed = "" if _is_plain(returned) else _encode(Snapshots(is_payload=False).of(returned))
+        typed = "" if _is_plain(returned) else _encode(SnapshotEncoder(is_payload=False).of(returned))
         return self._replace(result=_encode(result), typed_result=typed)
 
     def has_payload(self, payload: Payload) -> bool:
         """Return whether ``payload`` equals the payload that the client sent, ignoring key order."""
-        return digest_of(self.sent_payload()) == digest_of(payload)
+        return compute_digest(self.sent_payload()) == compute_digest(payload)
 
     def sent_payload(self) -> Payload:
         """Return a new copy of the payload as the client sent it."""

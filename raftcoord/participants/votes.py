@@ -8,7 +8,7 @@ from __future__ import annotations
 import logging
 from typing import Final
 
-from raftcoord._internal.abort_reasons import LATE, not_now
+from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.errors import AbortCause, with_code
@@ -47,12 +47,12 @@ def refusal_vote(refusal: VoteNo, participant: str) -> Vote:
 
 def late_vote(detail: str = "") -> Vote:
     """Return the no vote for a prepare whose deadline has passed."""
-    return Vote.no(f"{LATE}; {detail}" if detail else LATE, cause=AbortCause.NO_ANSWER)
+    return Vote.no(f"{LATE_PREPARE_REASON}; {detail}" if detail else LATE_PREPARE_REASON, cause=AbortCause.NO_ANSWER)
 
 
 def busy_vote(why: str) -> Vote:
     """Return a retryable no vote for a request that had no effect."""
-    return Vote.no(not_now(why), cause=AbortCause.UNAVAILABLE)
+    return Vote.no(retryable_reason(why), cause=AbortCause.UNAVAILABLE)
 
 
 def already_finished_vote(state: BranchState, txid: TxId) -> Vote:

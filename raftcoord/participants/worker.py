@@ -360,7 +360,7 @@ class Worker:
         if not self._members_due:
             return
         self._members_due = False
-        wanted = self._members.besides(link.endpoint for link in self._configured)
+        wanted = self._members.list_unconfigured(link.endpoint for link in self._configured)
         for endpoint in [each for each in self._learned if each not in wanted]:
             await self._learned[endpoint].stop()
             self._links.remove(self._learned.pop(endpoint))

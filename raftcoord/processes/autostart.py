@@ -81,7 +81,7 @@ def _unusable_directory_error(directory: Path, why: str) -> ConfigError:
     )
 
 
-def not_stored(config: Config, urls: Mapping[str, str]) -> dict[str, str]:
+def find_unsaved_urls(config: Config, urls: Mapping[str, str]) -> dict[str, str]:
     """Return the entries of ``urls`` that are missing from cluster.yaml or differ from it."""
     known = {str(each.name): each for each in config.resources}
     return {name: url for name, url in urls.items() if not _has_url(known.get(name), url)}
@@ -172,10 +172,10 @@ def _write_config(
         write_local_config(directory, 1, name or "local")
     config = Config.load(path)
     known = {str(each.name): each for each in config.resources}
-    urls = {name: ResourceConfig.of_program(name, url).url() for name, url in resources.items()}
+    urls = {name: ResourceConfig.from_url(name, url).url() for name, url in resources.items()}
     for name, url in urls.items():
         _check_options(ResourceConfig(Branch(name), strict_yaml.escape(url), directory=directory))
-    changed = {name: strict_yaml.escape(url) for name, url in not_stored(config, urls).items()}
+    changed = {name: strict_yaml.escape(url) for name, url in find_unsaved_urls(config, urls).items()}
     for name in sorted(changed.keys() & known.keys()):
         _check_same_database(known[name], ResourceConfig(Branch(name), changed[name]), path)
         if not works(ResourceConfig(Branch(name), changed[name], directory=directory)):
@@ -234,7 +234,7 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
 
 def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
     url = resource.url(environ)
-    kind = registry.of_url(url)
+    kind = registry.database_for_url(url)
     assert kind is not None
     return kind.place.locations(url)
 

@@ -14,13 +14,13 @@ from raftcoord._internal import permissions
 from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.storage.files import founded_in
-from raftcoord.storage.known_members import is_grown, joined_name, leftovers, members_of, recorded
+from raftcoord.storage.files import find_founded_cluster
+from raftcoord.storage.known_members import find_leftovers, is_grown, joined_name, members_of, read_record
 from raftcoord.storage.started import leftovers_error
 from raftcoord.tls import issued
-from raftcoord.tls.issued import DAYS, LONGEST_DAYS
+from raftcoord.tls.issued import DEFAULT_VALIDITY_DAYS, MAX_VALIDITY_DAYS
 from raftcoord.tls.keyring import NEW_AUTHORITY
-from raftcoord.tls.principals import Principal, Role, this_user
+from raftcoord.tls.principals import Principal, Role, current_user_name
 
 if TYPE_CHECKING:
     from raftcoord.tls.authority import Authority
@@ -70,13 +70,17 @@ def replace_lost_authority(config: Config) -> list[Path]:
         raise ConfigError(f"the authority must not be in a node's directory. Nothing was changed; {NEW_AUTHORITY}")
     authority = authority_class.init(_directory(config), config.cluster)
     return [
-        *authority.renew(LONGEST_DAYS, only_due=False),
-        *prepare(config, days=LONGEST_DAYS, nodes=members_of(config)),
+        *authority.renew(MAX_VALIDITY_DAYS, only_due=False),
+        *prepare(config, days=MAX_VALIDITY_DAYS, nodes=members_of(config)),
     ]
 
 
 def prepare(
-    config: Config, participants: Iterable[str] = (), *, days: int = DAYS, nodes: Iterable[NodeConfig] | None = None
+    config: Config,
+    participants: Iterable[str] = (),
+    *,
+    days: int = DEFAULT_VALIDITY_DAYS,
+    nodes: Iterable[NodeConfig] | None = None,
 ) -> list[Path]:
     """Issue certificates for the nodes, resolvers, ``participants``, and this user as operator. Returns the new files.
 
@@ -87,7 +91,7 @@ def prepare(
         *(Principal(Role.NODE, node.name) for node in nodes or config.nodes),
         *(Principal(Role.RESOLVER, resource.name) for resource in config.resources),
         *(Principal(Role.PARTICIPANT, name) for name in participants),
-        Principal(Role.OPERATOR, this_user()),
+        Principal(Role.OPERATOR, current_user_name()),
     ]
     return [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted if authority.is_due(each)]
 
@@ -97,15 +101,15 @@ def prepare_resolvers(config: Config) -> None:
     if config.tls is not None and (config.tls / issued.AUTHORITY).exists():
         for resource in config.resources:
             if not any(config.tls.glob(f"{Role.RESOLVER.value}.{resource.name}.*")):
-                authority_of(config).issue(Principal(Role.RESOLVER, resource.name), days=LONGEST_DAYS)
+                authority_of(config).issue(Principal(Role.RESOLVER, resource.name), days=MAX_VALIDITY_DAYS)
 
 
 def check_own_authority(config: Config) -> None:
     """Before enabling TLS, raise ConfigError if the directory contains another cluster's certificates."""
     assert config.path is not None
-    if config.tls is None and (found := leftovers(config.path)):
-        record = recorded(config)  # a restore writes it
-        if record is None or record.cluster != founded_in(node.data_dir for node in config.nodes)[0]:
+    if config.tls is None and (found := find_leftovers(config.path)):
+        record = read_record(config)  # a restore writes it
+        if record is None or record.cluster != find_founded_cluster(node.data_dir for node in config.nodes)[0]:
             raise leftovers_error(found)
 
 
@@ -118,7 +122,7 @@ def hosts_of(config: Config, principal: Principal) -> list[str]:
     return list(dict.fromkeys((*there, *_LOOPBACK_HOSTS)))
 
 
-def with_tls(config: Config) -> Config:
+def enable_tls(config: Config) -> Config:
     """Enable TLS in cluster.yaml if necessary, and return the resulting configuration.
 
     Raises ConfigError if the file cannot be written, and LocalProtocolError if nodes run, because they would continue

@@ -33,7 +33,7 @@ _LOG_INTERVAL_S: Final = 60.0
 """Seconds between log messages in ``wait_for``."""
 
 
-def begin() -> threading.Event:
+def set_up_process() -> threading.Event:
     """Set up a threaded daemon that logs to stderr, and return an event that SIGTERM and SIGINT set.
 
     SIGHUP reopens the log file. If stderr is a terminal, which has then been closed, SIGHUP sets the event too. Call
@@ -55,7 +55,7 @@ def stop_event() -> threading.Event:
 
 
 @contextmanager
-def in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, join_s: float) -> Iterator[None]:
+def run_in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, join_s: float) -> Iterator[None]:
     """Run each function in a named thread. On exit, set ``stop`` and wait up to ``join_s`` for each thread.
 
     A function that fails sets ``stop`` too, and its error is raised. Otherwise the process would look healthy.

@@ -33,7 +33,7 @@ def locate_data(path: Path) -> None:
         return
     with_data = started.with_data(config)
     if not with_data and not started.list_path(path).exists():  # written by 0.3, or copied without the other files
-        raise started.missing_data(config, path)
+        raise started.missing_data_error(config, path)
     started.record(config, with_data)
     beside, used = (path.parent / DATA).resolve(), _find_active_data_dir(config).resolve()
     if used == beside:

@@ -26,7 +26,7 @@ from raftcoord.processes.ports import free_ports
 from raftcoord.processes.readiness import ProgressCallback, ignore_progress
 from raftcoord.storage.known_members import is_grown, local_nodes
 from raftcoord.storage.started import check_data, list_path
-from raftcoord.tls.keyring import VARIABLE
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 from raftcoord.types import NodeName, checked_name
 
 
@@ -240,7 +240,7 @@ class LocalCluster:
             command,
             directory / f"{stem}.log",
             directory / f"{stem}.pid",
-            without=(*without, VARIABLE),  # the child must not inherit its parent's credentials
+            without=(*without, CREDENTIALS_ENV_VAR),  # the child must not inherit its parent's credentials
             throwaway=self._throwaway,
         )
 

@@ -196,7 +196,7 @@ class LocalProcess:
                     pass_fds=[daemon.parent_pipe()] if self._throwaway else (),
                 )
                 try:
-                    seen = look_at(self._child.pid)
+                    seen = inspect_process(self._child.pid)
                     own = {"pid": self._child.pid, "started": seen.started if seen else "", "release": release}
                     _write_pid_file(file, {**own, "directory": str(self.pid_path.parent.resolve()), **self.notes()})
                 except OSError:
@@ -297,7 +297,7 @@ class LocalProcess:
             pid, started = int(written["pid"]), str(written["started"])
         except (ValueError, KeyError, TypeError):
             return None, None
-        seen = look_at(pid)
+        seen = inspect_process(pid)
         is_same = seen is not None and (seen.started == started or _legacy_start_time(pid) == str(started))
         return (pid, seen) if is_same else (None, None)
 
@@ -399,7 +399,7 @@ def wait(condition: Callable[[], bool], timeout_s: float) -> bool:
     return True
 
 
-def look_at(pid: int) -> ProcessState | None:
+def inspect_process(pid: int) -> ProcessState | None:
     """Return the state of process ``pid``, or None if it does not exist or is a zombie."""
     if Path("/proc/self/stat").exists():
         return _inspect_with_proc(pid)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO, Final, Protocol, Self
 
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 
 log: Final = logging.getLogger("raftcoord.node.start")
 log.setLevel(logging.INFO)  # regardless of the configured level, because the parent waits for these lines
@@ -34,7 +34,7 @@ class ProgressReporter:
     """
 
     def __init__(self, on_progress: Callable[[str], None] = lambda _: None) -> None:
-        self.reading = Reading()
+        self.reading = ReadProgress()
         self._on_progress = on_progress
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._watch, name="progress", daemon=True)

@@ -22,7 +22,7 @@ from raftcoord.errors import RaftcoordError
 log: Final = logging.getLogger("raftcoord.local")
 
 
-class Sharing:
+class SharedDatabaseMonitor:
     """Detects other local nodes that use a program's databases. ``cluster_id`` queries the node, and may block."""
 
     def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
@@ -66,7 +66,7 @@ class Sharing:
             self.needs_ledger = True
         if self.needs_ledger:
             local_ledgers.renew(session, cluster, wall_ms())
-        if others := local_ledgers.recent(session, wall_ms()) - {cluster}:
+        if others := local_ledgers.recent_clusters(session, wall_ms()) - {cluster}:
             self._other = (resource.name, min(others), wall_ms())
             self._warn_of_other_node()
         elif is_new and (former := {each.cluster for each in owners} - {cluster}):
@@ -85,4 +85,10 @@ class Sharing:
         if self.needs_ledger and (kind := what == self._former) not in self._warned:
             self._warned.add(kind)
             where = self._config.data_dir
-            log.warning("the ledger in %s %s. %s. To fix it, %s", where, what, local_ledgers.RISK, local_ledgers.FIX)
+            log.warning(
+                "the ledger in %s %s. %s. To fix it, %s",
+                where,
+                what,
+                local_ledgers.SEPARATE_LEDGERS_RISK,
+                local_ledgers.SEPARATE_LEDGERS_FIX,
+            )

@@ -29,11 +29,11 @@ from raftcoord._internal.sanitize import sanitize
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.autostart import locked_directory, not_stored, update_resolver_login
+from raftcoord.processes.autostart import find_unsaved_urls, locked_directory, update_resolver_login
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.processes.logins import can_log_in
-from raftcoord.processes.sharing import Sharing
+from raftcoord.processes.sharing import SharedDatabaseMonitor
 
 log: Final = logging.getLogger("raftcoord.local")
 
@@ -68,7 +68,9 @@ class LocalSupervisor:
     ``urls`` holds the program's database URLs that were not saved to cluster.yaml because their login failed.
     """
 
-    def __init__(self, path: Path, sharing: Sharing | None = None, urls: Mapping[str, str] | None = None) -> None:
+    def __init__(
+        self, path: Path, sharing: SharedDatabaseMonitor | None = None, urls: Mapping[str, str] | None = None
+    ) -> None:
         self._path = path
         self._sharing = sharing
         self._urls = dict(urls or {})
@@ -150,10 +152,10 @@ class LocalSupervisor:
     def _offer_login(self) -> None:
         with suppress(RaftcoordError, OSError):
             # Test first, so that a database that hangs does not keep the directory locked.
-            own = [ResourceConfig.of_program(*each) for each in self._urls.items()]
+            own = [ResourceConfig.from_url(*each) for each in self._urls.items()]
             works = any(map(can_log_in, own)) if own else all(map(can_log_in, self._load_cluster().config.resources))
             if works and not self._closed:
-                self._urls = not_stored(update_resolver_login(self._path.parent, self._urls), self._urls)
+                self._urls = find_unsaved_urls(update_resolver_login(self._path.parent, self._urls), self._urls)
 
     def check(self, now: float) -> None:
         """Restart the dead processes whose backoff has expired by ``now`` (monotonic seconds)."""

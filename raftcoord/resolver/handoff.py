@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord._internal.env import monotonic
-from raftcoord.api.handoff import POLL_MS, HandedOutcome
+from raftcoord.api.handoff import POLL_MS, BranchOutcome
 from raftcoord.api.operations import POLL_OUTCOMES
 from raftcoord.errors import RaftcoordError
 from raftcoord.resolver.owed_work import BroadcastClient
@@ -21,8 +21,8 @@ from raftcoord.types import TxId
 
 _T = TypeVar("_T")
 
-ANSWER_S: Final = POLL_MS / 1000 + 1
-RETRY_S: Final = 0.5
+POLL_TIMEOUT_S: Final = POLL_MS / 1000 + 1
+RETRY_DELAY_S: Final = 0.5
 """The delay before polling again after an error (s). Nodes from earlier releases reject every poll."""
 
 
@@ -64,10 +64,10 @@ class OutcomePollers:
                 with self._resource.sweeping:
                     done = self._resource.carry_out(outcomes)
 
-    def _poll(self, link: Hashable, done: list[TxId]) -> list[HandedOutcome]:
-        name, until = self._resource.name, monotonic() + ANSWER_S
+    def _poll(self, link: Hashable, done: list[TxId]) -> list[BranchOutcome]:
+        name, until = self._resource.name, monotonic() + POLL_TIMEOUT_S
         try:
             return self._client._request(lambda executor: executor.ask_at(link, until, POLL_OUTCOMES, name, done))
         except RaftcoordError:  # the caller repeats its request, or a sweep completes the branches
-            self._stop.wait(RETRY_S)
+            self._stop.wait(RETRY_DELAY_S)
             return []

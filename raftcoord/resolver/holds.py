@@ -5,7 +5,7 @@ If another session ends such a branch while its own session is closing or was re
 keeps the transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things,
 in this order:
 
-1. The branch's lock is free (``Holders.locking``).
+1. The branch's lock is free (``HoldingSessions.locking``).
 2. The session that had the lock has left the server's list of sessions.
 3. ``settle_ms`` have passed. The server removes a session from the list just before it detaches the transaction.
 
@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import Holders
+from raftcoord.databases.programs import HoldingSessions
 from raftcoord.limits import ResolverBounds
 
 
@@ -38,7 +38,7 @@ class HolderTracker:
         self._decided_at = math.inf
         self._tried_at = 0.0
 
-    def observe(self, gid: Gid, holders: Holders, now: float) -> None:
+    def observe(self, gid: Gid, holders: HoldingSessions, now: float) -> None:
         """Record the server's current sessions. ``now`` must be taken after ``holders`` was read."""
         locking = holders.locking.get(gid)
         session = self.session if locking is None and self.session in holders.sessions else locking
@@ -69,7 +69,7 @@ class HolderTracker:
         since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
         return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
 
-    def record_failed_attempt(self, holders: Holders, now: float) -> bool:
+    def record_failed_attempt(self, holders: HoldingSessions, now: float) -> bool:
         """Record that the branch stayed prepared after an attempt.
 
         Returns whether one of ``holders`` is assumed to hold it.

@@ -16,7 +16,14 @@ from raftcoord.databases import schema
 from raftcoord.databases.drivers import connect
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, claim
-from raftcoord.databases.programs import BranchStatus, ConnectionLost, Finding, LoginRefused, PreparedHere, SqlError
+from raftcoord.databases.programs import (
+    BranchStatus,
+    ConnectionLost,
+    Finding,
+    LoginRefused,
+    PreparedBranchInfo,
+    SqlError,
+)
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
@@ -32,7 +39,7 @@ class ListedBranch(NamedTuple):
     other clusters' branches. Both are empty if no node responded.
     """
 
-    each: PreparedHere
+    each: PreparedBranchInfo
     whose: str
     state: str
 
@@ -99,7 +106,7 @@ def listing(config: Config) -> list[ListedResource]:
         except RaftcoordError:
             cluster = ""
 
-        def describe_branch(each: PreparedHere) -> ListedBranch:
+        def describe_branch(each: PreparedBranchInfo) -> ListedBranch:
             if each.gid.cluster != cluster:
                 return ListedBranch(each, f"cluster {each.gid.cluster}" if cluster else "", "")
             try:
@@ -133,7 +140,7 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
         return SetupResult(bool(cluster), session.run(session.database.checks.check()))
 
 
-def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
+def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedBranchInfo]:
     """Return other clusters' prepared branches in the resource's database, which must be a copy.
 
     Raises LocalProtocolError if one of those clusters still uses the database, because a rollback would split its
@@ -162,7 +169,7 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedHere]:
     return found
 
 
-def roll_back(resource: ResourceConfig, branches: list[PreparedHere]) -> int:
+def roll_back(resource: ResourceConfig, branches: list[PreparedBranchInfo]) -> int:
     """Roll back prepared branches, whatever their cluster decided. Returns how many are no longer prepared.
 
     A branch that a session still holds stays prepared.
@@ -205,7 +212,7 @@ def session_of(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSessio
     try:
         yield session
     except SqlError as error:
-        why = resource.scrub(session.database.explained(error))
+        why = resource.scrub(session.database.format_error(error))
         raise ConfigError(f"resource {resource.name} ({resource.shown()}) refuses: {why}{fix}") from None
     except ConnectionLost as error:
         raise _unreachable_error(resource, error) from None

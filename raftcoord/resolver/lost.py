@@ -25,7 +25,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord._internal import env
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner, refuse_replica
-from raftcoord.databases.programs import BranchStatus, PreparedHere
+from raftcoord.databases.programs import BranchStatus, PreparedBranchInfo
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
@@ -71,7 +71,7 @@ class Evidence:
         return ", ".join(sorted(gid.branch for gid in self.markers))
 
 
-class Survey:
+class EvidenceCollector:
     """Reads the evidence for ``txids``, and for each transaction of ``cluster`` that has a prepared branch."""
 
     def __init__(self, resources: Sequence[ResourceConfig], cluster: str, txids: Collection[TxId] = ()) -> None:
@@ -126,7 +126,7 @@ class Survey:
             if markers := session.run(dialect.list_markers(self.cluster, txid)):
                 found.markers.update(markers)
                 trace = ObservedState.COMMITTED
-            elif has_table and session.run(dialect.covers(Gid(self.cluster, txid, resource.name))):
+            elif has_table and session.run(dialect.markers_cover(Gid(self.cluster, txid, resource.name))):
                 trace = ObservedState.ABSENT
             else:
                 trace = ObservedState.NO_MARKERS
@@ -176,11 +176,11 @@ class Plan(NamedTuple):
         }
 
 
-def txids_of(chosen: Choices) -> set[TxId]:
+def chosen_txids(chosen: Choices) -> set[TxId]:
     return {each.txid if isinstance(each, Gid) else each for each in chosen}
 
 
-def plans(survey: Survey, chosen: Choices) -> list[Plan]:
+def plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
     """Plan each transaction, oldest first. Raises LocalProtocolError if a chosen outcome contradicts the evidence."""
     for each, verdict in chosen.items():
         if isinstance(each, Gid):
@@ -215,7 +215,7 @@ def _check_branch_choice(found: Evidence, gid: Gid, verdict: Verdict, of_transac
         raise LocalProtocolError(f"branch {gid.txid}:{gid.branch} {wrong}. Nothing was changed")
 
 
-def _choose_joined_verdict(survey: Survey, gid: Gid, chosen: Choices) -> tuple[Verdict | None, str]:
+def _choose_joined_verdict(survey: EvidenceCollector, gid: Gid, chosen: Choices) -> tuple[Verdict | None, str]:
     if gid not in chosen:
         options = f"--commit {gid.txid}:{gid.branch} or --roll-back {gid.txid}:{gid.branch}"
         return None, f"the caller may have committed without this service; choose with {options}"
@@ -224,7 +224,7 @@ def _choose_joined_verdict(survey: Survey, gid: Gid, chosen: Choices) -> tuple[V
     return chosen[gid], "the operator has chosen this outcome"
 
 
-def refuse_rollback(survey: Survey, txid: TxId, advice: str) -> None:
+def refuse_rollback(survey: EvidenceCollector, txid: TxId, advice: str) -> None:
     """Raise LocalProtocolError if a branch of the transaction has committed."""
     if names := survey.transactions[txid].committed_in:
         raise LocalProtocolError(
@@ -232,7 +232,7 @@ def refuse_rollback(survey: Survey, txid: TxId, advice: str) -> None:
         )
 
 
-def _choose_verdict(survey: Survey, found: Evidence, choice: Verdict | None) -> tuple[Verdict | None, str]:
+def _choose_verdict(survey: EvidenceCollector, found: Evidence, choice: Verdict | None) -> tuple[Verdict | None, str]:
     if not found.prepared:
         return None, "no prepared branch was found"
     if found.is_held:
@@ -259,12 +259,14 @@ class FinishResult(NamedTuple):
     error: str
 
 
-def carry_out(
+def apply_plans(
     resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Choices
 ) -> Iterator[FinishResult]:
     """Apply the confirmed plans. The evidence is read again, because it may have changed during the confirmation."""
     wanted = {plan.txid: plan for plan in confirmed if plan.verdicts}
-    for plan in plans(Survey(resources, cluster, {*wanted, *txids_of(chosen)}), chosen) if wanted else ():
+    for plan in (
+        plans(EvidenceCollector(resources, cluster, {*wanted, *chosen_txids(chosen)}), chosen) if wanted else ()
+    ):
         if (shown := wanted.get(plan.txid)) is None:
             continue
         is_same = plan.verdict is shown.verdict
@@ -295,7 +297,9 @@ def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
     return FinishResult(gid, verdict, "")
 
 
-def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[PreparedHere]) -> dict[Gid, str]:
+def find_partly_committed(
+    resources: Sequence[ResourceConfig], branches: Sequence[PreparedBranchInfo]
+) -> dict[Gid, str]:
     """Map each branch whose transaction has committed elsewhere to the names of the committed branches.
 
     Raises Unavailable if a resource cannot be read, and LocalProtocolError if such a branch is a joined branch.
@@ -303,7 +307,7 @@ def committed_elsewhere(resources: Sequence[ResourceConfig], branches: Sequence[
     found: dict[Gid, str] = {}
     for cluster in sorted({each.gid.cluster for each in branches}):
         gids = [each.gid for each in branches if each.gid.cluster == cluster]
-        survey = Survey(resources, cluster, [gid.txid for gid in gids])
+        survey = EvidenceCollector(resources, cluster, [gid.txid for gid in gids])
         for error in survey.unreadable.values():
             raise Unavailable(
                 f"{error}. That database may have committed a part of these transactions. Nothing was changed. Try "

@@ -22,7 +22,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
-from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.handoff import BranchOutcome
 from raftcoord.api.problems import ReportRequest
 from raftcoord.databases import drivers
 from raftcoord.databases.owners import Owner, claim
@@ -162,7 +162,7 @@ class Resource:
         sweep = self._sweep
         return sweep is not None and sweep.joins and not self.pause.is_on
 
-    def carry_out(self, outcomes: Iterable[HandedOutcome]) -> list[TxId]:
+    def carry_out(self, outcomes: Iterable[BranchOutcome]) -> list[TxId]:
         """Finish branches whose outcomes a node has handed over, and return those that are finished."""
         sweep = self._sweep
         if sweep is None or not sweep.joins:
@@ -227,7 +227,7 @@ class Resource:
         except ConnectionLost as error:
             self._disconnect(_FailureKind.UNREACHABLE, str(error))
         except SqlError as error:
-            self._disconnect(_FailureKind.REFUSES, self._database.explained(error))
+            self._disconnect(_FailureKind.REFUSES, self._database.format_error(error))
         except ConfigError as error:
             self._disconnect(_FailureKind.SETUP, str(error))
         except RaftcoordError as error:
@@ -354,7 +354,7 @@ class Resource:
         return FinishedSpan(since_ms, min(before_ms, wall_ms - self._bounds.retention_ms_min))
 
     def _warn(self, what: str, error: SqlError) -> None:
-        log.warning("%s: %s: %s", self.label, what, self.config.scrub(self._database.explained(error)))
+        log.warning("%s: %s: %s", self.label, what, self.config.scrub(self._database.format_error(error)))
 
     # -- state ----------------------------------------------------------------------------------------------------
 

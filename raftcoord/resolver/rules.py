@@ -148,7 +148,7 @@ class TrackedBranch:
             self.absent_since = now
         self.absent_looks += 1
         lasted_ms = (now - self.absent_since) * 1000
-        return self.absent_looks >= limits.RESOLVER_DAMAGE_LOOKS and lasted_ms >= self.bounds.damage_ms
+        return self.absent_looks >= limits.RESOLVER_DAMAGE_CHECKS and lasted_ms >= self.bounds.damage_ms
 
 
 class BranchTracker:

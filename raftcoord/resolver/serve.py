@@ -47,7 +47,7 @@ def serve(
 
     Raises ConfigError if a cluster has no resources or an invalid one.
     """
-    stop, clusters = daemon.begin(), load_clusters(config)
+    stop, clusters = daemon.set_up_process(), load_clusters(config)
     with resolving(clusters, stop, safety_s=safety_s, metrics=metrics):
         for each in clusters:
             names = ", ".join(resource.name for resource in each.resources)

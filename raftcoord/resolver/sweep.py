@@ -23,12 +23,12 @@ from typing import Any, Final, NamedTuple, Protocol
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.answers import DamagePage, FinishedSpan, NodeStatus, Row
-from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.handoff import BranchOutcome
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import BranchStatus, ConnectionLost, Holders, PreparedHere, SqlError
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, HoldingSessions, PreparedBranchInfo, SqlError
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
@@ -229,7 +229,7 @@ class Sweep:
         self._listing_s = math.inf
         """The timeout for the next listing. The first listing uses the session's timeout."""
         self._report = SweepReport()
-        self._holders: Holders | None = None
+        self._holders: HoldingSessions | None = None
         self._holds: dict[Gid, HolderTracker] = {}
         """Holds are tracked per connection, because a restarted server reuses session ids."""
         self._open_next_at = 0.0
@@ -282,7 +282,7 @@ class Sweep:
             raise unavailable
         return report
 
-    def carry_out(self, outcomes: Iterable[HandedOutcome]) -> list[HandedOutcome]:
+    def carry_out(self, outcomes: Iterable[BranchOutcome]) -> list[BranchOutcome]:
         """Finish branches between two sweeps, and return those that are finished. Raises ConnectionLost.
 
         A branch that fails is left to the sweeps, which report the reason.
@@ -294,7 +294,7 @@ class Sweep:
             return done
         return []
 
-    def _try_to_end(self, outcome: HandedOutcome) -> bool:
+    def _try_to_end(self, outcome: BranchOutcome) -> bool:
         commits, dialect = outcome.verdict is Verdict.COMMIT, self._dialect
         end = dialect.commit_prepared if commits else dialect.rollback_prepared
         try:
@@ -324,7 +324,9 @@ class Sweep:
         since_ms, before_ms = finished.since_ms, min(finished.before_ms, self._oldest_prepared_ms)
         if before_ms <= since_ms:
             return 0
-        return self._session.run(self._dialect.forget_marks(self._cluster, TxId.new(before_ms, bytes(10)), since_ms))
+        return self._session.run(
+            self._dialect.delete_old_markers(self._cluster, TxId.new(before_ms, bytes(10)), since_ms)
+        )
 
     # -- prepared branches ----------------------------------------------------------------------------------------
 
@@ -339,14 +341,14 @@ class Sweep:
         finally:
             session.answer_s = usual_s
 
-    def _list_prepared(self) -> list[PreparedHere]:
+    def _list_prepared(self) -> list[PreparedBranchInfo]:
         started = self._now()
         with self._short_timeout():
             listed = self._session.run(self._dialect.list_prepared(None))
         self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_TIMEOUT_FACTOR * (self._now() - started))
         return listed
 
-    def _is_mine(self, each: PreparedHere) -> bool:
+    def _is_mine(self, each: PreparedBranchInfo) -> bool:
         """Return whether this resource must finish the branch.
 
         Others are counted, and reported if no resource would finish them.
@@ -379,7 +381,7 @@ class Sweep:
             )
         return False
 
-    def _report_stranded(self, foreign: list[PreparedHere]) -> None:
+    def _report_stranded(self, foreign: list[PreparedBranchInfo]) -> None:
         now, report = self._now(), self._report
         ages_s = {each.gid: self._tracker.seen(each.gid, now).age(now, each.age_s) for each in foreign}
         old = [each for each in foreign if ages_s[each.gid] * 1000 >= limits.PREPARED_LATE_MS]
@@ -389,7 +391,7 @@ class Sweep:
                 report.oldest_s = max(report.oldest_s, ages_s[each.gid])
                 self._report_unresolved(each.gid, _STRANDED_MESSAGE.format(each.gid.cluster))
 
-    def _handle_prepared(self, each: PreparedHere) -> None:
+    def _handle_prepared(self, each: PreparedBranchInfo) -> None:
         gid, now = each.gid, self._now()
         branch = self._tracker.seen(gid, now)
         age_s = branch.age(now, each.age_s)
@@ -503,7 +505,7 @@ class Sweep:
             self._session.run(self._dialect.kill_holder(gid, hold.session, is_locked=hold.is_locked))
         except SqlError as error:
             return _HELD_MESSAGE.format(
-                hold.session, f"the resolver may not end it: {self._session.database.explained(error)}"
+                hold.session, f"the resolver may not end it: {self._session.database.format_error(error)}"
             )
         log.warning("%s: ended connection %d, which still held the decided branch %s", self._name, hold.session, gid)
         return ""
@@ -563,7 +565,7 @@ class Sweep:
         It does not for transactions from before ``since_ms``: a restored backup of the cluster brings back decisions
         that had been completed and forgotten, and their markers were deleted then.
         """
-        if not self._session.run(self._dialect.covers(gid)):
+        if not self._session.run(self._dialect.markers_cover(gid)):
             return False
         return gid.txid.ms >= self._fetch_finished_span().since_ms - self._bounds.retention_ms_min
 
@@ -611,7 +613,7 @@ class Sweep:
         try:
             yield
         except SqlError as error:
-            self._fail(gid, branch, self._session.database.explained(error))
+            self._fail(gid, branch, self._session.database.format_error(error))
         except (
             ConnectionLost,
             Unavailable,

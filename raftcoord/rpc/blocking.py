@@ -2,7 +2,7 @@
 
 ``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet.
 One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread,
-which takes over. While no thread waits, nothing is read: ``notice`` processes pending input before the
+which takes over. While no thread waits, nothing is read: ``poll_input`` processes pending input before the
 next request.
 
 Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
@@ -11,7 +11,7 @@ Ctrl-C can interrupt a thread between any two bytecode instructions. The other t
     send and recv    run in one C call with ``list.extend``, so that no bytes are transferred without being recorded
     received bytes   are kept until all their messages are delivered; the next reader may deliver some of them again
     waiting threads  check every _POLL_INTERVAL_S whether they should read, in case they were not woken
-    locks            are taken with ``holding``, which always releases them
+    locks            are taken with ``call_with_lock``, which always releases them
     loops            are ``while True``: CPython 3.12 and 3.13 do not run a ``finally`` if Ctrl-C comes as another
                      loop turns back
 
@@ -33,7 +33,7 @@ from typing import Any, Final, TypeAlias
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import NotTrusted, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames, hello
@@ -44,7 +44,7 @@ from raftcoord.rpc.dial import make_dial_error, make_trust_error
 from raftcoord.rpc.keepalive import QUIET_S, Keepalive
 from raftcoord.rpc.sockets import format_address, is_ready, keep_alive
 from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, get_tls_error, secured
-from raftcoord.tls.session import MakeSession
+from raftcoord.tls.session import TlsSessionFactory
 
 _READ_BYTES: Final = 64 << 10
 _LONG_READ_BYTES: Final = 1 << 20
@@ -192,7 +192,7 @@ class SharedConnection:
         is_lost = type(reply) is RpcError and reply.code == codes.CONNECTION_LOST
         return self._make_unsent_error() if is_lost and self._is_unsent(own_call) else reply
 
-    def notice(self) -> None:
+    def poll_input(self) -> None:
         """Process input that arrived while no thread was waiting: late replies, notifications or EOF."""
         while not self.closed and self._reader.is_over and is_ready(self._sock, 0):
             self._read_once()
@@ -229,7 +229,7 @@ class SharedConnection:
         now, heard_at = monotonic(), self._heard_at
         if self._keepalive.is_quiet(now, began, heard_at) and not self.put(PING, ()).is_answered:
             self._keepalive.asked_at = now
-        return self._keepalive.is_mute(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
+        return self._keepalive.is_unresponsive(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
 
     # -- choosing the reader --------------------------------------------------------------------------------------
 
@@ -249,7 +249,7 @@ class SharedConnection:
 
     def _try_become_reader(self, own_call: PendingCall) -> bool:
         """Make ``own_call`` the reader if there is none, and return whether it is the reader."""
-        return holding(self._roles, partial(self._choose_reader, own_call))
+        return call_with_lock(self._roles, partial(self._choose_reader, own_call))
 
     def _choose_reader(self, own_call: PendingCall) -> bool:
         if self._reader.is_over:
@@ -262,7 +262,7 @@ class SharedConnection:
 
     def _leave(self, own_call: PendingCall) -> None:
         """Wake a waiting thread to take over reading if there is no reader."""
-        holding(self._roles, partial(self._wake_next, own_call))
+        call_with_lock(self._roles, partial(self._wake_next, own_call))
 
     def _wake_next(self, own_call: PendingCall) -> None:
         self._followers.pop(own_call, None)
@@ -275,7 +275,7 @@ class SharedConnection:
 
     def _flush(self) -> None:
         """Send the requests of all threads, as much as the kernel accepts."""
-        holding(self._sending, self._send)
+        call_with_lock(self._sending, self._send)
 
     def _send(self) -> None:
         out = self._out
@@ -301,7 +301,7 @@ class SharedConnection:
 
     def _is_unsent(self, own_call: PendingCall) -> bool:
         """Return whether a request was not sent completely before the connection was closed."""
-        return holding(self._sending, partial(self._is_fully_queued, own_call.frame))
+        return call_with_lock(self._sending, partial(self._is_fully_queued, own_call.frame))
 
     def _is_fully_queued(self, wanted: bytes) -> bool:
         begun = self._sock.begun_bytes if isinstance(self._sock, TlsSocket) else 0
@@ -377,7 +377,7 @@ def dial(
     label: str,
     timeout: float,
     on_notify: OnNotify = reject_notification,
-    tls: MakeSession | None = None,
+    tls: TlsSessionFactory | None = None,
 ) -> tuple[SharedConnection, dict[str, Any]]:
     """Connect and send the hello. This is the blocking version of ``rpc.dial.connect``."""
     there = destination(host, port)

@@ -31,7 +31,7 @@ from raftcoord.errors import (
     TxidUsed,
     Unavailable,
     VoteMissing,
-    cause_named,
+    parse_abort_cause,
 )
 from raftcoord.types import TxId
 
@@ -188,7 +188,7 @@ def _to_in_doubt_error(error: RpcError) -> RaftcoordError:
     if is_decision_lost(error):
         return DecisionLost(txid, why)
     cause = error.detail.get("cause")
-    return InDoubt(txid, why) if cause is None else VoteMissing(txid, why, cause_named(cause))
+    return InDoubt(txid, why) if cause is None else VoteMissing(txid, why, parse_abort_cause(cause))
 
 
 def unknown_method(method: str) -> RemoteProtocolError:

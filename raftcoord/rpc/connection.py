@@ -31,7 +31,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.intake import Intake
 from raftcoord.rpc.keepalive import Keepalive
 from raftcoord.rpc.sockets import format_address, keep_alive
-from raftcoord.tls.principals import Principal, Proof
+from raftcoord.tls.principals import Principal, VerifiedIdentity
 from raftcoord.tls.session import TlsSession
 
 if TYPE_CHECKING:
@@ -197,7 +197,7 @@ class Connection(asyncio.Protocol):
         return None if self._tls is None else self._tls.principal
 
     @property
-    def proof(self) -> Proof | None:
+    def proof(self) -> VerifiedIdentity | None:
         """The certificate that proves ``principal``, or None."""
         return None if self._tls is None else self._tls.proof
 

@@ -25,7 +25,7 @@ from raftcoord.rpc.connection import Connection, Handler, log
 from raftcoord.rpc.destination import destination, open_connection
 from raftcoord.rpc.hello import HelloSender
 from raftcoord.rpc.tls_transport import TlsTransport
-from raftcoord.tls.session import MakeSession
+from raftcoord.tls.session import TlsSessionFactory
 
 BACKOFF_S_MIN: Final = 0.05
 BACKOFF_S_MAX: Final = 1.0
@@ -48,7 +48,7 @@ async def connect(
     timeout: float,
     on_up: OnUp | None = None,
     bounds: ConnectionBounds = ConnectionBounds(),
-    tls: MakeSession | None = None,
+    tls: TlsSessionFactory | None = None,
 ) -> tuple[Connection, dict[str, Any]]:
     """Dial once and send the hello. Returns the connection and the details of the response.
 
@@ -124,7 +124,7 @@ def make_dial_error(host: str, port: int, timeout: float, error: OSError | RpcEr
     return codes.to_error(error)
 
 
-def briefly(why: str) -> str:
+def shorten_dial_error(why: str) -> str:
     """Strip the address and the hint from a dial error message, for node lists that already show the address."""
     return _UNREACHABLE_PATTERN.sub(r"\2\3", why)
 
@@ -159,7 +159,7 @@ class Dialer:
         max_frame_bytes: int,
         label: str,
         bounds: ConnectionBounds = ConnectionBounds(),
-        tls: MakeSession | None = None,
+        tls: TlsSessionFactory | None = None,
     ) -> None:
         self.conn: Connection | None = None
         """The connection, from its hello until it closes."""

@@ -29,7 +29,7 @@ from typing import Any, Final
 
 from raftcoord import __version__
 from raftcoord._internal.sanitize import sanitize
-from raftcoord._internal.text_files import credential, secret_in
+from raftcoord._internal.text_files import parse_secret, strip_credential
 from raftcoord._internal.urls import Url, lower_host, parse_host
 from raftcoord.config import Address
 from raftcoord.core.participant import ParticipantFailed
@@ -40,7 +40,7 @@ TIME_HEADER: Final = "Raftcoord-Time"
 """The header that carries the Unix time in whole seconds."""
 SIGNATURE_HEADER: Final = "Raftcoord-Signature"
 """The header that carries the hex signature."""
-VARIABLE: Final = "RAFTCOORD_PARTICIPANT_SECRET"
+SECRET_ENV_VAR: Final = "RAFTCOORD_PARTICIPANT_SECRET"
 _SECRET_LENGTH_MIN: Final = 16
 _SECRET_ADVICE: Final = "generate one with `openssl rand -hex 32`, and configure the service with the same secret"
 
@@ -92,10 +92,10 @@ def read_secret(file: Path | None) -> bytes:
     Raises ConfigError.
     """
     if file is None:
-        secret, where = credential(os.environ.get(VARIABLE, "")).encode(), VARIABLE
+        secret, where = strip_credential(os.environ.get(SECRET_ENV_VAR, "")).encode(), SECRET_ENV_VAR
     else:
         try:
-            secret, where = secret_in(file.read_bytes()), str(file)
+            secret, where = parse_secret(file.read_bytes()), str(file)
         except OSError as error:
             raise ConfigError(f"the secret in {file} cannot be read ({error.strerror}): {_SECRET_ADVICE}") from None
     if len(secret) < _SECRET_LENGTH_MIN and (secret or file is not None):
@@ -125,7 +125,8 @@ class Service:
     """A thread-safe HTTP client for the service at ``url``. Each thread has its own connection.
 
     Requests are signed unless ``secret`` is empty. With ``has_query``, the URL may have a query string, and only
-    ``post`` can be used. Raises ConfigError for an invalid URL. ``trusted`` also checks that the connection is safe.
+    ``post`` can be used. Raises ConfigError for an invalid URL. ``make_trusted_service`` also checks that the
+    connection is safe.
     """
 
     def __init__(self, url: str, secret: bytes, *, has_query: bool = False) -> None:
@@ -258,7 +259,7 @@ class Service:
         connection.close()
 
 
-def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
+def make_trusted_service(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
     """Return a client for ``url``. Raises ConfigError if a third party could read requests or forge responses.
 
     ``allow_remote`` is the setting in cluster.yaml, which permits connections to other machines without TLS.
@@ -268,7 +269,8 @@ def trusted(url: str, secret: bytes, *, allow_remote: bool = False, has_query: b
         if not secret:
             raise ConfigError(
                 f"{service.origin} is on another machine, and there is no secret to sign requests with: generate one "
-                f"with `openssl rand -hex 32`, configure it in the service, and pass it to raftcoord in {VARIABLE} or "
+                f"with `openssl rand -hex 32`, configure it in the service, and pass it to "
+                f"raftcoord in {SECRET_ENV_VAR} or "
                 "with --secret-file"
             )
         if not service.is_tls and not allow_remote:

@@ -41,6 +41,6 @@ class Keepalive:
         quiet_s = max(QUIET_S, (now - began) / _PING_INTERVAL_DIVISOR)
         return now - max(began, heard_at) >= quiet_s and self.asked_at <= heard_at
 
-    def is_mute(self, now: float, began: float, heard_at: float, mute_s: float) -> bool:
+    def is_unresponsive(self, now: float, began: float, heard_at: float, mute_s: float) -> bool:
         """Return whether the peer has sent nothing for ``mute_s`` and has not answered a ping."""
         return now - max(began, heard_at) >= mute_s and heard_at < self.asked_at <= now - _PING_TIMEOUT_S_MIN

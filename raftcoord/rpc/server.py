@@ -22,7 +22,7 @@ from raftcoord.rpc.connection import Connection, Handler, log
 from raftcoord.rpc.connection_limits import ConnectionLimits
 from raftcoord.rpc.hello import HelloReceiver
 from raftcoord.rpc.tls_transport import TlsTransport
-from raftcoord.tls.session import MakeSession
+from raftcoord.tls.session import TlsSessionFactory
 
 _BACKLOG = 512
 WILDCARD_HOSTS = ("::", "0.0.0.0")
@@ -150,7 +150,7 @@ async def listen(
     max_frame_bytes: int,
     label: str,
     bounds: ConnectionBounds = ConnectionBounds(),
-    tls: MakeSession | None = None,
+    tls: TlsSessionFactory | None = None,
 ) -> Server:
     """Listen on ``host``:``port``, with one handler per connection. Port 0 selects a free port: see ``Server.port``.
 
@@ -159,7 +159,7 @@ async def listen(
     """
     server = Server(handler_factory, max_frame_bytes, label, bounds)
 
-    def accept_tls(make: MakeSession) -> TlsTransport:
+    def accept_tls(make: TlsSessionFactory) -> TlsTransport:
         return TlsTransport(server.accept(), make(), accepts=True)
 
     loop = asyncio.get_running_loop()

@@ -45,7 +45,7 @@ def is_ready(sock: Any, seconds: float, *, to_read: bool = True, to_write: bool 
     return bool(polled.poll(seconds * 1000))
 
 
-def to_bind(host: str, port: int) -> tuple[int, Any]:
+def resolve_bind_address(host: str, port: int) -> tuple[int, Any]:
     """Return the family and address to bind for ``host``, preferring IPv4. Raises OSError for an unknown host."""
     found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     family, _, _, _, address = min(found, key=lambda each: each[0] != socket.AF_INET)

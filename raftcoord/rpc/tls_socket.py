@@ -18,7 +18,7 @@ from functools import partial
 from typing import Final
 
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import NotTrusted
 from raftcoord.tls.session import CLOSED_IN_HANDSHAKE, TlsSession
 
@@ -70,7 +70,7 @@ class TlsSocket:
     def send(self, data: bytes) -> int:
         """Encrypt and send ``data``. The module docstring describes partial sends."""
         try:
-            return holding(self._lock, partial(self._send, data))
+            return call_with_lock(self._lock, partial(self._send, data))
         except OSError:
             raise
         except BaseException:
@@ -81,7 +81,7 @@ class TlsSocket:
     def recv(self, size: int) -> bytes:
         """Like socket.recv, but it may return more than ``size`` bytes."""
         try:
-            return holding(self._lock, partial(self._recv, size))
+            return call_with_lock(self._lock, partial(self._recv, size))
         except OSError:
             raise
         except NotTrusted as error:

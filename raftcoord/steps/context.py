@@ -71,7 +71,7 @@ def required_values(stored: str | None) -> dict[str, Any]:
 
 
 @contextmanager
-def restoring(stored: str | None) -> Iterator[None]:
+def activate(stored: str | None) -> Iterator[None]:
     """Activate a serialized context. Raises LocalProtocolError if a required hook is missing."""
     failure: BaseException | None = None
     with ExitStack() as stack:

@@ -31,7 +31,7 @@ from raftcoord.steps.scheduler import Kind, Lane, Scheduler
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, RequestId, Stage
 from raftcoord.steps.store import Store
-from raftcoord.steps.tries import Tries
+from raftcoord.steps.tries import JobRunner
 from raftcoord.steps.undo import Undoer
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -47,7 +47,7 @@ _LEASE_GRACE_FRACTION: Final = 0.1
 _WORKER_STOPPED_MESSAGE: Final = "its worker was stopped during a try"
 
 
-class Dispatcher(Tries):
+class Dispatcher(JobRunner):
     """Leases jobs and passes them to the scheduler.
 
     ``fetch``, ``record``, ``renew`` and ``abandon`` must run in one thread. They raise SqlError or ConnectionLost.

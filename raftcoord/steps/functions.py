@@ -291,7 +291,7 @@ def is_strict(source: str | None) -> bool:
     return source is not None and Source.parse(source).is_strict
 
 
-def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+def dump_step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
     """Validate and serialize a step's arguments. Raises LocalProtocolError."""
     if not isinstance(step, Step):
         raise LocalProtocolError(f"{step!r:.80} is not a step; decorate the function with @raftcoord.step")
@@ -303,7 +303,7 @@ def step_arguments(step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[
     return step._dump_arguments(args, kwargs)
 
 
-def task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
+def dump_task_arguments(task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
     """Validate and serialize a task's arguments. Raises LocalProtocolError."""
     if not isinstance(task, Task):
         raise LocalProtocolError(f"{task!r:.80} is not a task; decorate the function with @raftcoord.task")

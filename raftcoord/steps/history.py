@@ -22,7 +22,7 @@ _UNCOMMITTED_STATES: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHEC
 _STOPPED_STATES: Final = (JobState.HELD, JobState.GIVEN_UP)
 """States that imply an abort only after a failed undo. A restored step may belong to a committed transaction."""
 
-KEPT_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
+DEFAULT_RETENTION_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
 """The retention period for operator commands, which have no access to the application's ``key_ttl``."""
 
 
@@ -67,7 +67,7 @@ class RequestHistory(NamedTuple):
     def is_committed(self) -> bool:
         return any(each.state == "committed" for each in self.attempts)
 
-    def inferred(self, attempt: AttemptRow) -> AttemptRow:
+    def infer_failure(self, attempt: AttemptRow) -> AttemptRow:
         """Return ``attempt``, marked as failed if it stored no key and all its steps are being undone.
 
         An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
@@ -93,9 +93,11 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
     rows = []
     for columns in wanted:
         key = str(columns["request_key"])
-        for history in histories(store, columns):
+        for history in read_histories(store, columns):
             scope = history.scope if key else ""
-            for txid, at_ms, state, reason in (history.inferred(each) if key else each for each in history.attempts):
+            for txid, at_ms, state, reason in (
+                history.infer_failure(each) if key else each for each in history.attempts
+            ):
                 rows.append(
                     HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, error_for_observers(reason))
                 )
@@ -111,11 +113,11 @@ def _apply_committed_claims(store: Store, jobs: list[Job]) -> list[Job]:
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
 
 
-def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistory]:
+def read_histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistory]:
     """Yield one history per scope for the rows that match ``columns``."""
     tables = (store.steps, store.tasks)
     rows = [
-        row_of(store, jobs, job)
+        make_job_row(store, jobs, job)
         for jobs in tables
         for job in _apply_committed_claims(store, jobs.select(jobs.table.where(**columns), has_values=False))
         if jobs is store.steps or job.state is not JobState.NOT_CALLED  # skip rolled-back tasks
@@ -131,7 +133,7 @@ def histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestHistor
         yield RequestHistory(store.resource.name, scope, attempts, sorted(row for row in rows if row.scope == scope))
 
 
-def row_of(store: Store, jobs: Jobs, job: Job) -> JobRow:
+def make_job_row(store: Store, jobs: Jobs, job: Job) -> JobRow:
     return JobRow(
         id=job.id,
         kind="step" if jobs is store.steps else "task",

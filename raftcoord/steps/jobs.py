@@ -154,7 +154,7 @@ class Jobs:
 
     def hold(self, condition: str, reason: str, **changes: Value) -> None:
         """Hold unfinished rows for an operator, and log an error. ``condition`` must filter by id."""
-        if self.apply(Transition.HOLD_RESTORED, condition, last_error=error_text(reason), **changes):
+        if self.apply(Transition.HOLD_RESTORED, condition, last_error=format_error(reason), **changes):
             kind = "step" if self._is_step else "task"
             self._log.error("at least one %s is held (see `raftcoord job ls`), because %s", kind, reason)
 
@@ -241,7 +241,7 @@ class Jobs:
             self._where_still_leased([job]),
             due_ms=self._now_ms() + round(pause_ms * random.uniform(0.5, 1.0)),
             failures=job.failures + 1,
-            last_error=error_text(error),
+            last_error=format_error(error),
             changed_ms=self._now_ms(),
         )
 
@@ -268,7 +268,7 @@ def delete_due(pool: SessionPool, table: Table, now_ms: int, condition: str = "1
     return len(rows) == limits.JOB_PAGE_ROWS
 
 
-def error_text(error: object) -> str:
+def format_error(error: object) -> str:
     """Format an error as one line for the ``last_error`` column."""
     text = f"{type(error).__name__}: {error}" if isinstance(error, BaseException) else error
     return sanitize(text, limits.REASON_LENGTH_MAX)

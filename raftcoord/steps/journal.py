@@ -21,14 +21,14 @@ SUFFIX: Final = ".steps"
 """The suffix appended to the database file name."""
 
 
-def path_of(home: Path) -> Path:
+def get_path(home: Path) -> Path:
     """Return the journal file's path, with symbolic links resolved."""
     return Path(f"{home.resolve()}{SUFFIX}").resolve()
 
 
 def connect(database: Database, home: Path) -> DriverSession:
     """Open a session on the journal file of ``home``, creating the file if necessary."""
-    path, former = path_of(home), Path(f"{home}{SUFFIX}")
+    path, former = get_path(home), Path(f"{home}{SUFFIX}")
     try:
         if not path.exists():
             permissions.make_file(path)

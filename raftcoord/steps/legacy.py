@@ -95,7 +95,7 @@ def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, p
             execute(target, "BEGIN IMMEDIATE")
             for name in (tables.STEPS, tables.ATTEMPTS):
                 table = Table(target.database, name)
-                columns = [each for each in schema.columns_of(source, "", name) if each != "seal"]
+                columns = [each for each in schema.read_columns(source, "", name) if each != "seal"]
                 for row in source.run(table.select(", ".join(columns), "1 = 1")) if columns else ():
                     target.run(table.insert_new(dict(zip(columns, row, strict=True))))
             _check_open_steps(target, session)

@@ -13,7 +13,7 @@ _NON_OPEN_STATES: Final = (JobState.UNDOING, JobState.RECHECK, JobState.WAITING,
 """The unfinished states that do not depend on a claim."""
 
 
-class Tally(NamedTuple):
+class JobCounts(NamedTuple):
     """Counts of one function's unfinished jobs."""
 
     name: str
@@ -39,7 +39,7 @@ def is_overdue(now_ms: int) -> str:
     )
 
 
-def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
+def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
     """Count the rows that meet ``condition``, which must exclude finished ones."""
     late_ms, overdue, held = now_ms - limits.OVERDUE_MS, is_overdue(now_ms), f"state = '{JobState.HELD}'"
     # An application attempts its own undos once, so only attempts on older rows indicate a running worker.
@@ -52,10 +52,10 @@ def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[Tally]:
     )
     oldest = (f"COALESCE(MIN(CASE WHEN {overdue} THEN {each} END), MIN({each}))" for each in ("at_ms", "txid"))
     columns = ", ".join(("name", "COUNT(*)", *counts, "COUNT(last_error)", *oldest))
-    return [Tally(*row) for row in jobs.columns(columns, f"{condition} GROUP BY name")]
+    return [JobCounts(*row) for row in jobs.columns(columns, f"{condition} GROUP BY name")]
 
 
-def survey(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[Tally], list[Job]]:
+def count_pending_jobs(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[JobCounts], list[Job]]:
     """Return one or more tallies for each function, and the open steps whose commit no worker has recorded.
 
     After ``committed_max`` of those, the remaining open steps are not counted.

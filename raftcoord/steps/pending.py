@@ -13,7 +13,7 @@ _SAMPLE_ROWS: Final = 200
 """The number of oldest jobs per function that are checked against the current code."""
 
 
-def unrunnable(store: Store) -> Iterator[str]:
+def describe_unrunnable_jobs(store: Store) -> Iterator[str]:
     """Yield one message for each function and cause. It changes no row. Raises SqlError or ConnectionLost."""
     for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
         pending, seen = jobs.table.where(state=PENDING), set()

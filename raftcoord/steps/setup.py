@@ -7,7 +7,7 @@ from contextlib import closing, contextmanager, suppress
 
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
-from raftcoord.databases.programs import NO_TABLE, ConnectionLost, SqlError
+from raftcoord.databases.programs import NO_TABLE_CODES, ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
@@ -17,7 +17,7 @@ from raftcoord.steps.store import convert_database_error
 
 
 @contextmanager
-def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
+def open_session(resource: ResourceConfig) -> Iterator[DriverSession]:
     """Yield a temporary session, converting database errors to Unavailable or ConfigError."""
     try:
         session = drivers.connect(resource.url())
@@ -31,10 +31,10 @@ def connected(resource: ResourceConfig) -> Iterator[DriverSession]:
 
 def find_tables(session: DriverSession) -> str | None:
     """Return the schema prefix of the key, step and task tables, or None if they do not exist."""
-    return prefix_of(session, tables.KEYS)
+    return find_schema_prefix(session, tables.KEYS)
 
 
-def prefix_of(session: DriverSession, table: str) -> str | None:
+def find_schema_prefix(session: DriverSession, table: str) -> str | None:
     """Return the table's schema prefix ("schema." or ""), or None if the table does not exist."""
     if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
         return next(iter(session.run(session.dialect.places(table, found_by_name=True))), None)
@@ -42,7 +42,7 @@ def prefix_of(session: DriverSession, table: str) -> str | None:
         execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
     except SqlError as error:
         # MariaDB and MySQL deny access to a table whether or not it exists.
-        if error.code in NO_TABLE or error.code in session.database.statements.steps.denied:
+        if error.code in NO_TABLE_CODES or error.code in session.database.statements.steps.denied:
             return None
         raise
     return ""
@@ -55,9 +55,9 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
         if (prefix := find_tables(session)) is not None:
             return prefix
         try:
-            prefix = session.run(session.dialect.make_home())
+            prefix = session.run(session.dialect.ensure_schema())
             statements = tables.home_tables(database, prefix)
-            outbox = [] if prefix_of(session, messages.TABLE) else messages.table_statements(database, prefix)
+            outbox = [] if find_schema_prefix(session, messages.TABLE) else messages.table_statements(database, prefix)
             schema.check_unpublished(session, prefix, [*outbox, *statements])  # one error with all of the SQL
             messages.ensure_tables(session)
             schema.create(session, prefix, statements)
@@ -94,7 +94,7 @@ def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
             if error.code in session.database.statements.steps.denied:
                 database = session.database
                 raise _make_permission_error(
-                    session, resource, error, [*schema.marks_sql(database), *home_sql(database)]
+                    session, resource, error, [*schema.marker_table_sql(database), *home_sql(database)]
                 ) from None
             if is_last:  # such as a read-only server; the first transaction reports the missing table
                 return
@@ -111,7 +111,7 @@ def _make_permission_error(
 ) -> ConfigError:
     dialect = session.dialect
     names = (*tables.NAMES, *messages.TABLES, dialect.marks.removeprefix(dialect.home))
-    sql = schema.script([*statements, *schema.grants(session, dict.fromkeys(names, dialect.home))])
+    sql = schema.format_script([*statements, *schema.grant_statements(session, dict.fromkeys(names, dialect.home))])
     return ConfigError(
         f"raftcoord cannot create its tables in {resource.name!r} ({resource.shown()}): {resource.scrub(str(error))}. "
         f"Run this SQL as a user who may create tables:\n\n{sql}"

@@ -258,7 +258,7 @@ class Transition(enum.Enum):
         return [f"{rows} AND {has_state(*rule.before)} AND ({only})", *sets]
 
 
-def releases(*, is_forced: bool) -> tuple[Transition, ...]:
+def release_transitions(*, is_forced: bool) -> tuple[Transition, ...]:
     """Return the transitions that together release any held row. They must be applied in this order."""
     return (
         Transition.RELEASE_OPEN,
@@ -397,7 +397,7 @@ class Job(NamedTuple):
         """Whether the step was repeated after its key had expired. It must have been read with its values."""
         return self.settled_ms == _CALLED_TWICE
 
-    def has_grace(self, now_ms: int) -> bool:
+    def is_in_grace_period(self, now_ms: int) -> bool:
         """Return whether the undo of an untried step still waits for its transaction or a retry."""
         return not self.is_queued and self.due_ms > now_ms
 

@@ -14,7 +14,7 @@ from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.errors import RaftcoordError, Refused
 from raftcoord.steps import context
 from raftcoord.steps.functions import TASKS
-from raftcoord.steps.jobs import Jobs, error_text
+from raftcoord.steps.jobs import Jobs, format_error
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, Transition
 from raftcoord.steps.store import Store
@@ -29,7 +29,7 @@ _CRASH_LOOP_MESSAGE: Final = (
 )
 
 
-class Tries:
+class JobRunner:
     """Runs jobs immediately in the calling thread. The Dispatcher subclass adds scheduling for workers."""
 
     def __init__(self) -> None:
@@ -54,8 +54,8 @@ class Tries:
             call(leased)
 
     def fail(self, jobs: Jobs, job: Job, error: BaseException) -> None:
-        self._log_failure(jobs, job, error_text(error), error)
-        jobs.fail(job, error_text(error))
+        self._log_failure(jobs, job, format_error(error), error)
+        jobs.fail(job, format_error(error))
 
     def hold(self, jobs: Jobs, job: Job, reason: str) -> None:
         _log.error("the %s %s (%s) requires manual action: %s", jobs.noun, job.name, job.id, reason)
@@ -80,13 +80,13 @@ class Tries:
                 raise RaftcoordError(TASKS.explain_unrunnable(job.name, job.source, None, None))
             assert job.arguments is not None
             args, kwargs = task._load_arguments(job.arguments)
-            with context.restoring(job.context):
+            with context.activate(job.context):
                 user_code.call(task.function, job.id, *args, **kwargs)
         except KeyboardInterrupt:
             raise
         except Refused as error:
-            _log.warning("the task %s (%s) will not be retried: %s", job.name, job.id, error_text(error))
-            jobs.finish([job.id], JobState.REFUSED, last_error=error_text(error))
+            _log.warning("the task %s (%s) will not be retried: %s", job.name, job.id, format_error(error))
+            jobs.finish([job.id], JobState.REFUSED, last_error=format_error(error))
             return JobState.REFUSED
         except BaseException as error:
             self.fail(jobs, job, error)

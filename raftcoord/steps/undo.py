@@ -27,11 +27,11 @@ from raftcoord._internal.failure_points import Point
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import context, legacy, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
-from raftcoord.steps.jobs import error_text
+from raftcoord.steps.jobs import format_error
 from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId, Transition, Value
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO
-from raftcoord.steps.tries import Tries
+from raftcoord.steps.tries import JobRunner
 from raftcoord.types import TxId
 
 UNKNOWN: Final = object()
@@ -72,11 +72,13 @@ class _NeedsOperator(Exception):
 class Undoer:
     """Runs a request's undos in order. ``known`` holds the steps that this process ran, keyed by id."""
 
-    def __init__(self, store: Store, known: Mapping[str, KnownStep] | None = None, tries: Tries | None = None) -> None:
+    def __init__(
+        self, store: Store, known: Mapping[str, KnownStep] | None = None, tries: JobRunner | None = None
+    ) -> None:
         self._store = store
         self._steps = store.steps
         self._known = known or {}
-        self._tries = tries or Tries()
+        self._tries = tries or JobRunner()
         self._deferred: set[str] = set()
         """The steps to retry soon, for example because their function had no free slot."""
         self._seen: set[str] | None = None
@@ -151,7 +153,7 @@ class Undoer:
             return later.failures < _BLOCKING_FAILURES_MAX and now_ms < later.changed_ms + limits.UNDO_ORDER_WAIT_MS
         if later.was_tried:  # its first try is running
             return now_ms < later.changed_ms + limits.JOB_LEASE_MS
-        if later.has_grace(now_ms):
+        if later.is_in_grace_period(now_ms):
             return not job.is_queued
         is_served = self._find_step(later) is not None and not self._tries.is_stalled(later)
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
@@ -250,10 +252,10 @@ class Undoer:
         if hook := failure_points.hook:
             hook.in_job(Point("before", "undo", _short_name(step._undo), key))
         try:
-            with context.restoring(job.context):
+            with context.activate(job.context):
                 user_code.call(step._undo, key, result)
         except Refused as refusal:
-            raise _NeedsOperator(f"the undo was refused: {error_text(refusal)}") from None
+            raise _NeedsOperator(f"the undo was refused: {format_error(refusal)}") from None
         if hook := failure_points.hook:
             hook.in_job(Point("after", "undo", _short_name(step._undo), key))
         if current.was_called_twice:
@@ -365,12 +367,13 @@ def _query_provider(step: Step[..., Any], job: Job, key: str) -> Any:
     """Call ``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
     assert job.arguments is not None
     try:
-        with context.restoring(job.context):
+        with context.activate(job.context):
             return ask_provider(step, key, job.arguments)
     except Exception as error:
         asked = "repeat" if step._lookup is None else "lookup"
         raise UnknownResult(
-            f"the step may have had an effect, but its result is unknown because the {asked} raised {error_text(error)}"
+            f"the step may have had an effect, but its result is unknown because the {asked} raised "
+            f"{format_error(error)}"
         ) from error
 
 

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgpack
 
 from raftcoord.api import modules
-from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, Snapshots, TooLarge, warn_once
+from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, SnapshotEncoder, TooLarge, warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
@@ -66,10 +66,10 @@ def typed_digest(value: object) -> str:
     return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
 
 
-def copy_of(value: object, stored: str) -> Any:
+def copy_value(value: object, stored: str) -> Any:
     """Copy ``value``, keeping even types that cannot be stored. Fall back to its serialized form ``stored``."""
     try:
-        return Restorer().value(Snapshots(is_payload=False, detail=Detail.COPY).of(value), None)
+        return Restorer().value(SnapshotEncoder(is_payload=False, detail=Detail.COPY).of(value), None)
     except Exception:  # a subclass can hold items that it hides from ``dump``
         return load(stored)
 
@@ -82,7 +82,7 @@ def importable_name(function: object) -> str:
 
 def _pack(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
     """Return the packed snapshot, and whether it has data that release 0.3.0 left out."""
-    snapshots = Snapshots(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
+    snapshots = SnapshotEncoder(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:
         packed = bytes(msgpack.packb(snapshots.of(value)))
     except TooLarge as error:

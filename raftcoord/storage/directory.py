@@ -18,9 +18,9 @@ if portable.IS_UNIX:
 
 _HOLDER_FILE: Final = "LOCK"
 
-IN_MEMORY: Final = {"tmpfs", "ramfs", "devtmpfs"}
-CONTAINER_LAYER: Final = {"overlay", "aufs"}
-NETWORK: Final = {
+MEMORY_FILE_SYSTEMS: Final = {"tmpfs", "ramfs", "devtmpfs"}
+OVERLAY_FILE_SYSTEMS: Final = {"overlay", "aufs"}
+NETWORK_FILE_SYSTEMS: Final = {
     *("afs", "beegfs", "ceph", "cifs", "fuse.ceph", "fuse.glusterfs", "fuse.s3fs", "fuse.sshfs", "gfs2", "glusterfs"),
     *("lustre", "ncpfs", "nfs", "nfs4", "ocfs2", "smb3", "smbfs"),
 }
@@ -28,7 +28,7 @@ NETWORK: Final = {
 same machine there: on NFS, flock(2) on a directory is local to each client.
 """
 
-OF_THE_HOST: Final = {"9p", "virtiofs"}
+HOST_SHARED_FILE_SYSTEMS: Final = {"9p", "virtiofs"}
 """File systems through which a virtual machine or a sandbox uses a directory of its host."""
 
 
@@ -115,7 +115,7 @@ def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str
     return found
 
 
-class Reading:
+class ReadProgress:
     """Progress of reading a data directory: the current phase, with ``done`` out of ``total`` rows (0 if unknown).
 
     One thread updates it, and other threads may read it.

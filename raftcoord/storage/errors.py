@@ -89,7 +89,7 @@ def convert_copy_error(error: sqlite3.Error | OSError, node_db: Path, target: Pa
 
 
 @contextmanager
-def opening(path: Path) -> Iterator[None]:
+def convert_open_errors(path: Path) -> Iterator[None]:
     """Convert errors while ``path`` is checked, locked or created."""
     try:
         yield

@@ -26,7 +26,7 @@ from raftcoord._internal import permissions
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import ConfigError, CorruptionError
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.errors import corruption_error
 from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.journal import (
@@ -42,10 +42,10 @@ from raftcoord.storage.journal import (
 from raftcoord.storage.page_sums import PageCheckResult
 from raftcoord.storage.records import (
     DECODE_ERRORS,
+    INITIAL_FIELDS,
     JOINED,
     NO_EPOCHS,
     OWN_ROWS,
-    START,
     Entry,
     Identity,
     LogBase,
@@ -69,7 +69,15 @@ from raftcoord.storage.schema import (
     upgrade_tables,
 )
 from raftcoord.storage.segment import BrokenJournal
-from raftcoord.storage.watermark import MARK_FILE, NOTHING, UNFINISHED_MARK, Reach, Watermark, create_mark, read_mark
+from raftcoord.storage.watermark import (
+    INITIAL_POSITION,
+    MARK_FILE,
+    UNFINISHED_MARK,
+    SyncPosition,
+    Watermark,
+    create_mark,
+    read_mark,
+)
 from raftcoord.storage.write import Extent
 
 _T = TypeVar("_T")
@@ -106,7 +114,7 @@ def is_new(directory: Path) -> bool:
         return False
     mark = _mark_of(directory)
     if (
-        mark not in (None, NOTHING)
+        mark not in (None, INITIAL_POSITION)
         or (directory / f"{DB_FILE}-wal").exists()
         or (mark is None and has_journal(directory))
     ):
@@ -129,9 +137,9 @@ def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
         for pragma in (f"page_size={PAGE_BYTES}", "journal_mode=WAL", "synchronous=FULL"):
             connection.execute(f"PRAGMA {pragma}").fetchall()
         connection.execute("BEGIN")
-        create_tables(connection, NODE_DB_ID, START[ClusterVersion.name])
+        create_tables(connection, NODE_DB_ID, INITIAL_FIELDS[ClusterVersion.name])
         base = LogBase(0, ANCHOR.index, ANCHOR.term)
-        start = NodeState(0, base, ANCHOR.index, 1, 0, ANCHOR.index, ANCHOR.term, {}, NO_EPOCHS, START)
+        start = NodeState(0, base, ANCHOR.index, 1, 0, ANCHOR.index, ANCHOR.term, {}, NO_EPOCHS, INITIAL_FIELDS)
         for row in (identity_row(identity), state_row(start)):
             connection.execute("INSERT INTO meta VALUES(?, ?, ?)", row)
         connection.execute("COMMIT")
@@ -151,13 +159,13 @@ def owner(directory: Path, *, read_only: bool = False) -> Identity:
         return checker.meta("identity", read_identity)
 
 
-def is_of_earlier_release(directory: Path) -> bool:
+def predates_journal(directory: Path) -> bool:
     """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``owner``."""
     with closing(_open_checked(directory)) as checker:
         return checker.schema() < FIRST_JOURNAL_FORMAT
 
 
-def applied(directory: Path) -> tuple[int, int]:
+def read_applied_position(directory: Path) -> tuple[int, int]:
     """Return the term and index of the last applied entry. The node may be running. Raises like ``owner``."""
     with closing(_open_checked(directory)) as checker:
         checker.schema()
@@ -199,7 +207,7 @@ class CheckedData(NamedTuple):
 def check_data(
     directory: Path,
     identity: Identity,
-    reading: Reading,
+    reading: ReadProgress,
     pages: PageCheckResult = PageCheckResult.UNKNOWN,
     *,
     read_only: bool = False,
@@ -230,12 +238,12 @@ def check_data(
         if form < FIRST_JOURNAL_FORMAT:
             log = checker.log()
             journal = EarlierFormat(form, checker.meta("state", read_hard_state), log)
-            reach, ends = Reach(state.writes, log[-1].index), "its log at entry"
+            reach, ends = SyncPosition(state.writes, log[-1].index), "its log at entry"
             is_short = mark > reach
         else:
             journal, log = load_journal(directory, identity, state)
-            reach, ends = Reach(state.writes, journal.link.number), "the journal at batch"
-            mark = Reach(mark.writes, max(mark.last, state.batch))
+            reach, ends = SyncPosition(state.writes, journal.link.number), "the journal at batch"
+            mark = SyncPosition(mark.writes, max(mark.last, state.batch))
             is_short = mark.writes > reach.writes or mark.last > reach.last
         if is_short:
             raise corruption_error(
@@ -284,12 +292,12 @@ def load_journal(directory: Path, identity: Identity, state: NodeState) -> tuple
     """Recover the journal, and return it with the log rebuilt from it and ``state``."""
     try:
         found = recover(directory, identity.uuid, state.segment)
-        return found, log_of(found, state)
+        return found, rebuild_log(found, state)
     except BrokenJournal as error:
         raise corruption_error(directory / error.file, str(error)) from None
 
 
-def log_of(found: RecoveredJournal, state: NodeState) -> list[Entry]:
+def rebuild_log(found: RecoveredJournal, state: NodeState) -> list[Entry]:
     """Return the log of a node with this journal and state. Raises BrokenJournal."""
     since, index, term = state.base
     return replay_log(found.changes, Entry(ANCHOR.data, index, term), since, state.first)
@@ -310,7 +318,7 @@ def upgrade(
     anchor, *log = earlier.log
     create_journal(directory, identity.uuid, earlier.hard_state, log, disk)
     with closing(Watermark(directory)) as mark:
-        mark.set(Reach(checked.state.writes, 0))  # the second number changes from a log index to a batch number
+        mark.set(SyncPosition(checked.state.writes, 0))  # the second number changes from a log index to a batch number
         mark.sync()
     sync_file(directory)
     base = LogBase(0, anchor.index, anchor.term)
@@ -350,14 +358,14 @@ def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = Fal
     return IntegrityChecker(db, connection, NODE_DB_ID, refuse)
 
 
-def _mark_of(directory: Path) -> Reach | None:
+def _mark_of(directory: Path) -> SyncPosition | None:
     try:
         return read_mark(directory)
     except ValueError as error:
         raise corruption_error(directory / MARK_FILE, str(error)) from None
 
 
-def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
+def find_founded_cluster(directories: Iterable[Path]) -> tuple[str, Path]:
     """Return (cluster id, directory) for the first founded data directory, or ("", Path()).
 
     This is for warnings: it never raises, and it does not disturb a node that is running. It reads node.db without a
@@ -371,7 +379,7 @@ def founded_in(directories: Iterable[Path]) -> tuple[str, Path]:
 
 
 def stored_members(directories: Iterable[Path]) -> Members | None:
-    """Return the newest membership in these data directories, reading without locks like ``founded_in``."""
+    """Return the newest membership in these data directories, reading without locks like ``find_founded_cluster``."""
     found = (_peek_meta(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
     return max(filter(None, found), key=lambda members: members.epoch, default=None)
 

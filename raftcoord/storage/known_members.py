@@ -43,8 +43,8 @@ class MemberRecord(NamedTuple):
 
 def members_of(config: Config) -> tuple[NodeConfig, ...]:
     """Return the members of the cluster, or the nodes in cluster.yaml if this machine has no record of them."""
-    record = recorded(config)
-    rows = record.members if record else rows_of(stored_members(node.data_dir for node in config.nodes))
+    record = read_record(config)
+    rows = record.members if record else to_rows(stored_members(node.data_dir for node in config.nodes))
     return as_nodes(config, rows) or config.nodes
 
 
@@ -77,11 +77,11 @@ def is_grown(config: Config) -> bool:
 
 
 def has_grown_files(config: Config) -> bool:
-    """Return whether this directory belongs to a grown cluster, or has its ``leftovers`` next to a new cluster.yaml."""
-    return is_grown(config) or (config.path is not None and config.tls is None and bool(leftovers(config.path)))
+    """Return whether this directory belongs to a grown cluster, or has its leftovers next to a new cluster.yaml."""
+    return is_grown(config) or (config.path is not None and config.tls is None and bool(find_leftovers(config.path)))
 
 
-def leftovers(config_path: Path) -> list[Path]:
+def find_leftovers(config_path: Path) -> list[Path]:
     """Return the files of a grown cluster next to ``config_path``, which need not exist."""
     certs, record = config_path.with_name("certs"), record_path(config_path)
     has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))
@@ -106,7 +106,7 @@ def _exists(path: Path) -> bool:
     return os.access(path, os.F_OK)  # false in a directory of another user, where Path.exists raises
 
 
-def rows_of(members: Members | None) -> list[MemberRow]:
+def to_rows(members: Members | None) -> list[MemberRow]:
     """Return each member's name and the addresses it joined with."""
     return [] if members is None else [(each.name, each.peer, each.client) for each in members.members]
 
@@ -129,7 +129,7 @@ def record_path(config_path: Path) -> Path:
     return config_path.with_name(f"{config_path.name}.members")
 
 
-def recorded(config: Config) -> MemberRecord | None:
+def read_record(config: Config) -> MemberRecord | None:
     """Read the membership cache. Returns None if it is missing or damaged; a running node then rewrites it."""
     if config.path is not None:
         with suppress(OSError, ValueError, KeyError, TypeError, LocalProtocolError):
@@ -139,14 +139,14 @@ def recorded(config: Config) -> MemberRecord | None:
     return None
 
 
-def remember(config: Config, record: MemberRecord, *, is_recovery: bool = False) -> None:
+def save_record(config: Config, record: MemberRecord, *, is_recovery: bool = False) -> None:
     """Store ``record`` unless the cached one is newer or from another cluster, or the directory is read-only."""
     import fcntl  # clients import this module on Windows too
 
     assert config.path is not None
     with suppress(OSError), config.path.open() as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        before = None if is_recovery else recorded(config)
+        before = None if is_recovery else read_record(config)
         if before is None or (
             before.cluster == record.cluster and before.applied <= record.applied and before.members != record.members
         ):

@@ -38,7 +38,14 @@ from typing import Any, Final, Literal, NamedTuple, Self
 from raftcoord._internal import permissions
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.cluster_id import ClusterIdTable
-from raftcoord.core.tables.decision import GROUPED, ROWS, Decision, decision_rows, decisions_in, groups_around
+from raftcoord.core.tables.decision import (
+    GROUPED_ROWS_VERSION,
+    ROWS,
+    Decision,
+    decision_rows,
+    decode_decisions,
+    group_lookup_sql,
+)
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.table import Part, Table, TableChange
@@ -46,8 +53,8 @@ from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import StorageError, check
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import files
-from raftcoord.storage.directory import DirectoryLock, Reading, check_room
-from raftcoord.storage.errors import convert_write_error, corruption_error, opening
+from raftcoord.storage.directory import DirectoryLock, ReadProgress, check_room
+from raftcoord.storage.errors import convert_open_errors, convert_write_error, corruption_error
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk, RaftJournal, RecoveredJournal
 from raftcoord.storage.page_sums import WAL_FRAME_BYTES, PageSums
 from raftcoord.storage.reader import Reader
@@ -64,7 +71,7 @@ from raftcoord.storage.records import (
 )
 from raftcoord.storage.schema import BulkInsert, connect, stored_tables, sync_file, upgrade_tables, uri
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
-from raftcoord.storage.watermark import Reach, Watermark
+from raftcoord.storage.watermark import SyncPosition, Watermark
 from raftcoord.storage.write import (
     Extent,
     Write,
@@ -151,7 +158,7 @@ class NodeDb:
         journal = RaftJournal(directory, identity.uuid, found, bounds.segment_bytes, disk)
         self._journal = parts.enter_context(closing(journal))
         self._mark = parts.enter_context(closing(Watermark(directory)))
-        self._mark.set(Reach(self._state.writes, self._journal.last))
+        self._mark.set(SyncPosition(self._state.writes, self._journal.last))
         self._checkpoint_at = 0
         """The length of node.db-wal (bytes) at which the next checkpoint runs."""
         self._are_synced = True
@@ -171,7 +178,7 @@ class NodeDb:
         cluster_name: str,
         node: str,
         entropy: Callable[[int], bytes] = os.urandom,
-        reading: Reading | None = None,
+        reading: ReadProgress | None = None,
         bounds: NodeBounds = NodeBounds(),
         disk: JournalDisk = JOURNAL_DISK,
     ) -> Self:
@@ -184,7 +191,7 @@ class NodeDb:
         CorruptionError, or StorageError (disk full or failing). Existing data is unchanged then.
         """
         directory = Path(directory).absolute()
-        with opening(directory / files.DB_FILE), contextlib.ExitStack() as held:
+        with convert_open_errors(directory / files.DB_FILE), contextlib.ExitStack() as held:
             if not directory.exists():
                 permissions.make_directory(directory)
                 sync_file(directory.parent)
@@ -198,7 +205,7 @@ class NodeDb:
             if taken := permissions.restrict_directory(directory):
                 log.info("removed the permissions of other users from: %s", ", ".join(map(str, taken)))
             lock.write_pid()
-            reading = reading or Reading()
+            reading = reading or ReadProgress()
             checked = files.check_data(directory, identity, reading, sums.match(reading))
             checked, found = files.upgrade(directory, identity, checked, disk)
             files.delete_leftovers(directory)
@@ -234,7 +241,7 @@ class NodeDb:
             )
 
     def _load_log(self) -> list[Entry]:
-        with opening(self._path):
+        with convert_open_errors(self._path):
             return files.load_journal(self.directory, self.identity, self._state)[1]
 
     def _get_fields(self, table: type[Table]) -> dict[str, Any]:
@@ -293,7 +300,7 @@ class NodeDb:
         if w.changes_log:
             with self._stop_on_error():
                 self._journal.append(w.truncate_from, w.hard_state, w.append)
-                self._mark.set(Reach(self._state.writes, self._journal.last))
+                self._mark.set(SyncPosition(self._state.writes, self._journal.last))
         self._extent = extent
         if state is not None:
             state = self._with_segment(state)
@@ -383,7 +390,7 @@ class NodeDb:
             key = " AND ".join(f"{column} = ?" for column in table.rows.columns[: table.rows.keys])
             for gone in change.deletes:
                 self._writer.execute(f"DELETE FROM {table.name} WHERE {key}", table.rows.key(gone))
-            if table is Decisions and self._version >= GROUPED and change.before is None:
+            if table is Decisions and self._version >= GROUPED_ROWS_VERSION and change.before is None:
                 packed = decision_rows(change.puts.values(), self._state.applied_index)
             else:
                 packed = list(map(table.rows.pack, change.puts.values()))
@@ -395,12 +402,12 @@ class NodeDb:
 
     def _forget_in_groups(self, bound: bytes) -> None:
         """Rewrite groups with decisions on both sides of ``bound``, without the older ones."""
-        condition, parameters = groups_around(bound)
+        condition, parameters = group_lookup_sql(bound)
         for row in self._writer.execute(f"SELECT * FROM decisions {condition}", parameters).fetchall():
             if not ROWS.is_right(*row):  # otherwise the damaged group would get a valid checksum
                 raise corruption_error(self._path, f"{ROWS.called(*row)} has a wrong checksum")
             self._writer.execute("DELETE FROM decisions WHERE txid = ?", row[:1])
-            left = [decision for decision in decisions_in(*row) if decision.txid >= bound]
+            left = [decision for decision in decode_decisions(*row) if decision.txid >= bound]
             _BULK_INSERTS[Decisions.name].run(self._writer, decision_rows(left, 0))
 
     def _put_own_rows(self, fields: Mapping[str, Any]) -> None:
@@ -422,7 +429,7 @@ class NodeDb:
             execute("UPDATE meta SET value = ?, crc = ? WHERE key = ?", (value, crc, key))
             execute("COMMIT")
             if synced:
-                self._mark.set(Reach(state.writes, self._journal.last))
+                self._mark.set(SyncPosition(state.writes, self._journal.last))
         self._state, self._is_counted = state, synced
 
     def _sync_commits(self, synced: bool) -> None:

@@ -35,7 +35,7 @@ from typing import Final
 from zlib import crc32
 
 from raftcoord._internal import permissions, portable
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.schema import PAGE_BYTES
 
 log: Final = logging.getLogger("raftcoord.storage")
@@ -83,7 +83,7 @@ class PageSums:
     def close(self) -> None:
         os.close(self._db)
 
-    def match(self, reading: Reading) -> PageCheckResult:
+    def match(self, reading: ReadProgress) -> PageCheckResult:
         """Compare every page with its checksum, reporting progress to ``reading``. Nothing is modified."""
         count = self._count_pages()
         with contextlib.suppress(OSError, ValueError):  # missing or incomplete

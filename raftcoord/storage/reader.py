@@ -12,7 +12,14 @@ from operator import itemgetter
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord.core.tables.decision import ABOVE_ALL, GROUP_FLAG, ROWS, Decision, decisions_in, groups_around
+from raftcoord.core.tables.decision import (
+    GROUP_FLAG,
+    ROWS,
+    TXID_UPPER_BOUND,
+    Decision,
+    decode_decisions,
+    group_lookup_sql,
+)
 from raftcoord.core.tables.table import Part, Rows, Table
 from raftcoord.errors import LocalProtocolError
 from raftcoord.storage.errors import convert_read_error, corruption_error
@@ -64,7 +71,7 @@ class Reader:
                 f"cannot list {limit} decisions in state {state!r}: use a limit of 1 or more, and one of "
                 f"{', '.join(_FLAGS_BY_STATE)}, or no state for all"
             )
-        below = ABOVE_ALL if before is None else before
+        below = TXID_UPPER_BOUND if before is None else before
         with self._convert_errors(), contextlib.ExitStack() as cursors:
 
             def cursor(sql: str, *parameters: object) -> sqlite3.Cursor:
@@ -94,7 +101,7 @@ class Reader:
                 newest.append(waiting.pop())
             if len(newest) >= limit:
                 break
-            waiting += self._verify_and_unpack(ROWS, decisions_in, row)
+            waiting += self._verify_and_unpack(ROWS, decode_decisions, row)
             waiting.sort()
         return (newest + waiting[::-1])[:limit]
 
@@ -120,10 +127,13 @@ class Reader:
 
     def _read_groups_around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
         """Return the decisions from grouped rows that have one of ``flags`` and may contain ``txid``."""
-        condition, parameters = groups_around(txid)
+        condition, parameters = group_lookup_sql(txid)
         rows = self._fetch_rows(f"{_SELECT} {condition}", parameters)
         return [
-            decision for row in rows if row[1] in flags for decision in self._verify_and_unpack(ROWS, decisions_in, row)
+            decision
+            for row in rows
+            if row[1] in flags
+            for decision in self._verify_and_unpack(ROWS, decode_decisions, row)
         ]
 
     def _fetch_rows(self, sql: str, parameters: tuple[Any, ...] = ()) -> list[Any]:

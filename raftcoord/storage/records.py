@@ -121,7 +121,7 @@ JOINED: Final = "joined"
 """The meta row with the membership that a peer reported when this node joined, before its own log had one."""
 
 _META_ROWS: Final = {**OWN_ROWS, JOINED: ClusterMembers.fields["members"]}
-START: Final = {name: field.default for name, field in FIELDS.items()}
+INITIAL_FIELDS: Final = {name: field.default for name, field in FIELDS.items()}
 """The fields of an empty ledger."""
 
 

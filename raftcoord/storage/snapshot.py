@@ -21,7 +21,7 @@ from zlib import crc32
 
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import CorruptionError, StorageError
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.errors import convert_copy_error, corruption_error, snapshot_error
 from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.records import (
@@ -141,7 +141,7 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
     return head
 
 
-def edited(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[SnapshotHead, SnapshotInfo]:
+def rewrite_head(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> tuple[SnapshotHead, SnapshotInfo]:
     """Rewrite a valid snapshot's header before a cluster is founded from it. Returns the new header and file info.
 
     Raises StorageError if the disk fails.
@@ -167,7 +167,7 @@ def _check_integrity(checker: IntegrityChecker) -> SnapshotHead:
     checker.check_meta_keys(_META_KEYS)
     head = checker.meta("snapshot", read_snapshot_head)
     checker.check_structure()
-    checker.tables(form, Reading())
+    checker.tables(form, ReadProgress())
     return head
 
 

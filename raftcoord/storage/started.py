@@ -41,7 +41,7 @@ def record(config: Config, names: Iterable[str]) -> None:
             file.writelines(f"{line}\n" for line in sorted(missing))
         if missing:  # appended and not replaced, because several nodes start at the same time
             sync_file(list_path(config.path))
-            permissions.sync_name(list_path(config.path))
+            permissions.sync_parent_directory(list_path(config.path))
 
 
 def check_data(config: Config, *, starts_all: bool = False) -> None:
@@ -68,7 +68,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
     has_any_run = any(line.startswith(f"{config.cluster} ") for line in listed)
     if has_any_run if starts_all else _format_lines(config, (node.name for node in config.nodes)) <= listed:
         is_generated = generated_config.data_dir(path.read_text(encoding="utf-8", errors="replace")) is not None
-        raise missing_data(config, list_path(path), *[path] * is_generated)
+        raise missing_data_error(config, list_path(path), *[path] * is_generated)
 
 
 def _check_can_rejoin(config: Config, starts_all: bool) -> None:
@@ -81,12 +81,12 @@ def _check_can_rejoin(config: Config, starts_all: bool) -> None:
             f"RAFTCOORD_URL=raftcoord://{url} and RAFTCOORD_CREDENTIALS. To check the members, run `raftcoord status`"
         )
     if not others and (starts_all or len(members) == 1):
-        raise missing_data(config)
+        raise missing_data_error(config)
 
 
 def check_no_leftovers(config_path: Path) -> None:
     """Raise ConfigError if a new ledger in this directory could be mistaken for that of a grown cluster."""
-    if found := known_members.leftovers(config_path):
+    if found := known_members.find_leftovers(config_path):
         raise leftovers_error(found)
 
 
@@ -104,7 +104,7 @@ def with_data(config: Config) -> list[str]:
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
 
 
-def missing_data(config: Config, *to_delete: Path) -> ConfigError:
+def missing_data_error(config: Config, *to_delete: Path) -> ConfigError:
     """Return the error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
     if known_members.is_grown(config):
         return ConfigError(

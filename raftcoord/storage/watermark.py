@@ -31,18 +31,18 @@ _POSITION: Final = struct.Struct(">QQ")
 _POSITION_WITH_CRC: Final = struct.Struct(">QQI")
 
 
-class Reach(NamedTuple):
+class SyncPosition(NamedTuple):
     """The number of synced commits of node.db, and the number of the journal's last batch."""
 
     writes: int
     last: int
 
 
-NOTHING: Final = Reach(0, 0)
+INITIAL_POSITION: Final = SyncPosition(0, 0)
 """The watermark of a node that has acknowledged nothing."""
 
 
-def read_mark(directory: Path) -> Reach | None:
+def read_mark(directory: Path) -> SyncPosition | None:
     """Return the content of the watermark, or None if there is no watermark. Raises ValueError if it is malformed."""
     try:
         raw = (directory / MARK_FILE).read_bytes()
@@ -53,10 +53,10 @@ def read_mark(directory: Path) -> Reach | None:
     writes, last, crc = _POSITION_WITH_CRC.unpack(raw)
     if crc32(raw[: _POSITION.size]) != crc:
         raise ValueError("a wrong checksum")
-    return Reach(writes, last)
+    return SyncPosition(writes, last)
 
 
-def _sealed(position: Reach) -> bytes:
+def _encode(position: SyncPosition) -> bytes:
     return _POSITION_WITH_CRC.pack(*position, crc32(_POSITION.pack(*position)))
 
 
@@ -64,7 +64,7 @@ def create_mark(directory: Path) -> None:
     """Atomically create the watermark file of a new node. The caller syncs the directory."""
     unfinished = directory / UNFINISHED_MARK
     permissions.make_file(unfinished)
-    unfinished.write_bytes(_sealed(NOTHING))
+    unfinished.write_bytes(_encode(INITIAL_POSITION))
     sync_file(unfinished)
     unfinished.rename(directory / MARK_FILE)
 
@@ -76,9 +76,9 @@ class Watermark:
         """Open the existing file."""
         self._descriptor = os.open(directory / MARK_FILE, os.O_RDWR | os.O_CLOEXEC)
 
-    def set(self, position: Reach) -> None:
+    def set(self, position: SyncPosition) -> None:
         """Record that everything up to ``position`` is synced."""
-        if os.pwrite(self._descriptor, _sealed(position), 0) != _POSITION_WITH_CRC.size:
+        if os.pwrite(self._descriptor, _encode(position), 0) != _POSITION_WITH_CRC.size:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), MARK_FILE)
 
     def sync(self) -> None:

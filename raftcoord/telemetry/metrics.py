@@ -19,7 +19,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
-from raftcoord.rpc.sockets import to_bind
+from raftcoord.rpc.sockets import resolve_bind_address
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import Verdict, VoteKind
 
@@ -132,7 +132,7 @@ def served(address: Address, tallies: Sequence[BranchTally]) -> Iterator[int]:
 
 class _Server(WSGIServer):
     def __init__(self, address: Address, app: Any) -> None:
-        self.address_family, place = to_bind(address.host, address.port)
+        self.address_family, place = resolve_bind_address(address.host, address.port)
         super().__init__(place[:2], _Handler)
         self.set_app(app)
 

@@ -63,7 +63,7 @@ def _tracer() -> Any:
     return trace.get_tracer("raftcoord")
 
 
-def asking(name: str, txid: TxId) -> AbstractContextManager[Any]:
+def request_span(name: str, txid: TxId) -> AbstractContextManager[Any]:
     """Return a context manager that traces a client request. ``name`` is "submit" or "decide"."""
     tracer = _tracer()
     if tracer is None:

@@ -121,7 +121,7 @@ class CrashTest:
     def _settle(self) -> None:
         """Run the pending jobs. As with worker=True, coroutines use the application's event loop and its pools."""
         loop = next((each for each in self._history[0][1].transactions.values() if each and each.is_running()), None)
-        with user_code.awaiting_with(partial(user_code.run_in, loop)) if loop else nullcontext():
+        with user_code.use_runner(partial(user_code.run_in_loop, loop)) if loop else nullcontext():
             if left := self._recovery.run_jobs():
                 raise AssertionError(_describe_unfinished(left))
 

@@ -85,7 +85,7 @@ class Process:
             with closing_django_connections():
                 return user_code.call(function)
 
-        self.ended = user_code.start_apart(call)
+        self.ended = user_code.start_in_thread(call)
         if not wait((self.ended, self._disconnected), _PROCESS_TIMEOUT_S, FIRST_COMPLETED).done:
             self.is_dead = True
             raise _timeout_error(_PROCESS_TIMEOUT_S)
@@ -145,7 +145,7 @@ class Process:
         # An open transaction waits for its undos in another thread, and would continue without them.
         can_die = coordinator is not None or all(each.is_over or each.home is None for each in self.transactions)
         place = self._label_visit(point)
-        self.visits.append(visit := Visit(point, place, can_die, coordinator.minted if coordinator else None))
+        self.visits.append(visit := Visit(point, place, can_die, coordinator.internal_txid if coordinator else None))
         if self.fault == f"death {visit.place}":
             self.failed_at, self.is_dead = visit, True
         elif self.fault == f"timeout {visit.place}":
@@ -180,7 +180,7 @@ async def _wait_blocking(future: Future[None]) -> None:
 
 
 async def _disconnect(coordinator: ClientCoordinator) -> None:
-    coordinator._side_channel.stop_heartbeats(coordinator.minted)
+    coordinator._side_channel.stop_heartbeats(coordinator.internal_txid)
     await coordinator._io.close_all([each.session for each in coordinator._branches if not each.ended])
     for branch in coordinator._branches:
         branch.ended = True
@@ -284,11 +284,11 @@ class ProcessRunner(Hook):
             process.transactions[coordinator] = loop if in_loop else None
             if loop and not in_loop:
                 process.blocked_loops.add(loop)
-            self._owners[coordinator.minted] = process
+            self._owners[coordinator.internal_txid] = process
 
     async def in_transaction(self, point: Point, coordinator: ClientCoordinator) -> None:
         try:
-            txid = coordinator.minted
+            txid = coordinator.internal_txid
         except ReferenceError:  # a step's thread has outlived a transaction that no process owns
             return
         if (process := self._owners.get(txid)) is not None:

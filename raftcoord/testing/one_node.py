@@ -28,7 +28,7 @@ from typing import Any, Final, Self, TypeVar, cast
 
 from raftcoord._internal import loops
 from raftcoord._internal.env import Env
-from raftcoord._internal.user_code import awaiting_with, call, check_signature, run_in, run_to_end, start_apart
+from raftcoord._internal.user_code import call, check_signature, run_in_loop, run_to_end, start_in_thread, use_runner
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.settings import ClientSettings
@@ -49,9 +49,9 @@ from raftcoord.participants.worker import Worker
 from raftcoord.resolver import serve
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
-from raftcoord.rpc.http_service import trusted
+from raftcoord.rpc.http_service import make_trusted_service
 from raftcoord.steps import setup
-from raftcoord.steps.home import homes_among
+from raftcoord.steps.home import find_homes
 from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
@@ -134,7 +134,7 @@ class OneNodeCluster:
         """
         self._check_owner_process()
         if isinstance(participant, str):
-            participant = HttpParticipant(trusted(participant, b""))
+            participant = HttpParticipant(make_trusted_service(participant, b""))
             self._to_close.append(participant)
         elif not isinstance(participant, Participant | type) and callable(participant):
             participant = run_to_end(participant)
@@ -184,7 +184,7 @@ class OneNodeCluster:
     def _all_messages(self) -> list[OutboxMessage]:
         found: dict[str, OutboxMessage] = {}  # two resources can be the same database
         for resource in self.config.resources:
-            with setup.connected(resource) as session:
+            with setup.open_session(resource) as session:
                 found |= {message.id: message for message in all_messages(session)}
         return list(found.values())
 
@@ -198,8 +198,8 @@ class OneNodeCluster:
         self.heal()
         if any(map(_has_prepared, self.config.resources)):
             self._finish_databases()
-        for resource, prefix in homes_among(self.config.resources)[0].items():
-            with closing(Store(resource, prefix, 0)) as store, store.reporting():
+        for resource, prefix in find_homes(self.config.resources)[0].items():
+            with closing(Store(resource, prefix, 0)) as store, store.convert_errors():
                 store.delete_all()
         self._earlier_messages = {message.id for message in self._all_messages()}
 
@@ -235,7 +235,7 @@ class OneNodeCluster:
         self._finish_databases()
         if os.getpid() == self._pid:
             self._finish_in_process()
-        for resource in homes_among(self.config.resources)[0]:
+        for resource in find_homes(self.config.resources)[0]:
             with closing(open_settled_home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
                     reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)
@@ -301,8 +301,8 @@ class OneNodeCluster:
                 call(setup)
 
         testing = closing_django_connections()(partial(self.crash_test, action, check, setup=begin_run, only=only))
-        with awaiting_with(partial(run_in, asyncio.get_running_loop())):
-            running: Future[list[str]] = start_apart(testing)
+        with use_runner(partial(run_in_loop, asyncio.get_running_loop())):
+            running: Future[list[str]] = start_in_thread(testing)
         try:
             return await asyncio.wrap_future(running)
         except asyncio.CancelledError:
@@ -383,7 +383,7 @@ class OneNodeCluster:
 
     def _run(self) -> None:
         try:
-            with asyncio.Runner(loop_factory=loops.unfrozen) as runner:
+            with asyncio.Runner(loop_factory=loops.new_unfrozen_loop) as runner:
                 runner.run(self._serve())
         except BaseException as error:
             if self._ready.done():
@@ -462,12 +462,12 @@ class OneNodeCluster:
 def _make_resource(name: str, url: str) -> ResourceConfig:
     """Build a resource's configuration, resolving a relative SQLite path against the working directory."""
     resource = ResourceConfig(Branch(name), url, directory=Path.cwd())
-    kind = registry.of_url(url)
-    return resource if kind is None or kind.place.has_login else ResourceConfig.of_program(name, resource.url())
+    kind = registry.database_for_url(url)
+    return resource if kind is None or kind.place.has_login else ResourceConfig.from_url(name, resource.url())
 
 
 def _has_prepared(resource: ResourceConfig) -> bool:
-    with setup.connected(resource) as session:
+    with setup.open_session(resource) as session:
         return any(each.here for each in session.run(session.dialect.list_prepared(None)))
 
 
@@ -480,7 +480,7 @@ def _run_resolver(config: Config) -> Iterator[list[Resource]]:
         for finding in make_marks(config, each, cluster).findings:
             if finding.fatal and finding is not PREPARE_DISABLED:
                 raise ConfigError(f"resource {each.name} ({each.shown()}): {finding.what}; {finding.fix}")
-        with setup.connected(each) as session, suppress(SqlError):  # the outbox is optional, and needs privileges
+        with setup.open_session(each) as session, suppress(SqlError):  # the outbox is optional, and needs privileges
             ensure_tables(session)
             ensure_inbox(session)
     with serve.resolving(config, threading.Event(), checks_work=False) as resources:

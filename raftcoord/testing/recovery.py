@@ -15,7 +15,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
-from raftcoord.steps.home import Home, homes_among
+from raftcoord.steps.home import Home, find_homes
 from raftcoord.steps.states import HAS_LEASE, UNFINISHED, Job, JobState, Transition, has_state
 from raftcoord.steps.worker import StepWorker
 from raftcoord.testing.deaths import Process
@@ -75,7 +75,7 @@ class Recovery:
                 for name in (*prepared, *each.service_calls.taken.intersection(self._resources)):
                     self._sweep(self._resources[name])
             if (names := each._calls.unfinished()) and (process.is_dead or each.is_over):
-                self._client.ask(operations.FINISH, each.minted, names, timeout=_TIMEOUT_S)
+                self._client.ask(operations.FINISH, each.internal_txid, names, timeout=_TIMEOUT_S)
         self._finish_participants()
         if process.is_dead:
             self._end_leases()
@@ -92,7 +92,7 @@ class Recovery:
                 with suppress(LocalProtocolError):  # it was released in the meantime
                     self._client.admin.break_lock(row.names[0], "crash_test", "its holder died")
         for store in (home.open() for home in self._find_homes()):
-            with store.reporting():
+            with store.convert_errors():
                 for jobs in (store.steps, store.tasks):
                     jobs.apply(Transition.END_TRY, f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", due_ms=0)
 
@@ -104,7 +104,7 @@ class Recovery:
         """Run the jobs left by earlier runs, so that they add no failure points to the next. Return any unfinished."""
         stores, until = [home.open() for home in self._find_homes()], monotonic() + _TIMEOUT_S
         for store in stores:
-            with store.reporting():  # a lookup that has found nothing is repeated until its key expires
+            with store.convert_errors():  # a lookup that has found nothing is repeated until its key expires
                 for job in store.steps.select(has_state(JobState.RECHECK)):
                     store.steps.finish([job.id], JobState.NOT_CALLED)
         while (left := self.run_jobs()) and monotonic() < until:
@@ -116,7 +116,7 @@ class Recovery:
     def _find_homes(self) -> list[Home]:
         if not self._homes:  # the action may create the tables
             resources = self._config.resources
-            found = homes_among(resources)[0]
+            found = find_homes(resources)[0]
             self._homes = [
                 self._stack.enter_context(closing(open_settled_home(resources, each.name))) for each in found
             ]

@@ -37,14 +37,14 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from raftcoord._internal import permissions
-from raftcoord._internal.text_files import plain_lines
+from raftcoord._internal.text_files import normalize_lines
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
-from raftcoord.tls.issued import DAYS, LONGEST_DAYS, IssuedCredential
+from raftcoord.tls.issued import DEFAULT_VALIDITY_DAYS, MAX_VALIDITY_DAYS, IssuedCredential
 from raftcoord.tls.keyring import NEW_AUTHORITY, is_late
 from raftcoord.tls.principals import Principal, Role, extract_principal
 
-INVITER: Final = "urn:raftcoord:inviter"
+INVITER_URI: Final = "urn:raftcoord:inviter"
 """The name in the certificate of ``raftcoord node invite``. It is not a principal, so nodes refuse it."""
 
 _CLOCK_SKEW_ALLOWANCE: Final = datetime.timedelta(days=1)
@@ -113,14 +113,14 @@ class Authority:
 
     # -- issuing --------------------------------------------------------------------------------------------------
 
-    def issue(self, principal: Principal, *, days: int = DAYS, hosts: Iterable[str] = ()) -> Path:
+    def issue(self, principal: Principal, *, days: int = DEFAULT_VALIDITY_DAYS, hosts: Iterable[str] = ()) -> Path:
         """Issue a certificate with a new key, replace the principal's credentials file, and return its path.
 
         ``hosts`` lists the addresses under which browsers and Prometheus reach a node.
         """
         return self._issue(self._signer, principal, days, hosts)
 
-    def sign(self, principal: Principal, request: str, hosts: Iterable[str], days: int = LONGEST_DAYS) -> str:
+    def sign(self, principal: Principal, request: str, hosts: Iterable[str], days: int = MAX_VALIDITY_DAYS) -> str:
         """Issue a certificate for the key of a ``certificate_request``. Returns it with the trusted authorities."""
         return (
             _to_pem(self._certify(self._signer, principal, _requested_key(request), days, hosts)) + self._trusted_pem()
@@ -137,9 +137,9 @@ class Authority:
         return self._signer.certificate.fingerprint(hashes.SHA256())
 
     def inviter_context(self) -> ssl.SSLContext:
-        """Return a server context with a temporary certificate for the name ``INVITER``."""
+        """Return a server context with a temporary certificate for the name ``INVITER_URI``."""
         key = ec.generate_private_key(ec.SECP256R1())
-        names = [x509.UniformResourceIdentifier(INVITER)]
+        names = [x509.UniformResourceIdentifier(INVITER_URI)]
         made = self._build_leaf_certificate(
             self._signer, "inviter", key.public_key(), 2, names, [ExtendedKeyUsageOID.SERVER_AUTH]
         )
@@ -162,7 +162,7 @@ class Authority:
         finally:
             os.close(directory)
 
-    def issue_token(self, principal: Principal, *, days: int = DAYS) -> Path:
+    def issue_token(self, principal: Principal, *, days: int = DEFAULT_VALIDITY_DAYS) -> Path:
         """Issue a token.
 
         Returns the file. The nodes accept the token after they have read the file ``tokens`` again.
@@ -315,7 +315,7 @@ class Authority:
                 )
             )
         (self._directory / _NEXT_SIGNER_FILE).replace(self._directory / _SIGNER_FILE)
-        permissions.sync_name(self._directory / _SIGNER_FILE)
+        permissions.sync_parent_directory(self._directory / _SIGNER_FILE)
         self._signer = next_issuer
         return written
 
@@ -378,7 +378,7 @@ def serial_of(certificate: str) -> str:
     return issued.serial_id(x509.load_pem_x509_certificates(certificate.encode())[0].serial_number)
 
 
-def fingerprints_in(path: Path) -> list[bytes]:
+def read_authority_fingerprints(path: Path) -> list[bytes]:
     """Return the SHA-256 fingerprints of the trusted authorities in a credentials file."""
     return [each.fingerprint(hashes.SHA256()) for each in x509.load_pem_x509_certificates(_read_pem(path))[1:]]
 
@@ -397,7 +397,7 @@ def _file_stem(principal: Principal) -> str:
 
 
 def _read_pem(path: Path) -> bytes:
-    return plain_lines(path.read_bytes(), path).encode()
+    return normalize_lines(path.read_bytes(), path).encode()
 
 
 def _own_certificate(path: Path) -> x509.Certificate:
@@ -428,7 +428,7 @@ def _create_issuer(cluster: str) -> _Issuer:
         ("digital_signature", "content_commitment", "key_encipherment", "data_encipherment", "key_agreement"), False
     )
     made = (
-        _certificate_builder(name, name, key.public_key(), _now() + datetime.timedelta(days=LONGEST_DAYS))
+        _certificate_builder(name, name, key.public_key(), _now() + datetime.timedelta(days=MAX_VALIDITY_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(
             x509.KeyUsage(key_cert_sign=True, crl_sign=True, encipher_only=False, decipher_only=False, **usage),

@@ -9,12 +9,12 @@ from typing import NamedTuple
 
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
-from raftcoord.tls.keyring import ROTATE_ADVICE, VARIABLE, Keyring, expiry_text, is_late, renewal_advice
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, ROTATE_ADVICE, Keyring, expiry_text, is_late, renewal_advice
 from raftcoord.tls.listing import certificate_files
 from raftcoord.tls.session import is_expiry_error
 
 
-class Expiring(NamedTuple):
+class ExpiryWarning(NamedTuple):
     """A warning about an expiring credential. ``who`` is a principal, or "authority"."""
 
     who: str
@@ -22,45 +22,45 @@ class Expiring(NamedTuple):
     fix: str
 
 
-def expiring(directory: Path | None) -> list[Expiring]:
+def expiring(directory: Path | None) -> list[ExpiryWarning]:
     """Check the credentials in ``directory`` and in RAFTCOORD_CREDENTIALS, and their authority.
 
     Revoked credentials, and those that this user cannot read, are left out.
     """
     if directory is None:
         return []
-    paths = [Path(named)] if (named := os.environ.get(VARIABLE)) else []
-    found: dict[str, Expiring] = {}
+    paths = [Path(named)] if (named := os.environ.get(CREDENTIALS_ENV_VAR)) else []
+    found: dict[str, ExpiryWarning] = {}
     with suppress(OSError, ConfigError):
         paths += certificate_files(directory)
         for token in issued.valid_tokens(directory):
             if is_late(token.expires_s):
                 who = str(token.principal)
                 fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
-                found[token.id] = Expiring(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
+                found[token.id] = ExpiryWarning(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
     for path in paths:
         if each := _check_file(path):
             found.setdefault(each.who, each)
     return list(found.values())
 
 
-def _check_file(path: Path) -> Expiring | None:
+def _check_file(path: Path) -> ExpiryWarning | None:
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:
         who = path.stem.replace(".", ":", 1)
         if not is_expiry_error(error) or _is_revoked(path.parent, who):
             return None
-        return Expiring(
+        return ExpiryWarning(
             who, f"the certificate of {who} has expired", f"{renewal_advice(path)}; if it is unused, delete {path}"
         )
     if is_late(held.authority_expires_s):  # a renewal would not help
-        return Expiring(
+        return ExpiryWarning(
             "authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE_ADVICE
         )
     if held.expires_s and is_late(held.expires_s):
         who = str(held.principal)
-        return Expiring(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal_advice(path))
+        return ExpiryWarning(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal_advice(path))
     return None
 
 

@@ -24,14 +24,14 @@ from typing import Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted
 from raftcoord.tls.principals import Principal
 
-DAYS: Final = 365
+DEFAULT_VALIDITY_DAYS: Final = 365
 """The default lifetime of a certificate or token that an operator issues, in days."""
 
-LONGEST_DAYS: Final = 3650
+MAX_VALIDITY_DAYS: Final = 3650
 """How long an authority is valid. A certificate for this many days expires with its authority."""
 
 AUTHORITY: Final = "authority.pem"
@@ -70,7 +70,7 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
     path = directory / name
     try:
         mode = permissions.secret_mode_for_others(path)
-        text = decoded(path.read_bytes(), path)
+        text = decode_text(path.read_bytes(), path)
     except FileNotFoundError:
         return []
     except OSError as error:

@@ -25,10 +25,10 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.text_files import plain_lines
+from raftcoord._internal.text_files import normalize_lines
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
-from raftcoord.tls.principals import Principal, Proof, Role, extract_principal, this_user
+from raftcoord.tls.principals import Principal, Role, VerifiedIdentity, current_user_name, extract_principal
 from raftcoord.tls.session import TlsSession, is_expiry_error
 
 CREDENTIALS_BYTES_MAX: Final = 64 << 10
@@ -37,7 +37,7 @@ CREDENTIALS_BYTES_MAX: Final = 64 << 10
 
 log: Final = logging.getLogger("raftcoord.tls")
 
-VARIABLE: Final = "RAFTCOORD_CREDENTIALS"
+CREDENTIALS_ENV_VAR: Final = "RAFTCOORD_CREDENTIALS"
 """The environment variable with the path of a client's or participant's credentials file."""
 
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
@@ -131,7 +131,7 @@ class Keyring:
             )
         self.held, self.revoked, self._seen = made, revoked, seen
 
-    def check(self, proof: Proof) -> None:
+    def check(self, proof: VerifiedIdentity) -> None:
         """Raise NotTrusted if a certificate that was accepted earlier is not accepted any more."""
         if proof.issuer not in self.held.authorities:
             raise NotTrusted(
@@ -145,7 +145,7 @@ class Keyring:
     def _file_stamps(self) -> tuple[object, object]:
         """Values that change when a file is replaced."""
         revoked = self.path.with_name(issued.REVOKED)
-        return stamp(self.path), stamp(revoked) if revoked.exists() else None
+        return file_stamp(self.path), file_stamp(revoked) if revoked.exists() else None
 
     def _read_revoked(self) -> dict[str, issued.IssuedCredential]:
         return {each.id: each for each in issued.read(self.path.parent, issued.REVOKED)}
@@ -171,7 +171,7 @@ class Keyring:
     def dial(self, node: str = "") -> TlsSession:
         """Create a client session that expects the given node, or any node in the cluster if ``node`` is ""."""
 
-        def verify_node(certificate: Mapping[str, Any] | None) -> Proof:
+        def verify_node(certificate: Mapping[str, Any] | None) -> VerifiedIdentity:
             principal, cluster = extract_principal(certificate or {})
             if cluster != self.held.cluster:
                 raise NotTrusted(
@@ -198,7 +198,7 @@ class Keyring:
         """Create a server session for a port on which clients may use a token instead of a certificate."""
         return TlsSession(_require_server_context(self.held.clients), self._verify_client, accepts=True)
 
-    def _verify_client(self, certificate: Mapping[str, Any] | None) -> Proof | None:
+    def _verify_client(self, certificate: Mapping[str, Any] | None) -> VerifiedIdentity | None:
         if certificate is None:
             return None
         principal, cluster = extract_principal(certificate)
@@ -209,15 +209,15 @@ class Keyring:
             )
         return self._verify_identity(principal, certificate)
 
-    def _verify_identity(self, principal: Principal, certificate: Mapping[str, Any] | None) -> Proof:
+    def _verify_identity(self, principal: Principal, certificate: Mapping[str, Any] | None) -> VerifiedIdentity:
         proof = _parse_identity(principal, certificate or {})
         self.check(proof)  # the authorities may have changed since the handshake began
         return proof
 
 
-def _parse_identity(principal: Principal, certificate: Mapping[str, Any]) -> Proof:
+def _parse_identity(principal: Principal, certificate: Mapping[str, Any]) -> VerifiedIdentity:
     expires_s = float(ssl.cert_time_to_seconds(certificate["notAfter"]))
-    return Proof(
+    return VerifiedIdentity(
         principal, _common_name(certificate["issuer"]), expires_s, issued.serial_id(certificate["serialNumber"])
     )
 
@@ -240,7 +240,7 @@ def expiry_text(expires_s: float) -> str:
     return f"{'expires' if expires_s * 1000 > wall_ms() else 'expired'} on {datetime.fromtimestamp(expires_s, UTC):%F}"
 
 
-def node_renewal(name: str) -> str:
+def node_renewal_advice(name: str) -> str:
     """Return instructions for renewing the certificate of a node that joined by invitation."""
     return f"run `raftcoord node invite {name} --renew` in the directory of the authority"
 
@@ -251,7 +251,7 @@ def renewal_advice(path: Path) -> str:
     if os.access(path.with_name(issued.AUTHORITY), os.F_OK):
         return "run `raftcoord certs renew`"
     if role == Role.NODE.value and os.access(path.parent.parent / "joined", os.F_OK):
-        return node_renewal(name)
+        return node_renewal_advice(name)
     return f"run `raftcoord certs renew` in the directory of the authority, and copy the new file to {path}"
 
 
@@ -266,7 +266,7 @@ def _warn_if_node_expiring(node: Principal, expires_s: float) -> None:
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
-def stamp(path: Path) -> tuple[int, int, int]:
+def file_stamp(path: Path) -> tuple[int, int, int]:
     """Return the file's inode, modification time and size, for detecting changes. Raises ConfigError."""
     try:
         status = path.stat()
@@ -291,7 +291,7 @@ def _load_credentials(path: Path) -> Credentials:
             f"{path} contains a secret, and other users than its owner can access it ({mode}): "
             f"{permissions.chmod_command(path)}"
         )
-    text = plain_lines(raw, path) if len(raw) <= CREDENTIALS_BYTES_MAX else ""
+    text = normalize_lines(raw, path) if len(raw) <= CREDENTIALS_BYTES_MAX else ""
     if not text:
         raise ConfigError(f"{path} contains no credentials; {_RENEW_HINT}")
     blocks = [(found[1], found[0]) for found in _PEM_BLOCK.finditer(text)]
@@ -430,17 +430,17 @@ def find_default_credentials(directory: Path) -> Path:
     """
     for role in _PROGRAM_ROLES:
         paths = _files_for_role(directory, role)
-        mine = [path for path in paths if path.name.split(".")[1] == this_user()] if len(paths) > 1 else paths
+        mine = [path for path in paths if path.name.split(".")[1] == current_user_name()] if len(paths) > 1 else paths
         if mine:
             return mine[0]
         if paths:
             raise ConfigError(
                 f"there are several in {directory}: {', '.join(path.name for path in paths)}; choose one with "
-                f"{VARIABLE}=FILE"
+                f"{CREDENTIALS_ENV_VAR}=FILE"
             )
     raise ConfigError(
         f"this cluster requires a certificate or a token, and {directory} has none for a program; issue one: "
-        f"raftcoord certs issue client:NAME; or say where it is with {VARIABLE}=FILE"
+        f"raftcoord certs issue client:NAME; or say where it is with {CREDENTIALS_ENV_VAR}=FILE"
     )
 
 
@@ -451,7 +451,7 @@ def node_credentials(directory: Path | None) -> Path | None:
     """
     if (
         directory is None
-        or os.environ.get(VARIABLE)
+        or os.environ.get(CREDENTIALS_ENV_VAR)
         or any(_files_for_role(directory, role) for role in _PROGRAM_ROLES)
     ):
         return None
@@ -470,7 +470,7 @@ def credentials_for(directory: Path | None, principal: Principal | None = None) 
     """
     if directory is None:
         return None
-    if named := os.environ.get(VARIABLE):
+    if named := os.environ.get(CREDENTIALS_ENV_VAR):
         return Path(named)
     return find_default_credentials(directory) if principal is None else credentials_of(directory, principal)
 

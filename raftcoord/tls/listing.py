@@ -37,7 +37,7 @@ class CredentialsRow(NamedTuple):
         return {**self._asdict(), "expires_s": self.expires_s or None, "fault": self.fault or None}
 
 
-def listed(directory: Path) -> list[CredentialsRow]:
+def list_credentials(directory: Path) -> list[CredentialsRow]:
     """Return all credentials in ``directory``. Raises ConfigError if it cannot be read."""
     try:
         paths = certificate_files(directory)
@@ -54,7 +54,7 @@ def certificate_files(directory: Path) -> list[Path]:
     return [path for path in paths if path.suffix == ".pem" and path.name.partition(".")[0] in roles]
 
 
-def held_elsewhere(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
+def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
     """Return the newest certificate of each of these nodes, if its key is only on the node's machine."""
     newest = {each.principal: each for each in issued.read(directory, issued.ISSUED)}
     absent = [Principal(Role.NODE, name) for name in nodes if not (directory / f"node.{name}.pem").exists()]

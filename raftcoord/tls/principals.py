@@ -51,7 +51,7 @@ class Principal(NamedTuple):
         return f"{_SCHEME}{cluster}/{self.role.value}/{self.name}"
 
 
-class Proof(NamedTuple):
+class VerifiedIdentity(NamedTuple):
     """The identity from a verified certificate.
 
     ``issuer`` is the authority's name, ``expires_s`` a Unix time, and ``serial`` the certificate's id (see issued.py).
@@ -63,7 +63,7 @@ class Proof(NamedTuple):
     serial: str
 
 
-def this_user() -> str:
+def current_user_name() -> str:
     """Return the user of this process, or "admin" if that is not a valid name."""
     try:
         return checked_name(getpass.getuser().lower(), "user")

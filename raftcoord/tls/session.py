@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.errors import NotTrusted
-from raftcoord.tls.principals import Principal, Proof
+from raftcoord.tls.principals import Principal, VerifiedIdentity
 
 _RECORD_BYTES: Final = 16 << 10
 """The maximum plaintext size of a record (RFC 8446 section 5.1). OpenSSL writes one record at a time."""
@@ -32,10 +32,10 @@ Without it, a peer could exhaust the CPU with key updates: 256 KiB of them take 
 _HANDSHAKE_RECORD_TYPE: Final = 0x16
 """The first byte that a client sends (RFC 8446 section 5.1)."""
 
-PeerVerifier = Callable[[Mapping[str, Any] | None], Proof | None]
+PeerVerifier = Callable[[Mapping[str, Any] | None], VerifiedIdentity | None]
 """Verifies the peer's certificate, which is None if the peer sent none. Raises NotTrusted."""
 
-MakeSession = Callable[[], "TlsSession"]
+TlsSessionFactory = Callable[[], "TlsSession"]
 """Creates one end of a TLS connection, with the current certificates."""
 
 
@@ -73,7 +73,7 @@ class TlsSession:
         self._empty_bytes = 0
         self.is_open = False
         self.is_over = False
-        self._proven: Proof | NotTrusted | None = None
+        self._proven: VerifiedIdentity | NotTrusted | None = None
 
     @property
     def principal(self) -> Principal | None:
@@ -86,9 +86,9 @@ class TlsSession:
         return None if self._proven is None else self._proven.principal
 
     @property
-    def proof(self) -> Proof | None:
+    def proof(self) -> VerifiedIdentity | None:
         """The peer's verified certificate, or None if it sent no acceptable one."""
-        return self._proven if isinstance(self._proven, Proof) else None
+        return self._proven if isinstance(self._proven, VerifiedIdentity) else None
 
     @property
     def is_silent(self) -> bool:

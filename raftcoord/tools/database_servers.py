@@ -20,7 +20,7 @@ from pathlib import Path
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.programs import Statement
-from raftcoord.processes.local_process import look_at, wait
+from raftcoord.processes.local_process import inspect_process, wait
 from raftcoord.processes.ports import free_ports
 
 START_TIMEOUT_S = 40.0
@@ -149,7 +149,7 @@ class DatabaseServer:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self._process.wait()
-        wait(lambda: not any(look_at(pid) for pid in forked), START_TIMEOUT_S)
+        wait(lambda: not any(inspect_process(pid) for pid in forked), START_TIMEOUT_S)
 
     def stop(self) -> None:
         """Stop the server and delete its directory."""

@@ -14,16 +14,16 @@ import pydantic
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.payloads import checked_payloads, checked_result, payload_of_step, payload_with_token
+from raftcoord.api.payloads import build_step_payload, payload_with_token, validate_payloads, validate_result
 from raftcoord.errors import LocalProtocolError
 
 
 def test_result_item_limit_is_enforced() -> None:
     """The node disconnects a participant that exceeds the frame's item limit."""
     longest = [0] * (limits.PAYLOAD_ITEMS_MAX - 1)
-    assert checked_result(longest, "a") is longest
+    assert validate_result(longest, "a") is longest
     with pytest.raises(LocalProtocolError, match="the result of 'a' has more than 65000 items"):
-        checked_result([*longest, 0], "a")
+        validate_result([*longest, 0], "a")
 
 
 @pytest.mark.parametrize(("spare", "fits"), [(0, True), (-1, False)])
@@ -33,10 +33,10 @@ def test_payload_size_limit_includes_inserted_results(spare: int, fits: bool) ->
     text = "x" * (limits.PAYLOAD_BYTES_MAX - 17 * 60_000 - envelope - spare)
     payload = [text, *[{"$result": "a"}] * 17]
     if fits:
-        assert payload_of_step("b", payload, results) == [text, *[results["a"]] * 17]
+        assert build_step_payload("b", payload, results) == [text, *[results["a"]] * 17]
     else:
         with pytest.raises(LocalProtocolError, match=f"payloads have {limits.PAYLOAD_BYTES_MAX + 1} bytes"):
-            payload_of_step("b", payload, results)
+            build_step_payload("b", payload, results)
 
 
 class Name(str):
@@ -45,7 +45,7 @@ class Name(str):
 
 @pytest.mark.parametrize("value", [Name("alice"), bytearray(b"x"), memoryview(b"x")])
 def test_str_and_bytes_variants_are_sent_unchanged(value: Any) -> None:
-    assert checked_payloads({"a": {Name("key"): value}}) == {"a": {"key": value}}
+    assert validate_payloads({"a": {Name("key"): value}}) == {"a": {"key": value}}
 
 
 class Size(Enum):
@@ -92,8 +92,8 @@ ID = UUID(int=7)
     ],
 )
 def test_application_types_become_plain_values(value: Any, sent: Any) -> None:
-    assert checked_payloads({"a": value}) == {"a": sent}
-    assert checked_result(value, "a") == sent
+    assert validate_payloads({"a": value}) == {"a": sent}
+    assert validate_result(value, "a") == sent
 
 
 def test_fencing_token_is_inserted_in_dataclass() -> None:
@@ -104,7 +104,7 @@ def test_cyclic_instance_is_rejected() -> None:
     parcel = Parcel(Size.LARGE)
     parcel.more = [parcel, parcel]
     with pytest.raises(LocalProtocolError, match="nested deeper"):
-        checked_payloads({"a": parcel})
+        validate_payloads({"a": parcel})
 
 
 @pytest.mark.parametrize(
@@ -118,4 +118,4 @@ def test_cyclic_instance_is_rejected() -> None:
 )
 def test_unsupported_value_error_suggests_fix(value: Any, fix: str) -> None:
     with pytest.raises(LocalProtocolError, match=fix):
-        checked_payloads({"a": [value]})
+        validate_payloads({"a": [value]})

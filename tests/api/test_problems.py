@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftcoord import Unavailable, limits
-from raftcoord.api.problems import Problem, ProblemKind, ReportRequest, problems_of
+from raftcoord.api.problems import Problem, ProblemKind, ReportRequest, find_problems
 
 SILENT_MS = limits.REPORT_SILENT_MS
 
@@ -22,21 +22,21 @@ def node(*reports: dict[str, Any], uptime_s: float = 300.0, **said: Any) -> dict
 
 def only(*nodes: dict[str, Any]) -> Problem:
     """Return the single problem that these nodes report."""
-    (problem,) = problems_of({f"n{number}": each for number, each in enumerate(nodes)})
+    (problem,) = find_problems({f"n{number}": each for number, each in enumerate(nodes)})
     return problem
 
 
 def test_reachable_database_has_no_problems() -> None:
-    assert problems_of({"n1": node(report("ledger")), "n2": Unavailable("connection refused")}) == []
+    assert find_problems({"n1": node(report("ledger")), "n2": Unavailable("connection refused")}) == []
 
 
 def test_newest_report_across_nodes_wins() -> None:
     old = report("ledger", 5 * SILENT_MS, trouble="it cannot be reached: refused")
-    assert problems_of({"n1": node(old), "n2": node(report("ledger")), "n3": node()}) == []
+    assert find_problems({"n1": node(old), "n2": node(report("ledger")), "n3": node()}) == []
 
 
 def test_silent_resolver_is_reported() -> None:
-    assert problems_of({"n1": node(report("ledger", SILENT_MS - 1))}) == []
+    assert find_problems({"n1": node(report("ledger", SILENT_MS - 1))}) == []
     problem = only(node(report("ledger", 41_000)), node(report("ledger", 42_000)))
     assert problem.kind is ProblemKind.NO_RESOLVER
     assert problem.text.startswith("No resolver has reported on ledger for 41 s.")
@@ -47,12 +47,12 @@ def test_missing_resolver_hint_mentions_old_releases() -> None:
     problem = only(node(uptime_s=300))
     assert problem.what == "No resolver has reported on ledger since the nodes started 5 min ago."
     assert "or it runs an earlier release that sends no reports" in problem.why
-    assert problems_of({"n1": node(uptime_s=3)}) == []
+    assert find_problems({"n1": node(uptime_s=3)}) == []
 
 
 def test_no_resolver_warning_for_old_nodes_or_no_databases() -> None:
-    assert problems_of({"n1": node(resources=[])}) == []
-    assert problems_of({"n1": {"uptime_s": 300.0, "participants": []}}) == []
+    assert find_problems({"n1": node(resources=[])}) == []
+    assert find_problems({"n1": {"uptime_s": 300.0, "participants": []}}) == []
 
 
 def test_unreachable_database_is_reported_with_reason() -> None:
@@ -60,11 +60,11 @@ def test_unreachable_database_is_reported_with_reason() -> None:
     problem = only(node(away))
     assert problem.kind is ProblemKind.UNREACHABLE
     assert problem.text.startswith("The resolver has had no access to ledger for 7 s. It cannot be reached: refused.")
-    assert problems_of({"n1": node(away, report("ledger", reporter="b"))}) == [], "another resolver reaches it"
+    assert find_problems({"n1": node(away, report("ledger", reporter="b"))}) == [], "another resolver reaches it"
 
 
 def test_stuck_branches_are_reported_with_count_and_age() -> None:
-    assert problems_of({"n1": node(report("ledger", prepared=50, prepared_ms=300))}) == []
+    assert find_problems({"n1": node(report("ledger", prepared=50, prepared_ms=300))}) == []
     problem = only(node(report("ledger", prepared=2, prepared_ms=180_000, left="rc1.a: no right to end it")))
     assert problem.kind is ProblemKind.LEFT_PREPARED
     assert problem.what == "2 branches have been prepared in ledger for up to 3 min."
@@ -74,8 +74,8 @@ def test_stuck_branches_are_reported_with_count_and_age() -> None:
 def test_participant_is_absent_only_if_all_nodes_agree() -> None:
     here, away = node(report("ledger"), participants=["bank"]), node(report("ledger"), absent=["bank"])
     of_an_earlier_release = {"uptime_s": 300.0, "participants": ["bank"]}
-    assert problems_of({"n1": here, "n2": away}) == []
-    assert problems_of({"n1": of_an_earlier_release, "n2": away}) == []
+    assert find_problems({"n1": here, "n2": away}) == []
+    assert find_problems({"n1": of_an_earlier_release, "n2": away}) == []
     assert only(away, away).what == "bank is not connected."
 
 

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 import raftcoord
-from raftcoord.api.times import BOUNDS_MS, Durations, quantile_ms
+from raftcoord.api.times import BOUNDS_MS, DurationHistogram, quantile_ms
 
 
 def test_quantile_is_interpolated_within_bucket() -> None:
-    durations = Durations()
+    durations = DurationHistogram()
     assert quantile_ms(durations.counts, 0.5) is None
     for ms in [4] * 98 + [400] * 2:
         durations.add(ms / 1000)
@@ -21,7 +21,7 @@ def test_quantile_is_interpolated_within_bucket() -> None:
 
 
 def test_quantile_is_capped_at_last_bucket() -> None:
-    durations = Durations()
+    durations = DurationHistogram()
     for seconds in (0.001, 0.0011, 3600):
         durations.add(seconds)
     assert durations.counts[:2] == [1, 1]

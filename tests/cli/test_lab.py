@@ -16,9 +16,9 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.lab import study
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.machine import INITIAL, Transition
-from raftcoord.tools.lab.play import LETTERS_MAX, play
-from raftcoord.tools.lab.scenario import END_S, alone, draw
-from raftcoord.tools.lab.study import judge
+from raftcoord.tools.lab.play import MESSAGES_MAX, play
+from raftcoord.tools.lab.scenario import RECOVERY_WINDOW_S, alone, draw
+from raftcoord.tools.lab.study import evaluate_run
 from raftcoord.tools.sim.pool import SeedWorker
 from raftcoord_cli.main import main
 from tests.support.paths import ROOT
@@ -97,7 +97,7 @@ def test_interrupted_study_shows_partial_results(
 ) -> None:
     def two_seeds(protocols: Any, seeds: range, kinds: Any, **_: Any) -> Any:
         for seed in seeds[:2]:
-            yield [judge(play(PROTOCOLS[name], draw(seed, kinds))) for name in protocols]
+            yield [evaluate_run(play(PROTOCOLS[name], draw(seed, kinds))) for name in protocols]
         raise error
 
     monkeypatch.setattr(study, "study", two_seeds)
@@ -111,14 +111,14 @@ def test_interrupted_study_shows_partial_results(
 
 def test_endless_protocol_hits_message_limit() -> None:
     course = play(ENDLESS, alone(2))
-    assert LETTERS_MAX < len(course.letters) < 2 * LETTERS_MAX
-    assert "it was ended after 20,000 messages" in judge(course).cut_short
+    assert MESSAGES_MAX < len(course.letters) < 2 * MESSAGES_MAX
+    assert "it was ended after 20,000 messages" in evaluate_run(course).cut_short
 
 
 def test_waiting_protocol_hits_virtual_time_limit() -> None:
     tick = {(INITIAL, "start"): Transition("a", waits_s=0.5), ("a", "timeout"): Transition("a", waits_s=0.5)}
     course = play(ENDLESS._replace(tables={"coordinator": tick, "participant": {}}), alone(2))
-    assert (course.end_s, course.cut_short) == (END_S, "")
+    assert (course.end_s, course.cut_short) == (RECOVERY_WINDOW_S, "")
 
 
 @pytest.mark.nightly
@@ -177,7 +177,11 @@ def test_hung_protocol_times_out_without_stopping_study() -> None:
 @pytest.mark.nightly
 def test_nonterminating_protocol_has_no_cost_figures() -> None:
     prices = study.measure(["tests.tools.lab.nonterminating_protocols:DEAF", "2pc"], workers=1)
-    assert prices["tests.tools.lab.nonterminating_protocols:DEAF"] == (None, None, [None] * len(study.SIZES))
+    assert prices["tests.tools.lab.nonterminating_protocols:DEAF"] == (
+        None,
+        None,
+        [None] * len(study.LATENCY_PARTICIPANT_COUNTS),
+    )
     assert prices["2pc"].commit == (16, 9, 3)
     assert prices["2pc"].latency_ms == sorted(prices["2pc"].latency_ms)
 

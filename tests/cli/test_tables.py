@@ -17,7 +17,7 @@ from raftcoord.api.answers import ActRow, ParticipantRow
 from raftcoord.api.locks import LockRow
 from raftcoord.errors import Unavailable
 from raftcoord.tools.drills.series import SeriesRow
-from raftcoord.tools.lab.page import HEADS
+from raftcoord.tools.lab.page import RESULT_HEADERS
 from raftcoord.types import State, TxId
 from raftcoord_cli import backup, bench, certs, doctor, drill, lab, lock, participant, reports, resource, txn
 from raftcoord_cli.tables import Column, PrintedTable
@@ -179,7 +179,7 @@ def credentials() -> PrintedTable:
 
 def protocols() -> PrintedTable:
     row = ("paxos-commit", "0", "0", "10,251", "0.51 s", "for ever", "7,486", "3,210", "1,643", "1,304")
-    return lab._results_table(HEADS, [row])
+    return lab._results_table(RESULT_HEADERS, [row])
 
 
 def audit_log_table() -> PrintedTable:

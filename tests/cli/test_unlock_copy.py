@@ -56,10 +56,10 @@ def test_unlock_copy_rolls_back_foreign_branches(
     assert f"is not a copy: cluster {OTHER_CLUSTER} also uses this database" in refused.stderr
     assert foreign in [each.gid for each in bank.other.run(bank.dialect.list_prepared(None))]
 
-    bank.other.run(bank.dialect.deleted(f"FROM {bank.dialect.marks} WHERE gid = '{used}'"))
+    bank.other.run(bank.dialect.delete_rows(f"FROM {bank.dialect.marks} WHERE gid = '{used}'"))
     assert raftcoord(*command, "-y").code == 2, "the branch is newer than the owner"
     owner = Owner(CLUSTER, "bank")  # as `raftcoord resource init` writes it into a copy
-    bank.other.run(bank.dialect.deleted(f"FROM {bank.dialect.marks} WHERE gid = '{owner}'"))
+    bank.other.run(bank.dialect.delete_rows(f"FROM {bank.dialect.marks} WHERE gid = '{owner}'"))
     unnamed = raftcoord(*command, "-y")
     assert unnamed.code == 2, "without the owner nothing shows whether the other cluster still works there"
     assert "raftcoord resource init bank" in unnamed.stderr

@@ -257,7 +257,7 @@ class Course(ScriptedIO):
             case Step("run", session, "prepare") if self._refused and session is self.sessions[-1]:
                 raise CannotPrepare("it cannot be")
             case Step("decide", _, verdict):
-                return Outcome(self.coordinator.minted, bool(verdict) and self._decided, "resolved", 1, 1)
+                return Outcome(self.coordinator.internal_txid, bool(verdict) and self._decided, "resolved", 1, 1)
         return super().answer(step)
 
     def endings(self, session: Session) -> list[str]:

@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from raftcoord import AsyncClient, Client, TxId, limits
-from raftcoord.api.leader import FOLLOWS, LEADING
+from raftcoord.api.leader import LEADER_HINT_KEY, SUBSCRIBE_KEY
 from raftcoord.client.transport.blocking_link import BlockingLink
 from raftcoord.client.transport.link import Link
 from raftcoord.rpc.codes import RpcError
@@ -84,15 +84,15 @@ class ScriptedNode:
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         assert role == "client"
-        if details[FOLLOWS]:
+        if details[SUBSCRIBE_KEY]:
             self.readers.append(conn)
-        return self.info() | ({} if self.leading is None else {LEADING: self.leading})
+        return self.info() | ({} if self.leading is None else {LEADER_HINT_KEY: self.leading})
 
     def say(self, leader: str, term: int, is_full: bool = False) -> None:
         """Set the leader hint, and notify the subscribers."""
         self.leading = [leader, term, is_full]
         for conn in self.readers:
-            conn.notify(LEADING, self.leading)
+            conn.notify(LEADER_HINT_KEY, self.leading)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         self.asked.append((method, params))
@@ -186,7 +186,7 @@ ClientOf = Callable[..., AbstractAsyncContextManager[Any]]
 def is_down(link: Link) -> bool:
     """Return whether the client has detected the disconnect. Client checks before each request."""
     if isinstance(link, BlockingLink):
-        link.notice()
+        link.poll_input()
     return link.conn is None
 
 

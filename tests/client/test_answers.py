@@ -47,6 +47,6 @@ def test_row_with_missing_field_is_rejected(field: str) -> None:
 @pytest.mark.parametrize("state", [True, 1.0, 4, None, [1]])
 def test_non_integer_state_is_rejected(state: object) -> None:
     with pytest.raises(UnreadableAnswer):
-        answers.KNOWN.read([state, "", "", 1, 1])
+        answers.TXN_STATUS.read([state, "", "", 1, 1])
     with pytest.raises(UnreadableAnswer):
-        answers.SETTLED.read([state, "", "", 1, 1])
+        answers.FINAL_STATUS.read([state, "", "", 1, 1])

@@ -7,7 +7,7 @@ import pytest
 
 from raftcoord import ABORT, COMMIT, AsyncClient, Client, ConfigError, LocalProtocolError, TxId, limits
 from raftcoord.api import fields
-from raftcoord.api.payloads import checked_payloads
+from raftcoord.api.payloads import validate_payloads
 from raftcoord.client.transport.deadlines import Deadlines
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import frames
@@ -131,17 +131,17 @@ def test_payload_size_limit_is_enforced(client_of: ClientOf) -> None:
 def test_branch_limit_is_enforced() -> None:
     names = [f"b{number}" for number in range(limits.BRANCHES_MAX + 1)]
     assert fields.validate_branches(names[:-1]) == tuple(names[:-1])
-    assert len(checked_payloads(dict.fromkeys(names[:-1]))) == limits.BRANCHES_MAX
-    for call in (fields.validate_branches, lambda given: checked_payloads(dict.fromkeys(given))):
+    assert len(validate_payloads(dict.fromkeys(names[:-1]))) == limits.BRANCHES_MAX
+    for call in (fields.validate_branches, lambda given: validate_payloads(dict.fromkeys(given))):
         with pytest.raises(LocalProtocolError, match="at most 64 branches, got 65"):
             call(names)
 
 
 def test_payload_item_limit_is_enforced() -> None:
     envelope = 3  # the map, a name and the list
-    checked_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope)})
+    validate_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope)})
     with pytest.raises(LocalProtocolError, match="more than 65000 items"):
-        checked_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope + 1)})
+        validate_payloads({"a": [None] * (limits.PAYLOAD_ITEMS_MAX - envelope + 1)})
 
 
 def test_boundary_timeouts_are_accepted() -> None:

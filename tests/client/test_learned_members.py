@@ -89,7 +89,7 @@ def start_django(stack: ExitStack) -> subprocess.Popen[str]:
 
 @pytest.mark.cluster
 def test_clients_survive_loss_of_seed_node(stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    three = certificates.with_tls(write_local_config(tmp_path, 3, "demo"))
+    three = certificates.enable_tls(write_local_config(tmp_path, 3, "demo"))
     certificates.prepare(three, ["bank"])
     assert raftcoord("certs", "issue", "client:shop").code == 0
     n1, n2, n3 = three.nodes
@@ -218,9 +218,11 @@ def test_roster_update_keeps_configured_and_newer_addresses() -> None:
     members.update([0, 5, [["n1", "a:1", True], ["n2", "b:1", True], ["n3", "c:1", True]]], "a")
     members.update([0, 4, [["n4", "d:1", True]]], "a")
     members.update([0, 5, [["n3", "former:1", False]]], "a")
-    assert members.besides([NodeAddress("proxy", 1, "n1"), NodeAddress("b", 1)]) == [NodeAddress("c", 1, "n3")]
+    assert members.list_unconfigured([NodeAddress("proxy", 1, "n1"), NodeAddress("b", 1)]) == [
+        NodeAddress("c", 1, "n3")
+    ]
     members.update([1, 2, [["n1", "a:1", True]]], "a")  # after a recovery
-    assert members.besides([]) == [NodeAddress("a", 1, "n1")]
+    assert members.list_unconfigured([]) == [NodeAddress("a", 1, "n1")]
 
 
 @pytest.mark.parametrize(
@@ -229,7 +231,7 @@ def test_roster_update_keeps_configured_and_newer_addresses() -> None:
 def test_unusable_address_is_not_learned(address: object, allow_remote: bool) -> None:
     members = LearnedMembers(allow_remote)
     members.update([0, 1, [["n2", address, True]]], "a")
-    assert members.besides([]) == []
+    assert members.list_unconfigured([]) == []
 
 
 def test_url_has_a_default_port() -> None:

@@ -209,11 +209,11 @@ def h9_a_bad_command_raises() -> AbstractContextManager[Any]:
     return mock.patch.dict(Decisions.commands, {2: CommandKind(Complete, _complete_or_raise)})
 
 
-def _known_commands(self: commands.Sealed) -> tuple[Command, ...]:
+def _known_commands(self: commands.RawEntry) -> tuple[Command, ...]:
     return tuple(commands._decode_command(row) for row in self.rows if row[0] in commands.KINDS)
 
 
-h9_an_unknown_command_is_skipped = replacing((commands.Sealed, "commands", _known_commands))
+h9_an_unknown_command_is_skipped = replacing((commands.RawEntry, "commands", _known_commands))
 h9_whatever_a_peer_proposes = replacing((group, "acceptable", lambda *_: ()))
 h9_whatever_a_leader_sends = replacing((entries, "decode_received", lambda *_: None))
 

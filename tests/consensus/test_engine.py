@@ -17,7 +17,7 @@ import pytest
 
 from raftcoord import config, limits
 from raftcoord.consensus.engine import MEMBERS, REGULAR, Engine, EngineTiming, Message, StoredLog
-from raftcoord.consensus.group import Group, Start
+from raftcoord.consensus.group import Group, InitialState
 from raftcoord.consensus.host import DiskJob, Host
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
@@ -40,7 +40,7 @@ ROOM = ROOT / "raftcoord" / "consensus"
 def make_single_node_group(now: float = 0.0) -> Group:
     """Return a group that runs on the single-node engine."""
     engine: Engine = OneNodeEngine(identity(1), StoredLog([ANCHOR], 0, None, 1), TIMING, random.Random(1), now)
-    return Group(engine, Start(Ledger(), (1, 0), founding(1), from_peer=False), 7, now, NodeBounds())
+    return Group(engine, InitialState(Ledger(), (1, 0), founding(1), from_peer=False), 7, now, NodeBounds())
 
 
 # -- engine -----------------------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ def test_stub_engine_resumes_from_stored_log() -> None:
     for store in settle(one, 1.0):
         entries += store.append
     engine = OneNodeEngine(identity(1), StoredLog(entries, 1, None, 1), TIMING, random.Random(1), 2.0)
-    again = Group(engine, Start(Ledger(), (1, 0), founding(1), from_peer=False), 8, 2.0, NodeBounds())
+    again = Group(engine, InitialState(Ledger(), (1, 0), founding(1), from_peer=False), 8, 2.0, NodeBounds())
     assert again.members == founding(1).confirmed()
     settle(again, 2.0)
     assert again.ledger.state(make_decide(1).txid) is State.COMMITTED

@@ -12,7 +12,7 @@ import pytest
 from raftcoord import limits
 from raftcoord.consensus import engine, entries, group
 from raftcoord.consensus.engine import StoredLog, check_snapshot_position
-from raftcoord.consensus.group import Group, Start
+from raftcoord.consensus.group import Group, InitialState
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
@@ -31,7 +31,7 @@ EMPTY = StoredLog([ANCHOR], 0, None, 1)
 
 def make_single_node(bounds: NodeBounds = NodeBounds()) -> Group:
     """Return a single-node group that has elected itself."""
-    start = Start(Ledger(), (1, 0), founding(1), from_peer=False)
+    start = InitialState(Ledger(), (1, 0), founding(1), from_peer=False)
     one = make_group(1, EMPTY, start, random.Random(1), 0.0, bounds=bounds)
     settle(one, 1.0)
     assert one.raft.is_leader
@@ -458,7 +458,7 @@ WITHIN = [
 
 
 def make_follower(horizon_ms_max: int = 1_000) -> Group:
-    start = Start(Ledger(), (1, 0), founding(3), from_peer=False)
+    start = InitialState(Ledger(), (1, 0), founding(3), from_peer=False)
     return make_group(1, EMPTY, start, random.Random(1), 0.0, horizon_ms_max)
 
 
@@ -552,7 +552,7 @@ def test_unreadable_membership_is_refused_or_halts() -> None:
     assert one.log.last_index == 1
     stored = StoredLog([ANCHOR, unreadable], 1, None, 1)
     with pytest.raises(Halt, match="a set of members that this version cannot read"):
-        make_group(1, stored, Start(Ledger(), (1, 0), founding(3), from_peer=False), random.Random(1), 0.0)
+        make_group(1, stored, InitialState(Ledger(), (1, 0), founding(3), from_peer=False), random.Random(1), 0.0)
 
 
 # -- what is stored, and when -----------------------------------------------------------------------------------------
@@ -566,8 +566,8 @@ def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
     assert [len(store.append) for store in stores] == [1]
     assert [bool(store.changes) for store in stores] == [False]
     assert [store.applied for store in stores] == [None]
-    assert one.ledger_write(1.0 + group.STORE_DELAY - 0.001) is None
-    store = one.ledger_write(1.0 + group.STORE_DELAY)
+    assert one.ledger_write(1.0 + group.STORE_DELAY_S - 0.001) is None
+    store = one.ledger_write(1.0 + group.STORE_DELAY_S)
     assert store is not None
     assert not store.append
     assert list(store.changes["decisions"].puts) == [make_decide().txid]
@@ -619,8 +619,8 @@ def test_ledger_write_becomes_overdue_under_load() -> None:
     one.apply(1.0)
     one.step(1.0)
     one.apply(1.0)
-    assert not one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY - 0.001)
-    assert one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY + 0.001)
+    assert not one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY_S - 0.001)
+    assert one.ledger_is_overdue(1.0 + 8 * group.STORE_DELAY_S + 0.001)
 
 
 def test_new_entries_are_acked_before_old_ones_apply() -> None:

@@ -694,7 +694,7 @@ def unadmitted_node_refuses_snapshot() -> None:
         async with Cluster(config_in(directory)) as cluster:
             await cluster.start("n1")
             with refused(Unavailable, "a copy of the ledger"):
-                cluster.nodes["n1"].on_copy(2, "copy_begin", [1, 9, 1, 10, 0], lambda _: None)
+                cluster.nodes["n1"].on_snapshot_request(2, "copy_begin", [1, 9, 1, 10, 0], lambda _: None)
             assert list((directory / "n1").glob("*.tmp")) == []
 
     with make_data_directory() as directory:

@@ -696,7 +696,7 @@ def test_second_snapshot_does_not_disturb_install(tmp_path: Path) -> None:
         path = tmp_path / behind / "copy-incoming.tmp"
         copy = path.read_bytes()
         with pytest.raises(Unavailable, match="already"):
-            node.on_copy(cluster.config.node_id(other), "copy_begin", [99, 1, 1, 1, 1], lambda _: None)
+            node.on_snapshot_request(cluster.config.node_id(other), "copy_begin", [99, 1, 1, 1, 1], lambda _: None)
         assert path.read_bytes() == copy
         runner.held = False
         runner.release()
@@ -714,10 +714,10 @@ def test_snapshot_from_stale_leader_is_refused(tmp_path: Path) -> None:
         node, sender = cluster.nodes[follower], cluster.config.node_id(leader)
         before = node.applied_index
         answers: list[Any] = []
-        node.on_copy(sender, "copy_begin", [node.term, 9, 0, 2, 1], answers.append)
+        node.on_snapshot_request(sender, "copy_begin", [node.term, 9, 0, 2, 1], answers.append)
         with pytest.raises(Unavailable, match="a former leader"):
-            node.on_copy(sender, "copy_begin", [node.term - 1, 9, 0, 1, 1], answers.append)
-        node.on_copy(sender, "copy_chunk", [0, b"x"], answers.append)  # that of the leader goes on
+            node.on_snapshot_request(sender, "copy_begin", [node.term - 1, 9, 0, 1, 1], answers.append)
+        node.on_snapshot_request(sender, "copy_chunk", [0, b"x"], answers.append)  # that of the leader goes on
         assert answers == [True, True]
         assert node.applied_index == before
 
@@ -733,7 +733,7 @@ def send_fake_snapshot(cluster: Cluster, receiver: str, sender: str, index: int,
         ("copy_end", []),
     ]
     for step, params in steps:
-        node.on_copy(cluster.config.node_id(sender), step, params, answers.append)
+        node.on_snapshot_request(cluster.config.node_id(sender), step, params, answers.append)
 
 
 def test_redundant_snapshot_is_dropped(tmp_path: Path) -> None:
@@ -830,9 +830,9 @@ def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[A
         follower = (await cluster.followers())[0]
         node, sender = cluster.nodes[follower], cluster.config.node_id(leader)
         for step, params in steps[:-1]:
-            node.on_copy(sender, step, params, lambda _: None)
+            node.on_snapshot_request(sender, step, params, lambda _: None)
         with pytest.raises(RemoteProtocolError):
-            node.on_copy(sender, *steps[-1], lambda _: None)
+            node.on_snapshot_request(sender, *steps[-1], lambda _: None)
         assert list((tmp_path / follower).glob("*.tmp")) == []
         assert isinstance(await cluster.decide(follower), DecideResult)
 

@@ -320,8 +320,8 @@ def test_config_with_other_nodes_is_reported_as_conflict() -> None:
 
 def test_outdated_config_is_not_a_conflict() -> None:
     one = TrackedIdentities(FOUR.promoted())
-    assert (one.config_conflict, one.file_is_old) == ("", True)
-    assert (TrackedIdentities(CONFIRMED).file_is_old, TrackedIdentities().file_is_old) == (False, False)
+    assert (one.config_conflict, one.is_config_outdated) == ("", True)
+    assert (TrackedIdentities(CONFIRMED).is_config_outdated, TrackedIdentities().is_config_outdated) == (False, False)
 
 
 def test_reported_membership_resolves_config_conflict() -> None:

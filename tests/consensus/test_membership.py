@@ -15,7 +15,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftcoord.client.transport.link import of_no_cluster
+from raftcoord.client.transport.link import explain_missing_cluster_id
 from raftcoord.config import Config
 from raftcoord.consensus import engine
 from raftcoord.consensus.identity import NonMember
@@ -34,7 +34,7 @@ from raftcoord.node.handlers import change_members
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import log_crc, meta_crc, state_row
 from raftcoord.storage.schema import NODE_DB_ID, schema
-from raftcoord.storage.watermark import Reach, Watermark
+from raftcoord.storage.watermark import SyncPosition, Watermark
 from raftcoord.types import NodeName, State, Verdict
 from tests.consensus.cluster import Cluster, config_in
 from tests.consensus.world import World, founding
@@ -304,7 +304,7 @@ def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
         await cluster.start("n4", config=config_with_nodes(cluster.config, "n1", "n2", "n3", "n4"))
         await async_until(lambda: cluster.link("n4", "n1")["expelled"], "the refusal")
         assert cluster.nodes["n4"].position().role == "waiting"
-        why = of_no_cluster({"peers": cluster.nodes["n4"].peers_status()})
+        why = explain_missing_cluster_id({"peers": cluster.nodes["n4"].peers_status()})
         assert "n4 is no member of this cluster" in why
         assert "raftcoord node add n4" in why
         assert not cluster.link("n1", "n2")["expelled"]
@@ -316,7 +316,7 @@ def test_unfounded_cluster_names_awaited_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1", "n2", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
-        why = of_no_cluster({"peers": cluster.nodes["n1"].peers_status()})
+        why = explain_missing_cluster_id({"peers": cluster.nodes["n1"].peers_status()})
         assert why.startswith("the cluster has not formed yet: this node is waiting for n3, because")
 
     run(tmp_path, test, nodes=3)
@@ -448,7 +448,7 @@ def downgrade_to_format_2(directory: Path, cluster: str, name: str) -> None:
     for path in directory.glob("journal-*"):
         path.unlink()
     with closing(Watermark(directory)) as mark:
-        mark.set(Reach(now.writes, stored.log[-1].index))
+        mark.set(SyncPosition(now.writes, stored.log[-1].index))
 
 
 def test_empty_node_does_not_restore_majority(tmp_path: Path) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.consensus.pysyncobj.raft import Raft
-from raftcoord.core.tables.members import Members, follows
+from raftcoord.core.tables.members import Members, is_valid_successor
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.types import NodeName
 from tests.consensus.storms import TINY, Storm, tiny
@@ -109,7 +109,7 @@ class ChangingStorm(Storm):
         after = self.step(members, number)
         if after is None:
             return
-        assert follows(members, after)
+        assert is_valid_successor(members, after)
         try:
             replica.change_members(after, world.now + 1.0, self.changes.append)
         except Unavailable:

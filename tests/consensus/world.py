@@ -21,7 +21,7 @@ import msgpack
 from raftcoord import limits
 from raftcoord.consensus import wire
 from raftcoord.consensus.engine import CurrentMembers, EngineTiming, Ready, StoredLog
-from raftcoord.consensus.group import Group, Start
+from raftcoord.consensus.group import Group, InitialState
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
@@ -55,7 +55,7 @@ def identity(n: int) -> str:
 def make_group(
     n: int,
     stored: StoredLog,
-    start: Start,
+    start: InitialState,
     rng: random.Random,
     now: float,
     horizon_ms_max: int = limits.TIME_MS_MAX,
@@ -189,7 +189,7 @@ class World:
     def start(self, n: int) -> None:
         """Start the node from its disk."""
         host, disk = self.hosts[n], self.hosts[n].disk
-        start = Start(
+        start = InitialState(
             disk.ledger(self.keep),
             disk.applied,
             disk.tables.fields["members"] or disk.joined,

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
-from raftcoord.core.tables.damages import SETTLED, Acknowledge, Damage, Heuristic, Settle
-from raftcoord.core.tables.decision import Closing, Decision
+from raftcoord.core.tables.damages import SETTLED_REASON, Acknowledge, Damage, Heuristic, Settle
+from raftcoord.core.tables.decision import ClosedBranch, Decision
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions, Result
-from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
+from raftcoord.core.tables.horizon import HORIZON_PSEUDO_BRANCH, AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.core.tables.table import Changes, Command, Done
 from raftcoord.errors import Halt
@@ -222,7 +222,7 @@ def test_lowering_horizon_keeps_decisions_forgotten() -> None:
         assert ledger.do(a_decide(forgotten, COMMIT)).state is State.FORGOTTEN
     assert ledger.do(a_decide(txid_at(10), COMMIT)).state is State.COMMITTED
     (record,) = ledger.damages()
-    assert (record.txid.ms, record.branch, record.acknowledged_by) == (T0_MS + 7, LOWERED, "anna")
+    assert (record.txid.ms, record.branch, record.acknowledged_by) == (T0_MS + 7, HORIZON_PSEUDO_BRANCH, "anna")
 
 
 @pytest.mark.parametrize(("was", "to"), [(999, 10), (1_001, 10), (1_000, 1_000), (1_000, 1_001)])
@@ -342,7 +342,7 @@ def test_commit_with_closed_branch_is_kept_permanently() -> None:
     assert ledger.do(Close(((T, ("a",)),), "dev", "again", 6)) == Done(False)
     made = ledger.decision(T)
     assert made is not None
-    assert (made.outstanding, made.closed) == (("b", "c"), (Closing("a", "ops", "sold", 5),))
+    assert (made.outstanding, made.closed) == (("b", "c"), (ClosedBranch("a", "ops", "sold", 5),))
     ledger.do(Complete(((T, ("b", "c", "a")),)))
     assert ledger.open_count == 0
     ledger.do(AdvanceHorizon(T.ms + 1))
@@ -394,7 +394,7 @@ def test_settled_damage_closes_branch_and_expires() -> None:
     assert ledger.damages_unseen == 1
     assert ledger.damage(T, "a") == Damage(T, "a", "rolled back by hand", 5, "ops", 7)
     assert ledger.decision(T).outstanding == ("b",)  # type: ignore[union-attr]
-    assert ledger.decision(T).closed == (Closing("a", "ops", SETTLED, 7),)  # type: ignore[union-attr]
+    assert ledger.decision(T).closed == (ClosedBranch("a", "ops", SETTLED_REASON, 7),)  # type: ignore[union-attr]
     ledger.take_changes()
     ledger.do(AdvanceHorizon(T.ms + 1))
     assert [damage.txid for damage in ledger.damages()] == [other]

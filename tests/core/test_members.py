@@ -12,11 +12,11 @@ from raftcoord.core.tables.members import (
     Member,
     Members,
     decode,
-    described,
     encode,
-    follows,
+    format_members,
     founded,
     from_list,
+    is_valid_successor,
     to_list,
 )
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -62,15 +62,17 @@ def test_only_single_step_changes_are_valid() -> None:
         (three, three.replaced(name(3), data(4), "", "")),
     ]
     for before, after in steps:
-        assert follows(before, after)
-        assert not follows(after, before)
-        assert not follows(before, after.confirmed()), "an epoch is left out"
+        assert is_valid_successor(before, after)
+        assert not is_valid_successor(after, before)
+        assert not is_valid_successor(before, after.confirmed()), "an epoch is left out"
     two_less = three.removed(name(3)).removed(name(2))._replace(epoch=three.epoch + 1)
-    assert not follows(three, two_less)
-    assert not follows(three, added.promoted()._replace(epoch=three.epoch + 1)), "a new voter that never caught up"
-    assert not follows(three, three._replace(epoch=three.epoch + 1, next_id=9))
+    assert not is_valid_successor(three, two_less)
+    assert not is_valid_successor(three, added.promoted()._replace(epoch=three.epoch + 1)), (
+        "a new voter that never caught up"
+    )
+    assert not is_valid_successor(three, three._replace(epoch=three.epoch + 1, next_id=9))
     demoted = tuple(m._replace(voter=m.id != 3) for m in three.members)
-    assert not follows(three, three._replace(epoch=three.epoch + 1, members=demoted))
+    assert not is_valid_successor(three, three._replace(epoch=three.epoch + 1, members=demoted))
 
 
 def test_invalid_membership_steps_are_refused() -> None:
@@ -101,7 +103,7 @@ def test_membership_history_is_bounded() -> None:
 def test_membership_round_trips() -> None:
     members = of(3).added(name(4), data(4), "h4:1", "h4:2")
     assert decode(encode(members)) == from_list(to_list(members)) == members
-    assert described(members) == "n1, n2, n3, n4 (learner)"
+    assert format_members(members) == "n1, n2, n3, n4 (learner)"
 
 
 def _with(at: int, value: Any) -> list[Any]:

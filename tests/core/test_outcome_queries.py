@@ -15,7 +15,7 @@ from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS, RaiseVersion
+from raftcoord.core.tables.version import DIGESTS_VERSION, RaiseVersion
 from raftcoord.errors import (
     ForgottenTxid,
     FutureTxid,
@@ -169,10 +169,12 @@ TABLE: dict[str, Asked] = {
         (decide(COMMIT, "a"), Complete(((T, ("a",)),))), close(), ((ReadBarrier, MAJORITY),), 0
     ),
     "close who is connected": Asked((decide(COMMIT, "a"),), close("a"), ((ReadBarrier, MAJORITY),), LocalProtocolError),
-    "resolve for the same submit": Asked((RaiseVersion(DIGESTS), PAID), resolve(digest="a" * 16), (), COMMITTED),
-    "resolve for another submit": Asked((RaiseVersion(DIGESTS), PAID), resolve(digest="b" * 16), (), TxidUsed),
+    "resolve for the same submit": Asked(
+        (RaiseVersion(DIGESTS_VERSION), PAID), resolve(digest="a" * 16), (), COMMITTED
+    ),
+    "resolve for another submit": Asked((RaiseVersion(DIGESTS_VERSION), PAID), resolve(digest="b" * 16), (), TxidUsed),
     "resolve for a submit that comes late": Asked(
-        (RaiseVersion(DIGESTS),), resolve(digest="b" * 16), ((Propose, PAID),), TxidUsed
+        (RaiseVersion(DIGESTS_VERSION),), resolve(digest="b" * 16), ((Propose, PAID),), TxidUsed
     ),
     "resolve for a submit before there are digests": Asked(
         (decide(COMMIT, "a"),), resolve(digest="a" * 16), (), COMMITTED

@@ -79,9 +79,11 @@ def test_error_messages_include_txid_and_advice() -> None:
     txid = TxId.new(NOW_MS)
     texts = [participant.refusal(s, txid) for s in BranchState if TABLE[s, Ask.PREPARE].action is Action.REFUSE]
     texts += [
-        participant.not_prepared(s, txid) for s in BranchState if TABLE[s, Ask.COMMIT].action is Action.NOT_PREPARED
+        participant.not_prepared_message(s, txid)
+        for s in BranchState
+        if TABLE[s, Ask.COMMIT].action is Action.NOT_PREPARED
     ]
-    texts += [participant.already_committed(txid), participant.other_payload(txid)]
+    texts += [participant.already_committed_message(txid), participant.payload_mismatch_reason(txid)]
     for text in texts:
         assert str(txid) in text
         assert "use a new txid" in text or "raftcoord txn show" in text

@@ -8,15 +8,30 @@ from typing import Any
 
 import pytest
 
-from raftcoord.core.commands import KINDS, SINCE, check_version, encode_command, encode_entry, open_entry
+from raftcoord.core.commands import (
+    KINDS,
+    MIN_VERSION_BY_COMMAND,
+    check_version,
+    encode_command,
+    encode_entry,
+    open_entry,
+)
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose
-from raftcoord.core.releases import EARLIER, NodeRelease, check_fits, raise_version, read_by_all, release_in, release_of
+from raftcoord.core.releases import (
+    UNREPORTED_RELEASE,
+    NodeRelease,
+    check_release_compatible,
+    highest_common_version,
+    parse_release,
+    raise_version,
+    release_of,
+)
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.version import NEWEST, OLDEST, RaiseVersion
 from raftcoord.errors import ConfigError, Halt, NotKnown, NotYet, Unavailable
-from raftcoord.storage.records import START, SnapshotHead, snapshot_row
+from raftcoord.storage.records import INITIAL_FIELDS, SnapshotHead, snapshot_row
 from raftcoord.types import NodeName, TxId, Verdict
 
 N2, N3 = NodeName("n2"), NodeName("n3")
@@ -28,15 +43,15 @@ THIS = NodeRelease("this", 3, 4, 0)
 @pytest.mark.parametrize(
     ("theirs", "own", "why"),
     [
-        (EARLIER, THIS._replace(version=3), ""),
-        (EARLIER, THIS, ""),
+        (UNREPORTED_RELEASE, THIS._replace(version=3), ""),
+        (UNREPORTED_RELEASE, THIS, ""),
         (
             NodeRelease("next", 4, 5, 4),
             THIS._replace(version=3),
             "",
         ),  # this node has not applied the upgrade yet
         (
-            EARLIER,
+            UNREPORTED_RELEASE,
             THIS._replace(version=4),
             "node n3 runs an earlier release, which is too old: it can read cluster version 3",
         ),
@@ -62,10 +77,10 @@ THIS = NodeRelease("this", 3, 4, 0)
 )
 def test_releases_must_both_support_cluster_version(theirs: NodeRelease, own: NodeRelease, why: str) -> None:
     if not why:
-        check_fits("n3", theirs, own)
+        check_release_compatible("n3", theirs, own)
         return
     with pytest.raises(ConfigError, match=why):
-        check_fits("n3", theirs, own)
+        check_release_compatible("n3", theirs, own)
 
 
 def test_node_reports_version_after_bootstrap() -> None:
@@ -73,18 +88,18 @@ def test_node_reports_version_after_bootstrap() -> None:
     assert release_of("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
     ledger.apply(SetClusterId("ab" * 8), 1, 2)
     ledger.apply(RaiseVersion(NEWEST), 1, 3)
-    assert release_in(list(release_of("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
-    assert release_in(None) == EARLIER
+    assert parse_release(list(release_of("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
+    assert parse_release(None) == UNREPORTED_RELEASE
 
 
 @pytest.mark.parametrize("said", [[], ["x", 3, 4], ["x", 3, 4, "4"], ["x" * 999, 3, 4, 4], "x", {}, 4])
 def test_malformed_release_is_refused(said: object) -> None:
     with pytest.raises(ConfigError, match="does not report which release it runs"):
-        release_in(said)
+        parse_release(said)
 
 
 def test_new_commands_need_a_raised_cluster_version() -> None:
-    assert SINCE[RecordLostOutcome] == 4
+    assert MIN_VERSION_BY_COMMAND[RecordLostOutcome] == 4
     with pytest.raises(NotYet, match=r"needs version 4 of the cluster, which has 3 .* run `raftcoord upgrade`"):
         check_version(FILL, OLDEST)
     check_version(FILL, NEWEST)
@@ -94,7 +109,9 @@ def test_new_commands_need_a_raised_cluster_version() -> None:
 def test_new_commands_declare_minimum_version() -> None:
     """RaiseVersion is exempt, because otherwise it could never be proposed."""
     known_before = {*range(1, 8), *range(9, 13)}
-    assert {kind for number, kind in KINDS.items() if number not in known_before} == SINCE.keys() | {RaiseVersion}
+    assert {kind for number, kind in KINDS.items() if number not in known_before} == MIN_VERSION_BY_COMMAND.keys() | {
+        RaiseVersion
+    }
 
 
 def test_unknown_cluster_version_halts_node() -> None:
@@ -113,7 +130,7 @@ def test_cluster_version_never_decreases() -> None:
 
 def test_old_version_ledger_stores_no_new_fields() -> None:
     """An older release rejects a row with an unknown field."""
-    _, text, _ = snapshot_row(SnapshotHead("demo", 1, 1, START))
+    _, text, _ = snapshot_row(SnapshotHead("demo", 1, 1, INITIAL_FIELDS))
     assert json.loads(text).keys() == {"cluster_name", "index", "term"}
 
 
@@ -142,11 +159,16 @@ def test_upgrade_requires_support_from_all_members() -> None:
     later = NodeRelease("next", NEWEST, NEWEST + 1, NEWEST)
     assert asked({N2: own, N3: later}, 3) == ([RaiseVersion(NEWEST)], {"was": 3, "version": NEWEST})
     assert asked({N2: own, N3: own}, NEWEST) == ([], {"was": NEWEST, "version": NEWEST})
-    assert [read_by_all(others) for others in ([own, own], [], [own, THIS], [None])] == [NEWEST, NEWEST, 4, OLDEST]
+    assert [highest_common_version(others) for others in ([own, own], [], [own, THIS], [None])] == [
+        NEWEST,
+        NEWEST,
+        4,
+        OLDEST,
+    ]
     for others, why in (
         ({N2: own, N3: THIS}, f"node n3 runs release this, which does not read version {NEWEST}, and nothing was"),
         (
-            {N2: own, N3: EARLIER},
+            {N2: own, N3: UNREPORTED_RELEASE},
             f"node n3 runs an earlier release, which does not read version {NEWEST}, and nothing was",
         ),
         ({N2: None, N3: own}, r"node n2 has not been in contact .*raftcoord node remove n2"),

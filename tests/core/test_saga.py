@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftcoord.core.protocols.results import NoSuchResult, check_references, filled
+from raftcoord.core.protocols.results import NoSuchResult, check_references, resolve_references
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import (
     Ballot,
@@ -285,14 +285,16 @@ def test_saga_commits_or_fully_compensates_in_any_order() -> None:
 
 def test_later_step_receives_earlier_result() -> None:
     results = {"orders": {"number": 17, "items": [{"id": "a"}, {"id": "b"}]}, "stock": None}
-    assert filled({"order": {"$result": "orders.number"}, "n": [1, {"$result": "orders.items.1.id"}]}, results) == {
+    assert resolve_references(
+        {"order": {"$result": "orders.number"}, "n": [1, {"$result": "orders.items.1.id"}]}, results
+    ) == {
         "order": 17,
         "n": [1, "b"],
     }
-    assert filled({"$result": "orders"}, results) == results["orders"]
-    assert filled({"$result": "stock"}, results) is None
+    assert resolve_references({"$result": "orders"}, results) == results["orders"]
+    assert resolve_references({"$result": "stock"}, results) is None
     plain = {"a": [1, None, b"x"], "$result": 1, "more": 2}
-    assert filled(plain, results) == plain
+    assert resolve_references(plain, results) == plain
 
 
 @pytest.mark.parametrize(
@@ -301,7 +303,7 @@ def test_later_step_receives_earlier_result() -> None:
 def test_missing_result_error_names_reference(wrong: str) -> None:
     results = {"orders": {"number": 17, "items": [1, 2]}, "stock": None}
     with pytest.raises(NoSuchResult, match="has returned no '"):
-        filled([{"$result": wrong}], results)
+        resolve_references([{"$result": wrong}], results)
 
 
 @pytest.mark.parametrize(

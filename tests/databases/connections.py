@@ -94,37 +94,37 @@ def _parameters(drivers: dict[str, Made], always: tuple[str, ...], kinds: tuple[
 
 @asynccontextmanager
 async def connected(driver: Made, bank: Bank) -> AsyncIterator[Any]:
-    connection = await finished(driver[1](bank))
+    connection = await maybe_await(driver[1](bank))
     try:
         yield connection
     finally:
         with contextlib.suppress(Exception):
-            await finished(connection.close())
+            await maybe_await(connection.close())
 
 
-async def finished(result: Any) -> Any:
+async def maybe_await(result: Any) -> Any:
     """Return ``result``, awaiting it first if it is awaitable."""
     return await result if inspect.isawaitable(result) else result
 
 
 async def add(connection: Any, amount: int) -> None:
-    await say(connection, f"UPDATE accounts SET amount = amount + {amount} WHERE name = 'alice'")
+    await execute_sql(connection, f"UPDATE accounts SET amount = amount + {amount} WHERE name = 'alice'")
 
 
-async def say(connection: Any, sql: str) -> None:
+async def execute_sql(connection: Any, sql: str) -> None:
     if hasattr(connection, "fetchrow"):
         await connection.execute(sql)
         return
     cursor = connection.cursor()
     if inspect.isawaitable(cursor):
         cursor = await cursor
-    await finished(cursor.execute(sql))
-    await finished(cursor.close())
+    await maybe_await(cursor.execute(sql))
+    await maybe_await(cursor.close())
 
 
 async def commit(connection: Any) -> None:
     if not hasattr(connection, "fetchrow"):
-        await finished(connection.commit())
+        await maybe_await(connection.commit())
 
 
 def the_only(module: str, monkeypatch: pytest.MonkeyPatch) -> str:

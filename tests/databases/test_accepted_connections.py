@@ -19,7 +19,7 @@ from raftcoord.databases.timeouts import borrow_socket
 from raftcoord.outbox.messages import all_messages, ensure_tables
 from tests.databases import connections
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.connections import SYNC, Made, add, async_drivers, connected, finished
+from tests.databases.connections import SYNC, Made, add, async_drivers, connected, maybe_await
 
 
 def set_autocommit(connection: Any) -> Any:
@@ -58,7 +58,7 @@ def test_autocommit_is_suspended_during_block(client: Client, driver: Made, bank
 @pytest.mark.parametrize("driver", ["psycopg", *async_drivers("mariadb", always=("aiomysql",))], indirect=True)
 async def test_async_autocommit_is_suspended_during_block(config: Config, driver: Made, bank: Bank) -> None:
     async with AsyncClient.from_config(config) as client, connected(driver, bank) as connection:
-        await finished(set_autocommit(connection))
+        await maybe_await(set_autocommit(connection))
         with suppress(KeyError):
             async with client.transaction() as tx:
                 raise KeyError(await add(await tx.enlist(connection, "bank"), 1))

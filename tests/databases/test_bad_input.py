@@ -21,12 +21,12 @@ from tests.databases.connections import (
     async_drivers,
     commit,
     connected,
-    finished,
+    execute_sql,
     import_or_skip,
+    maybe_await,
     my,
     nightly,
     pg,
-    say,
     sync_drivers,
 )
 from tests.support.until import until
@@ -216,7 +216,7 @@ class TestAsynchronous:
                 connection.isolation_level = None
             elif not hasattr(connection, "fetchrow"):
                 await connection.autocommit(True)
-            await say(connection, "BEGIN")
+            await execute_sql(connection, "BEGIN")
             await add(connection, 1)
             with pytest.raises(LocalProtocolError, match="has an open transaction"):
                 await tx.enlist(connection, "bank")
@@ -227,9 +227,9 @@ class TestAsynchronous:
         self, config: Config, client: Client, driver: Made, bank: Bank
     ) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
-            await say(connection, "BEGIN")
+            await execute_sql(connection, "BEGIN")
             with pytest.raises(Exception, match="division by zero"):
-                await say(connection, "SELECT 1/0")
+                await execute_sql(connection, "SELECT 1/0")
             async with asynchronous.transaction() as tx:
                 with pytest.raises(
                     LocalProtocolError, match=r"(failed transaction|open transaction).*rollback\(\) before"
@@ -246,7 +246,7 @@ class TestAsynchronous:
                 async with asynchronous.transaction() as tx:
                     other.add(await tx.enlist(other.connect(), "other"), -1)
                     await add(await tx.enlist(connection, "bank"), 1)
-                    await say(connection, "LISTEN news")
+                    await execute_sql(connection, "LISTEN news")
 
             with pytest.raises(Aborted, match="cannot be prepared; use them outside the transaction") as raised:
                 await block()
@@ -266,7 +266,7 @@ class TestAsynchronous:
                 async with asynchronous.transaction() as tx:
                     other.add(await tx.enlist(other.connect(), "other"), -1)
                     await add(await tx.enlist(connection, "bank"), 1)
-                    await finished(connection.close())
+                    await maybe_await(connection.close())
 
             with pytest.raises((Aborted, LocalProtocolError), match=CLOSED_INSIDE) as raised:
                 await block()

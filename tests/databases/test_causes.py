@@ -30,7 +30,7 @@ def refusal(bank: Bank, connection: Any, *statements: str, alone: bool = False) 
         session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite"))
         for sql in statements:
             session.given.cursor().execute(sql)
-        session.check_work()
+        session.check_changes_recorded()
         end = session.dialect.commit_one_phase(gid, 120) if alone else session.dialect.prepare(gid, marks=True)
         with pytest.raises(CannotPrepare) as raised:
             session.run(end)

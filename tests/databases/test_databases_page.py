@@ -70,8 +70,8 @@ def test_every_driver_is_documented_and_tested() -> None:
             YES[any(not each.asynchronous for each in same)],
             YES[any(each.asynchronous or each.everywhere for each in same)],
         )
-        for name in {driver.called for driver in drivers}
-        if (same := [driver for driver in drivers if driver.called == name])
+        for name in {driver.display_name for driver in drivers}
+        if (same := [driver for driver in drivers if driver.display_name == name])
     }
     assert told == known
     tried = {
@@ -84,7 +84,7 @@ def test_every_driver_is_documented_and_tested() -> None:
 
 def test_reference_lists_fixed_postgresql_releases() -> None:
     fixed: dict[int, int] = {}
-    for _, releases in checks._BUGS:
+    for _, releases in checks._KNOWN_BUGS:
         for major, minor in releases.items():
             fixed[major] = max(minor, fixed.get(major, 0))
     table = PAGE.partition("## Supported versions")[2].partition("\n## ")[0]

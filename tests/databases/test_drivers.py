@@ -28,7 +28,7 @@ from tests.databases.connections import (
     async_drivers,
     commit,
     connected,
-    finished,
+    maybe_await,
     sync_drivers,
 )
 from tests.support.until import until
@@ -202,7 +202,7 @@ class TestAsynchronous:
 
     async def test_closed_connection_is_refused(self, config: Config, client: Client, driver: Made, bank: Bank) -> None:
         async with AsyncClient.from_config(config) as asynchronous, connected(driver, bank) as connection:
-            await finished(connection.close())
+            await maybe_await(connection.close())
             async with asynchronous.transaction() as tx:
                 with pytest.raises((LocalProtocolError, Unavailable), match="is closed; open a new one"):
                     await tx.enlist(connection, "bank")

@@ -13,7 +13,7 @@ from raftcoord import AbortCause, Aborted, AsyncClient, Client, LocalProtocolErr
 from raftcoord.client.txn import fences as block_fences
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.fences import make_table, moved
+from raftcoord.databases.fences import advance_fence, make_table
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.types import Branch
@@ -94,7 +94,7 @@ def test_interrupted_fence_aborts_transaction(
     """Ctrl-C, an alarm or asyncio.timeout() came after the row was changed and before its result was read."""
 
     def interrupted(*given: Any) -> SqlProgram[int]:
-        yield next(moved(*given))
+        yield next(advance_fence(*given))
         raise KeyboardInterrupt
 
     def goes_on() -> None:
@@ -106,7 +106,7 @@ def test_interrupted_fence_aborts_transaction(
     first, second = tokens(client)
     with contextlib.closing(driver[1](fenced)) as connection:
         work(client, connection, second, 1)
-        monkeypatch.setattr(block_fences, moved.__name__, interrupted)
+        monkeypatch.setattr(block_fences, advance_fence.__name__, interrupted)
         with pytest.raises(Aborted, match="interrupted"):
             goes_on()
     assert fenced.balance() == 101
@@ -268,7 +268,7 @@ def test_concurrently_created_fence_is_not_bypassed(
         if driver[0] == "mariadb":  # otherwise it also locks the gap where the row is missing
             connection.cursor().execute("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
         session = drivers.session(connection, Branch("bank"))
-        execute, earlier = session.execute, [moved(other.database, "alice", 5, 5)]
+        execute, earlier = session.execute, [advance_fence(other.database, "alice", 5, 5)]
 
         def overtaken(statement: Statement) -> Result:
             result = execute(statement)
@@ -278,11 +278,11 @@ def test_concurrently_created_fence_is_not_bypassed(
 
         monkeypatch.setattr(session, "execute", overtaken)
         with pytest.raises(CannotPrepare, match="a concurrent transaction created the fence"):
-            session.run(moved(other.database, "alice", 7, 7))
+            session.run(advance_fence(other.database, "alice", 7, 7))
         connection.rollback()
-        assert session.run(moved(other.database, "alice", 7, 7)) == 7
+        assert session.run(advance_fence(other.database, "alice", 7, 7)) == 7
         connection.commit()
-        assert other.run(moved(other.database, "alice", 6, 6)) == 7
+        assert other.run(advance_fence(other.database, "alice", 6, 6)) == 7
 
 
 @pytest.mark.parametrize(
@@ -291,7 +291,7 @@ def test_concurrently_created_fence_is_not_bypassed(
 )
 def test_conflict_on_new_fence_is_transient(kind: str, code: str, cause: AbortCause) -> None:
     """In MariaDB two transactions that find no row lock the same gap, and both want to insert there."""
-    steps = moved(registry.named(kind), "alice", 2, 2)
+    steps = advance_fence(registry.named(kind), "alice", 2, 2)
     next(steps)
     assert "INSERT" in steps.send(Result([], None, 0)).sql
     with pytest.raises(CannotPrepare) as refused:
@@ -302,7 +302,7 @@ def test_conflict_on_new_fence_is_transient(kind: str, code: str, cause: AbortCa
 @pytest.mark.parametrize(("kind", "code"), [("postgresql", "23505"), ("mariadb", "1062")])
 def test_duplicate_fence_creation_is_transient(kind: str, code: str) -> None:
     """The newest holder may be the one that is refused."""
-    steps, nothing = moved(registry.named(kind), "alice", 2, 2), Result([], None, 0)
+    steps, nothing = advance_fence(registry.named(kind), "alice", 2, 2), Result([], None, 0)
     assert "UPDATE" in next(steps).sql
     assert "INSERT" in steps.send(nothing).sql
     with pytest.raises(CannotPrepare, match="try again") as refused:

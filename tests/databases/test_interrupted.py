@@ -35,7 +35,7 @@ from tests.databases.connections import (
     async_drivers,
     commit,
     connected,
-    say,
+    execute_sql,
     sync_drivers,
 )
 
@@ -256,7 +256,7 @@ class TestCancellation:
                     other.add(await tx.enlist(other.connect(), "other"), -1)
                     await add(await tx.enlist(connection, "bank"), 1)
                     at_work.set()
-                    await say(connection, sleep)
+                    await execute_sql(connection, sleep)
 
             task = asyncio.create_task(block())
             await at_work.wait()

@@ -17,7 +17,7 @@ from raftcoord.databases import drivers, gid
 from raftcoord.databases.fences import make_table
 from raftcoord.databases.gid import XA_PART_BYTES_MAX, Gid
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
-from raftcoord.databases.mariadb.server import BINARY_LOG
+from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, SqlError, Statement
 from raftcoord.databases.registry import named
 from raftcoord.databases.session import DriverSession, execute
@@ -279,15 +279,15 @@ def test_tables_use_innodb_regardless_of_default_engine(bank: MariaDbBank) -> No
 def test_markers_are_deleted_by_age(bank: MariaDbBank) -> None:
     made, session = prepare(bank)
     session.run(MY.commit_prepared_here(made))
-    assert bank.other.run(MY.forget_marks(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
-    assert bank.other.run(MY.forget_marks(CLUSTER, TxId.new(made.txid.ms + 1000))) == 1
+    assert bank.other.run(MY.delete_old_markers(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
+    assert bank.other.run(MY.delete_old_markers(CLUSTER, TxId.new(made.txid.ms + 1000))) == 1
     session.close()
 
 
 @pytest.mark.slow("starts a server, kills it and starts it again")
 def test_commit_survives_server_kill_with_binlog(client: Client) -> None:
     """With XA COMMIT ... ONE PHASE it would not: InnoDB lists the branch as prepared after the restart."""
-    server = DatabaseServer("mariadb", durable=True, settings=BINARY_LOG)
+    server = DatabaseServer("mariadb", durable=True, settings=BINLOG_SETTINGS)
     try:
         server.start()
         bank = MariaDbBank(server)

@@ -54,9 +54,9 @@ def test_missing_xa_recover_privilege_suggests_grant(client: Client, bank: Maria
 
 
 def test_messages_name_mysql_and_doctor_accepts_it(client: Client, bank: MariaDbBank) -> None:
-    resource = ResourceConfig.of_program("bank", bank.url)
+    resource = ResourceConfig.from_url("bank", bank.url)
     assert resource.shown().startswith("mysql ")
-    assert not resource.elsewhere([ResourceConfig.of_program("same", bank.url.replace("mysql", "mariadb"))])
+    assert not resource.elsewhere([ResourceConfig.from_url("same", bank.url.replace("mysql", "mariadb"))])
     findings = bank.other.run(bank.other.database.checks.check())
     assert [each.what for each in findings if each.fatal or "support" in each.what] == []
     with pytest.raises(Aborted, match="connection to MySQL"), client.transaction() as tx:

@@ -14,7 +14,7 @@ from raftcoord.config import Config
 from raftcoord.databases.owners import Owner
 from raftcoord.steps.home import Home
 from tests.databases.banks import OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank
-from tests.databases.connections import ASYNC, SYNC, connected, say, sync_drivers
+from tests.databases.connections import ASYNC, SYNC, connected, execute_sql, sync_drivers
 from tests.databases.pooler import Pooler
 from tests.support.until import until
 
@@ -76,7 +76,7 @@ def test_other_database_at_same_address_is_refused(warm: Client, pg: PostgreSqlB
 async def test_async_connections_are_verified(client: Client, config: Config, pg: PostgreSqlBank, name: str) -> None:
     async def request() -> None:
         async with connected(ASYNC[name], pg) as connection, own.transaction(timeout=60) as tx:
-            await say(await tx.enlist(connection, "bank"), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
+            await execute_sql(await tx.enlist(connection, "bank"), "SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
 
     add_name(client, pg, "bank")
     sql, error, text = SWAPS["resource"]

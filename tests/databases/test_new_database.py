@@ -24,7 +24,15 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.database import Checks, Database, Driver, Statements
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import INIT, BranchStatus, Finding, PreparedHere, Result, SqlError, Statement
+from raftcoord.databases.programs import (
+    INIT_COMMAND,
+    BranchStatus,
+    Finding,
+    PreparedBranchInfo,
+    Result,
+    SqlError,
+    Statement,
+)
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.urls import FileUrlFormat
 from raftcoord.integrations.sqlalchemy import attach
@@ -62,7 +70,7 @@ class BoxDialect(Dialect):
 
     def list_prepared(self, cluster: str | None) -> Any:
         found = [gids.parse(text) for (text,) in (yield Statement("LIST")).rows]
-        return [PreparedHere(gid, 90.0, "", True) for gid in found if gid]
+        return [PreparedBranchInfo(gid, 90.0, "", True) for gid in found if gid]
 
     def rollback_prepared(self, gid: object) -> Any:
         yield Statement(f"DROP {gid}")
@@ -82,7 +90,7 @@ class BoxChecks(Checks):
         try:
             yield Statement("SELECT")
         except SqlError as error:
-            return [Finding(error.text, INIT, True)]
+            return [Finding(error.text, INIT_COMMAND, True)]
         return []
 
 

@@ -31,7 +31,7 @@ from raftcoord.databases.programs import (
 from raftcoord.databases.registry import named
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
-from tests.databases.connections import ASYNC, SYNC, add, connected, nightly, say
+from tests.databases.connections import ASYNC, SYNC, add, connected, execute_sql, nightly
 from tests.support.until import until
 
 PG = named("postgresql").dialect
@@ -294,9 +294,9 @@ def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
     made = prepare_branch(bank)
     bank.other.run(PG.commit_prepared(made))
     later = TxId.new(made.txid.ms + 1000)
-    assert bank.other.run(PG.forget_marks(OTHER_CLUSTER, later)) == 0
-    assert bank.other.run(PG.forget_marks(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
-    assert bank.other.run(PG.forget_marks(CLUSTER, later)) == 1
+    assert bank.other.run(PG.delete_old_markers(OTHER_CLUSTER, later)) == 0
+    assert bank.other.run(PG.delete_old_markers(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
+    assert bank.other.run(PG.delete_old_markers(CLUSTER, later)) == 1
     assert bank.other.run(PG.proof(made)) is BranchStatus.ABSENT
 
 
@@ -378,11 +378,11 @@ def test_snapshot_detects_replaced_or_truncated_table(
     bank.other.run(PG.add_owner(Owner(made.cluster, made.branch)))
     bank.other.execute(Statement(before))
     session = drivers.session(bank.connect(), made.branch)
-    session.run(PG.see(made))
+    session.run(PG.begin_snapshot(made))
     bank.other.execute(Statement(during))
     assert session.connection.execute("SELECT count(*) FROM paid").fetchone() == (count,)
     with pytest.raises(Occupied, match=f"table {table} during the block") if table else contextlib.nullcontext():
-        session.run(PG.still_seen())
+        session.run(PG.check_snapshot())
     session.close()
 
 
@@ -411,7 +411,7 @@ async def test_isolation_level_can_be_set_in_async_block(config: Config, bank: P
         for _ in range(2):
             async with client.transaction() as tx:
                 await tx.enlist(connection, "bank")
-                await say(connection, ISOLATION)
+                await execute_sql(connection, ISOLATION)
                 await add(connection, 1)
     assert bank.balance() == 102
 
@@ -471,7 +471,7 @@ def test_busy_branch_error_is_explained(counting: DatabaseServer) -> None:
         bank.sql("SELECT pg_reload_conf()")
         ending.join()
     assert raised.value.code == "55000"
-    assert "another session is finishing the branch" in named("postgresql").explained(raised.value)
+    assert "another session is finishing the branch" in named("postgresql").format_error(raised.value)
     assert bank.balance() == 101
     other.close()
     bank.close()
@@ -592,9 +592,9 @@ def test_serialization_failure_at_prepare_suggests_retry(
 def test_modified_marker_procedure_is_not_used(bank: PostgreSqlBank, change: str) -> None:
     with bank.connect() as connection, connection.transaction(force_rollback=True):
         session = drivers.session(connection, new_gid().branch)
-        assert session.run(PG.fastest()) is not PG
+        assert session.run(PG.choose_fastest()) is not PG
         connection.execute(change)
-        assert session.run(PG.fastest()) is PG
+        assert session.run(PG.choose_fastest()) is PG
 
 
 def test_connection_recovers_from_dropped_marker_procedure(postgresql: DatabaseServer, client: Client) -> None:

@@ -31,7 +31,7 @@ from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
 from raftcoord.tools.database_servers import DatabaseServer
-from raftcoord.tools.drills.crash_program import DRIVERS, execute_async, finished
+from raftcoord.tools.drills.crash_program import DRIVERS, execute_async, maybe_await
 from raftcoord.types import Branch
 from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import nightly
@@ -134,7 +134,7 @@ async def test_swallowed_error_aborts_with_async_driver(
     bank, other = PostgreSqlBank(postgresql), SqliteBank(tmp_path / "other.db")
     async with AsyncClient.from_config(config) as asynchronous:
         for alone in (False, True):
-            connection = await finished(DRIVERS[name].connect(bank.url))
+            connection = await maybe_await(DRIVERS[name].connect(bank.url))
 
             async def block(connection: Any = connection, alone: bool = alone) -> None:
                 async with asynchronous.transaction() as tx:
@@ -148,7 +148,7 @@ async def test_swallowed_error_aborts_with_async_driver(
             with pytest.raises(Aborted, match="one of its statements failed") as raised:
                 await block()
             assert raised.value.branch == "bank"
-            await finished(connection.close())
+            await maybe_await(connection.close())
     assert (bank.balance(), other.balance(), bank.prepared()) == (100, 100, [])
     bank.close()
     other.close()

@@ -51,7 +51,7 @@ def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
     made, session, given = begin_branch(bank, connection or bank.connect())
     for sql in said:
         execute_sql(given, sql)
-    session.check_work()
+    session.check_changes_recorded()
     found = session.run(bank.dialect.has_only_read(made))
     session.run(bank.dialect.rollback(made, touched=False))
     session.close()

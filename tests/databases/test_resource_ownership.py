@@ -12,7 +12,7 @@ import pytest
 from raftcoord import AsyncClient, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
-from raftcoord.databases.owners import Marks, Owner, check, claim, read
+from raftcoord.databases.owners import MarkerTableState, Owner, check, claim, read
 from raftcoord.databases.programs import Result
 from raftcoord.databases.registry import named
 from raftcoord.databases.resource_config import ResourceConfig
@@ -192,7 +192,7 @@ def test_mariadb_owner_check_takes_one_query() -> None:
     steps.send(Result([], None, 0))
     with pytest.raises(StopIteration) as ended:
         steps.send(Result([(1,)], None, 1))
-    assert ended.value.value is Marks.NAMED
+    assert ended.value.value is MarkerTableState.NAMED
 
 
 # -- the resolver and resource init write the names
@@ -254,7 +254,7 @@ def test_resource_init_claims_only_its_own_database(config: Config, pair: Pair) 
 def test_marker_cleanup_keeps_owner_rows(pair: Pair) -> None:
     pair.name()
     bank = pair.ledger
-    bank.other.run(bank.dialect.forget_marks(pair.cluster, TxId.new((1 << 48) - 1, bytes(10))))
+    bank.other.run(bank.dialect.delete_old_markers(pair.cluster, TxId.new((1 << 48) - 1, bytes(10))))
     assert bank.other.run(bank.dialect.owners()) == {Owner(pair.cluster, "ledger")}
     assert not claim(bank.other, Owner(pair.cluster, "ledger"), {"ledger"})  # it has that name already
 
@@ -264,5 +264,5 @@ def test_malformed_owner_rows_are_ignored() -> None:
     good = Owner(OTHER_CLUSTER, "ledger")
     rows: list[tuple[Any, ...]] = [("is.x.ledger",), ("is.",), ("rc1.",), (f"is.{OTHER_CLUSTER}.",), (str(good),)]
     assert read(rows) == {good}
-    assert check(read(rows), gid) is Marks.NAMED
-    assert check(frozenset(), gid) is Marks.UNNAMED
+    assert check(read(rows), gid) is MarkerTableState.NAMED
+    assert check(frozenset(), gid) is MarkerTableState.UNNAMED

@@ -21,7 +21,7 @@ from raftcoord.databases.programs import BranchStatus
 from raftcoord.node.commit_pauses import CommitPauses
 from raftcoord.types import Verdict
 from tests.databases.banks import CLUSTER, Bank, SqliteBank
-from tests.databases.connections import ASYNC, Made, async_drivers, connected, finished, say, sync_drivers
+from tests.databases.connections import ASYNC, Made, async_drivers, connected, execute_sql, maybe_await, sync_drivers
 from tests.databases.nodes import Nodes, running
 from tests.databases.prepared_branches import bank_of, leave, prepare
 from tests.support.pages import block
@@ -339,9 +339,9 @@ async def test_snapshots_work_with_every_asynchronous_driver(
         sql = "SELECT amount FROM accounts WHERE name = 'alice'"
         if hasattr(connection, "fetchrow"):
             return int((await connection.fetchrow(sql))[0])
-        cursor = await finished(connection.cursor())
-        await finished(cursor.execute(sql))
-        return int((await finished(cursor.fetchone()))[0])
+        cursor = await maybe_await(connection.cursor())
+        await maybe_await(cursor.execute(sql))
+        return int((await maybe_await(cursor.fetchone()))[0])
 
     async with AsyncClient.from_addresses(nodes.addresses) as client, connected(driver, bank) as connection:
         orders = second.connect()
@@ -351,7 +351,7 @@ async def test_snapshots_work_with_every_asynchronous_driver(
                 bank.sql("UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'")
                 assert await balance(connection) == expected
         async with client.transaction(timeout=PATIENT_S) as tx:
-            await say(await tx.enlist(connection, "ledger"), "UPDATE accounts SET amount = 7")
+            await execute_sql(await tx.enlist(connection, "ledger"), "UPDATE accounts SET amount = 7")
         orders.close()
     assert bank.balance() == 7
 

@@ -104,7 +104,7 @@ def begin(connection: sqlite3.Connection) -> tuple[Gid, DriverSession]:
 
 
 def prepare(made: Gid, session: DriverSession, dialect: Any = LITE) -> None:
-    session.check_work()
+    session.check_changes_recorded()
     session.run(dialect.prepare(made, marks=True))
 
 

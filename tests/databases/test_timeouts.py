@@ -328,7 +328,7 @@ def test_interrupted_statement_spares_other_connections(end: str, monkeypatch: p
     line = FakeSession()
     with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
         pass
-    one.let_go() if end == "let_go" else one.forget(line)
+    one.release_all() if end == "let_go" else one.forget(line)
     line._near.close()
     others = [FakeSession() for _ in range(3)]  # one of them gets the number of the socket that was closed
     assert FakeSession().is_left_alone_for(0.5)
@@ -414,7 +414,7 @@ def test_timeouts_work_after_fork() -> None:
 def test_cancellation_is_not_reported_as_a_timeout() -> None:
     async def main() -> None:
         async def waits() -> None:
-            with timeouts.LoopWait(asyncio.get_running_loop().call_later, lambda: None, 60):
+            with timeouts.AsyncStatementTimeout(asyncio.get_running_loop().call_later, lambda: None, 60):
                 await asyncio.Event().wait()
 
         task = asyncio.create_task(waits())

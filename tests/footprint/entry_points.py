@@ -15,7 +15,7 @@ from uuid import uuid4
 import raftcoord
 from raftcoord.databases import registry
 from raftcoord.steps.functions import STEPS
-from tests.databases.connections import finished, say
+from tests.databases.connections import execute_sql, maybe_await
 
 NAMES = ("default", "second")
 READ = "SELECT amount FROM accounts"
@@ -81,11 +81,11 @@ class Program:
 
     async def _connect(self) -> None:
         await self._disconnect()
-        self._open = {name: await finished(self._driver.connect(self._urls[name])) for name in self._work}
+        self._open = {name: await maybe_await(self._driver.connect(self._urls[name])) for name in self._work}
 
     async def _disconnect(self) -> None:
         for connection in self._open.values():
-            await finished(connection.close())
+            await maybe_await(connection.close())
 
     def _do(self, tx: Any, execute: Callable[[str, str], object]) -> None:
         for name, sql in self._work.items():
@@ -108,7 +108,7 @@ class Program:
             assert "txid" not in self._case.options or tx.txid
             for name, sql in self._work.items():
                 if sql:
-                    await say(await finished(tx.enlist(self._open[name], name)), sql)
+                    await execute_sql(await maybe_await(tx.enlist(self._open[name], name)), sql)
 
         async def request() -> None:
             if self._is_new or not self._open:

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api import answers
-from raftcoord.api.explain import explained
+from raftcoord.api.explain import explain_transaction
 from raftcoord.api.tracing import TRACE, StepKind, Trace
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.settings import NodeAddress
@@ -118,7 +118,7 @@ def test_any_trace_is_explained_or_refused(said: list[Any]) -> None:
         except answers.UnreadableAnswer as refused:
             told[f"n{number}"] = refused
     event(f"{sum(isinstance(each, Trace) for each in told.values())} traces")
-    why = explained(TXID, told, None)
+    why = explain_transaction(TXID, told, None)
     assert why.sentences
     assert is_explained(why)
     assert json.dumps(why.to_json())
@@ -129,11 +129,11 @@ def test_any_trace_is_explained_or_refused(said: list[Any]) -> None:
 def test_any_response_is_parsed_or_rejected(result: Any) -> None:
     for read, is_good in (
         (
-            lambda: answers.KNOWN.read(result),
+            lambda: answers.TXN_STATUS.read(result),
             lambda known: type(known) is TxnStatus and type(known.state) is State and is_outcome(known),
         ),
         (
-            lambda: answers.SETTLED.read(result),
+            lambda: answers.FINAL_STATUS.read(result),
             lambda known: known.state is not State.UNDECIDED and is_outcome(known),
         ),
         (lambda: answers.ROWS.read(result), lambda page: all(map(is_row, page[0]))),

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftcoord import limits
 from raftcoord.consensus.entries import acceptable
-from raftcoord.core.commands import KINDS, Sealed, encode_command, encode_entry, open_entry
+from raftcoord.core.commands import KINDS, RawEntry, encode_command, encode_entry, open_entry
 from raftcoord.errors import Halt, RemoteProtocolError
 from tests.fuzz.shapes import altered, commands, damaged, fields, ints, packed, rows, wild
 from tests.support.effort import examples
@@ -42,11 +42,11 @@ entries = (
 )
 
 
-def written_again(entry: Sealed) -> bytes:
+def written_again(entry: RawEntry) -> bytes:
     return encode_entry(entry.origin, entry.boot, entry.seq, [encode_command(one) for one in entry.commands()])
 
 
-def read(data: bytes) -> Sealed | None:
+def read(data: bytes) -> RawEntry | None:
     """Return the entry if it decodes completely."""
     try:
         entry = open_entry(data)

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 from raftcoord import limits
 from raftcoord.consensus import engine, wire
 from raftcoord.consensus.engine import EngineTiming, StoredLog
-from raftcoord.consensus.group import Group, Start
+from raftcoord.consensus.group import Group, InitialState
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
@@ -57,7 +57,7 @@ class Node:
         self.now = 0.0
         guarded = PatchedRaft(f"{1:032x}", stored, TIMING, random.Random(seed), 0.0, NodeBounds())
         # The boot id matches the entries of ``opaque``, so that a peer can imitate this node's proposals.
-        self.replica = Group(guarded, Start(Ledger(), (1, 0), FOUNDING, from_peer=False), 7, 0.0, NodeBounds())
+        self.replica = Group(guarded, InitialState(Ledger(), (1, 0), FOUNDING, from_peer=False), 7, 0.0, NodeBounds())
         self.refused = 0
         self.answered = 0
         self.asked = 0

@@ -11,7 +11,7 @@ from typing import Any
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftcoord.consensus.group import ledger_of
+from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
@@ -157,7 +157,7 @@ def test_first_decision_never_changes(batches: list[list[Command]]) -> None:
 @given(st.lists(readable, min_size=1, max_size=12))
 def test_ledger_round_trips_through_node_db(batches: list[list[Command]]) -> None:
     with tempfile.TemporaryDirectory() as place, closing(opened(Path(place) / "n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         index = db.load().applied_index
         for batch in batches:
             for command in batch:
@@ -165,4 +165,4 @@ def test_ledger_round_trips_through_node_db(batches: list[list[Command]]) -> Non
             changes = ledger.take_changes()
             db.write(write(changes=changes, applied=(index, TERM), synced=False))
             ledger.stored(changes)
-            assert everything(ledger_of(db.load())) == everything(ledger)
+            assert everything(load_ledger(db.load())) == everything(ledger)

@@ -178,12 +178,12 @@ def opens_or_refuses(original: Path, damage: Callable[[Path], object]) -> None:
 
 
 @examples(150)
-@given(st.binary(max_size=24) | damaged(st.just(watermark._sealed(watermark.Reach(3, 9)))))
+@given(st.binary(max_size=24) | damaged(st.just(watermark._encode(watermark.SyncPosition(3, 9)))))
 def test_any_watermark_is_parsed_or_rejected(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / watermark.MARK_FILE).write_bytes(data)
         with suppress(ValueError):
-            assert watermark._sealed(watermark.read_mark(Path(scratch)) or watermark.NOTHING) == data
+            assert watermark._encode(watermark.read_mark(Path(scratch)) or watermark.INITIAL_POSITION) == data
 
 
 # -- copies of the ledger ----------------------------------------------------------------------------------------------

@@ -13,14 +13,14 @@ import pytest
 from hypothesis import event, given
 from hypothesis import strategies as st
 
-from raftcoord.api.payloads import checked_payloads, checked_steps
+from raftcoord.api.payloads import validate_payloads, validate_steps
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.participants import operations
 from raftcoord.participants.operations import AMOUNT_MAX, AMOUNT_MIN, PayloadRefused
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.rpc import frames
 from raftcoord.types import TxId, Vote, VoteKind
-from raftcoord_cli.submit import read_work
+from raftcoord_cli.submit import read_transaction
 from tests.fuzz.shapes import NOW_MS, altered, damaged, ints, texts, values
 from tests.support.effort import examples
 
@@ -63,7 +63,7 @@ def test_any_submit_file_parses_or_error_names_file(data: bytes) -> None:
         refusal = None
         with path.open(encoding="utf-8-sig", errors="surrogateescape") as file:
             try:
-                is_saga, read, _ = read_work(file)
+                is_saga, read, _ = read_transaction(file)
             except ConfigError as error:
                 refusal = str(error)
     if refusal is not None:
@@ -71,7 +71,7 @@ def test_any_submit_file_parses_or_error_names_file(data: bytes) -> None:
         refusal.encode()  # it can be printed
         return
     try:
-        checked = (checked_steps if is_saga else checked_payloads)(read)
+        checked = (validate_steps if is_saga else validate_payloads)(read)
     except LocalProtocolError as error:
         str(error).encode()
         return

@@ -244,7 +244,7 @@ def crowded(request: pytest.FixtureRequest) -> Iterator[Any]:
 
 
 async def test_connection_limit_is_not_a_login_failure(crowded: str) -> None:
-    database = registry.of_url(crowded)
+    database = registry.database_for_url(crowded)
     assert database is not None
     tried = 0
     for driver in database.drivers:

@@ -210,7 +210,7 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
     (directory / "example.py").write_text(EXAMPLES[framework])
     (directory / "visit.py").write_text(ABORTING + VISITS[framework])
     urls = {"billing": banks.ledger.url, "orders": banks.orders.url}
-    resources = tuple(ResourceConfig.of_program(name, url) for name, url in urls.items())
+    resources = tuple(ResourceConfig.from_url(name, url) for name, url in urls.items())
     (directory / "cluster.yaml").write_text(replace(banks.config, resources=resources).to_yaml())
     done = subprocess.run(
         [sys.executable, "visit.py"],

@@ -7,29 +7,29 @@ import pytest
 from raftcoord import AbortCause, Aborted, Outcome, TxId
 from raftcoord._internal.abort_reasons import (
     deadlock,
-    lock_not_free,
-    no_vote,
-    not_connected,
-    not_now,
+    lock_timeout_reason,
+    no_vote_reason,
+    not_connected_reason,
     presumed_abort,
-    too_late,
+    retryable_reason,
+    vote_timeout_reason,
 )
 
 TXID = TxId.new()
 RECORDED = [
     ("sold out", "bank", AbortCause.VOTED_NO),
-    (not_connected("bank"), "bank", AbortCause.NOT_CONNECTED),
-    (no_vote("bank", "the connection was lost"), "bank", AbortCause.CONNECTION_LOST),
-    (too_late("bank", 500), "bank", AbortCause.NO_ANSWER),
+    (not_connected_reason("bank"), "bank", AbortCause.NOT_CONNECTED),
+    (no_vote_reason("bank", "the connection was lost"), "bank", AbortCause.CONNECTION_LOST),
+    (vote_timeout_reason("bank", 500), "bank", AbortCause.NO_ANSWER),
     ("the prepare came after its deadline; nothing was done", "bank", AbortCause.NO_ANSWER),
-    (not_now("the service is busy"), "bank", AbortCause.UNAVAILABLE),
+    (retryable_reason("the service is busy"), "bank", AbortCause.UNAVAILABLE),
     ("account 'alice' is locked by transaction 17: try again later", "bank", AbortCause.UNAVAILABLE),
     (presumed_abort(), "", AbortCause.DECIDED_ELSEWHERE),
     (presumed_abort("operator ann"), "", AbortCause.DECIDED_ELSEWHERE),
-    (lock_not_free("a", "it is held"), "", AbortCause.LOCKED),
+    (lock_timeout_reason("a", "it is held"), "", AbortCause.LOCKED),
     (deadlock("a, b", "it began last"), "", AbortCause.DEADLOCK),
     ("an operator has recorded it", "", AbortCause.OTHER),
-    (f"resolved after n1 was lost (it hung up): {not_connected('bank')}", "bank", AbortCause.NOT_CONNECTED),
+    (f"resolved after n1 was lost (it hung up): {not_connected_reason('bank')}", "bank", AbortCause.NOT_CONNECTED),
     # As 4e3fdea has recorded them.
     (
         "participant 'bank' is not connected to this node: start it, or correct the name",

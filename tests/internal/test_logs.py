@@ -155,7 +155,7 @@ def test_log_file_variable_is_not_inherited(process: LocalProcess, tmp_path: Pat
 def test_follower_continues_across_rotation(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     log.write_text("before\n")
-    follow = logs.Follow(log)
+    follow = logs.LogFollower(log)
     with log.open("a") as old:
         print("one", file=old, flush=True)
         assert follow.new_lines() == ["one"]
@@ -172,7 +172,7 @@ def test_follower_continues_across_rotation(tmp_path: Path) -> None:
 
 
 def test_follower_reads_new_log_from_start(tmp_path: Path) -> None:
-    follow = logs.Follow(tmp_path / "x.log")
+    follow = logs.LogFollower(tmp_path / "x.log")
     assert follow.new_lines() == []
     (tmp_path / "x.log").write_text("first\n")
     assert follow.new_lines() == ["first"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import signal
 import threading
 
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 
 
 class Interrupted(Exception):
@@ -29,7 +29,7 @@ def test_lock_is_released_after_any_interrupt() -> None:
             try:
                 signal.setitimer(signal.ITIMER_REAL, 0.000_02 + moment % 100 * 0.000_000_5)
                 while True:
-                    holding(lock, work)
+                    call_with_lock(lock, work)
                     counted.clear()
             except Interrupted:
                 assert lock.acquire(blocking=False)
@@ -40,8 +40,8 @@ def test_lock_is_released_after_any_interrupt() -> None:
 
 def test_result_and_error_reach_caller() -> None:
     lock = threading.RLock()
-    assert holding(lock, lambda: holding(lock, lambda: 7)) == 7
+    assert call_with_lock(lock, lambda: call_with_lock(lock, lambda: 7)) == 7
     try:
-        holding(lock, lambda: 1 // 0)
+        call_with_lock(lock, lambda: 1 // 0)
     except ZeroDivisionError:
         assert lock.acquire(blocking=False)

@@ -8,7 +8,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord import Config, ConfigError
-from raftcoord._internal.text_files import credential, decoded
+from raftcoord._internal.text_files import decode_text, strip_credential
 from raftcoord.config import Address
 from raftcoord.participants.serve import accounts_of
 from raftcoord.rpc.http_service import read_secret
@@ -33,7 +33,7 @@ def test_config_accepts_utf_8_and_utf_16(tmp_path: Path, encoding: str) -> None:
 
 def test_invalid_encoding_error_has_line_number() -> None:
     with pytest.raises(ConfigError, match=r"^orders:2: not UTF-8"):
-        decoded("a\nMüller".encode("latin-1"), "orders")
+        decode_text("a\nMüller".encode("latin-1"), "orders")
 
 
 @pytest.mark.parametrize(
@@ -51,7 +51,7 @@ def test_yaml_error_names_invisible_character(text: str, fix: str) -> None:
 
 def test_secret_is_stripped_of_bom_and_whitespace(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     secret = "0123456789abcdef"
-    assert credential(f"\ufeff {secret}\r\n") == secret
+    assert strip_credential(f"\ufeff {secret}\r\n") == secret
     file = tmp_path / "secret"
     file.write_text(f"{secret} \n", encoding="utf-8-sig")
     assert read_secret(file) == secret.encode()

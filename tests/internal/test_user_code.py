@@ -15,14 +15,14 @@ import pytest
 
 from raftcoord._internal.user_code import (
     await_result,
-    awaiting_with,
     call,
     call_blocking,
     call_from_loop,
     check_signature,
-    run_in,
+    run_in_loop,
     run_to_end,
-    start_apart,
+    start_in_thread,
+    use_runner,
 )
 from raftcoord.errors import LocalProtocolError
 
@@ -115,7 +115,7 @@ def test_run_to_end_uses_new_loop_in_calling_thread() -> None:
     assert loop.is_closed()
 
 
-@pytest.mark.parametrize("start", [call_from_loop, lambda function: asyncio.wrap_future(start_apart(function))])
+@pytest.mark.parametrize("start", [call_from_loop, lambda function: asyncio.wrap_future(start_in_thread(function))])
 def test_stop_iteration_reaches_awaiting_caller(start: Callable[..., Any]) -> None:
     async def main() -> None:
         await asyncio.wait_for(start(lambda: next(iter(()))), 30)
@@ -129,10 +129,10 @@ def test_start_in_thread_inherits_only_runner() -> None:
 
     async def main() -> None:
         variable.set("set")
-        with awaiting_with(functools.partial(run_in, asyncio.get_running_loop())):
-            assert start_apart(variable.get).result() == "unset"
-            assert start_apart(threading.current_thread).result().daemon
-            assert await asyncio.wrap_future(start_apart(thread_and_loop)) == await thread_and_loop()
+        with use_runner(functools.partial(run_in_loop, asyncio.get_running_loop())):
+            assert start_in_thread(variable.get).result() == "unset"
+            assert start_in_thread(threading.current_thread).result().daemon
+            assert await asyncio.wrap_future(start_in_thread(thread_and_loop)) == await thread_and_loop()
 
     asyncio.run(main())
 

@@ -21,7 +21,7 @@ def test_extras_match_tested_version_ranges(name: str) -> None:
 
 def test_installed_versions_are_in_range() -> None:
     """If only this test fails with the newest versions, widen the range."""
-    assert not versions.untested()
+    assert not versions.find_untested()
 
 
 @pytest.mark.parametrize(("version", "count"), [("4.1.13", 1), ("4.2", 0), ("5.10.1", 0), ("6.2a1", 1), ("10.0", 1)])

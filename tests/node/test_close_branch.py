@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.core.tables.audit_log import AuditLog
-from raftcoord.core.tables.decision import Closing
+from raftcoord.core.tables.decision import ClosedBranch
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, LockTable
@@ -151,4 +151,4 @@ async def test_close_batch_limit_is_exact() -> None:
         assert "must contain 1 to" in (await client.refused("close", pairs, "ops", "gone")).message
         assert await client.ask("close", pairs[1:], "ops", "gone") == {"closed": limits.BRANCHES_SETTLED_MAX}
         assert served.consensus.ledger.open_count == 1
-        assert served.decision(txids[1]).closed == (Closing("a", "ops", "gone", served.clock.ms),)  # type: ignore[union-attr]
+        assert served.decision(txids[1]).closed == (ClosedBranch("a", "ops", "gone", served.clock.ms),)  # type: ignore[union-attr]

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.core.tables.damages import SETTLED, Acknowledge, Heuristic, Settle
-from raftcoord.core.tables.decision import Closing
+from raftcoord.core.tables.damages import SETTLED_REASON, Acknowledge, Heuristic, Settle
+from raftcoord.core.tables.decision import ClosedBranch
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.errors import Unavailable
@@ -222,7 +222,7 @@ async def test_first_acknowledgement_wins() -> None:
         await client.ask("report_damage", txid, "ledger", "gone")
         await client.ask("acknowledge", txid, "ledger", "ann")
         assert (await client.ask("acknowledge", txid, "ledger", "bob"))["acknowledged_by"] == "ann"
-        assert served.decision(txid).closed == (Closing("ledger", "ann", SETTLED, served.clock.ms),)  # type: ignore[union-attr]
+        assert served.decision(txid).closed == (ClosedBranch("ledger", "ann", SETTLED_REASON, served.clock.ms),)  # type: ignore[union-attr]
 
 
 async def test_unreported_damage_cannot_be_acknowledged() -> None:

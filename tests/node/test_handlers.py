@@ -34,8 +34,8 @@ async def test_operations_are_restricted_by_role() -> None:
 class ShoutRequest(NamedTuple):
     """The request of the test operation."""
 
-    text: Annotated[str, fields.WHY]
-    times: Annotated[int, fields.up_to(3)] = 1
+    text: Annotated[str, fields.OPERATOR_REASON]
+    times: Annotated[int, fields.make_limit_field(3)] = 1
 
 
 def _loud(result: Any) -> str:

@@ -28,7 +28,7 @@ from raftcoord.core.tables.version import CAUSES, RaiseVersion
 from raftcoord.errors import ConfigError, Overloaded
 from raftcoord.limits import NodeBounds
 from raftcoord.node.http import app, guard, metrics
-from raftcoord.node.http.cluster import QUESTIONS, ClusterNodes
+from raftcoord.node.http.cluster import CLUSTER_OPERATIONS, ClusterNodes
 from raftcoord.node.http.port import HttpPort
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tls.principals import Role
@@ -297,7 +297,7 @@ async def test_readyz_requires_up_to_date_node() -> None:
 async def test_every_operation_is_served_and_described() -> None:
     async with served_over_http() as world:
         described = (await world.http.get("/openapi.json")).json()["paths"]
-        assert set(described) == {f"/v1/{operation.name}" for operation in (*SERVED, *QUESTIONS)}
+        assert set(described) == {f"/v1/{operation.name}" for operation in (*SERVED, *CLUSTER_OPERATIONS)}
         for operation in SERVED:
             about = described[f"/v1/{operation.name}"]
             assert ("get" in about) is operation.reads

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord.api.leader import FOLLOWS, LEADING, Hint, Leader, read_hint
+from raftcoord.api.leader import LEADER_HINT_KEY, SUBSCRIBE_KEY, Leader, LeaderHint, read_hint
 from raftcoord.limits import NodeBounds
 from raftcoord.node.leader_hints import OVERLOAD_THRESHOLD, OverloadDetector
 from raftcoord.rpc.connection import Connection
@@ -21,17 +21,17 @@ class HintRecorder(End):
         self.told: list[Any] = []
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        assert method == LEADING
+        assert method == LEADER_HINT_KEY
         self.told.append(params)
 
     async def greeted(self, served: Served, **details: Any) -> Any:
         """Connect, and return the leader hint from the hello response."""
         _, hello = await dial(served, self, "client", {"name": "reader", **details})
-        return hello[LEADING]
+        return hello[LEADER_HINT_KEY]
 
 
 def test_hint_round_trips() -> None:
-    for hint in (Hint(None), Hint(Leader("n1", 7)), Hint(Leader("n1", 7), is_full=True)):
+    for hint in (LeaderHint(None), LeaderHint(Leader("n1", 7)), LeaderHint(Leader("n1", 7), is_full=True)):
         assert read_hint(hint.write()) == hint
 
 
@@ -40,7 +40,7 @@ def test_only_subscribers_are_notified_of_new_leader() -> None:
         log = Log("n1", "n2")
         async with serving(log) as (n1, n2):
             follower, older = HintRecorder(), HintRecorder()
-            assert await follower.greeted(n2, **{FOLLOWS: True}) == ["n1", 1, False]
+            assert await follower.greeted(n2, **{SUBSCRIBE_KEY: True}) == ["n1", 1, False]
             assert await older.greeted(n2) == ["n1", 1, False]
             log.lead(None)
             log.lead(n2.consensus)
@@ -60,7 +60,7 @@ def test_only_leader_reports_overload(leader: str) -> None:
         busy = FakeCpuClock()
         async with serving(log, bounds=NodeBounds(load_ms=5, load_quiet=2), busy_s=busy) as (n1, _):
             reader = HintRecorder()
-            assert await reader.greeted(n1, **{FOLLOWS: True}) == [leader, 1, False]
+            assert await reader.greeted(n1, **{SUBSCRIBE_KEY: True}) == [leader, 1, False]
             busy.share = 1.0
             await busy.looked_at(3)
             busy.share = 0.0

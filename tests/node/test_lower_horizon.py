@@ -7,9 +7,9 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.times import clock_text
+from raftcoord.api.times import format_timestamp
 from raftcoord.core.tables.audit_log import AuditEntry
-from raftcoord.core.tables.horizon import LOWERED, AdvanceHorizon, LowerHorizon
+from raftcoord.core.tables.horizon import HORIZON_PSEUDO_BRANCH, AdvanceHorizon, LowerHorizon
 from raftcoord.types import NodeName, State, TxId, Verdict
 from tests.node.local_consensus import Log
 from tests.node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
@@ -44,7 +44,7 @@ async def test_lowered_horizon_accepts_new_txids() -> None:
         clock.ms = lowest_ms
         assert (await client.decide(new_txid(lowest_ms), Verdict.COMMIT))[0] == State.COMMITTED
         (record,) = served.consensus.ledger.damages()
-        assert (record.branch, record.acknowledged_by) == (LOWERED, "anna")
+        assert (record.branch, record.acknowledged_by) == (HORIZON_PSEUDO_BRANCH, "anna")
 
 
 @pytest.mark.parametrize(
@@ -104,7 +104,7 @@ async def test_after_option_covers_fast_client_clock() -> None:
         assert (await ask(served, client, ahead.ms))["horizon_ms"] == ahead.ms + 1
         assert await client.outcome(ahead) is State.COMMITTED
         (act,) = served.proposed(AuditEntry)
-        assert act.what.endswith(f"to {clock_text(ahead.ms + 1)}, with --after {clock_text(ahead.ms)}")
+        assert act.what.endswith(f"to {format_timestamp(ahead.ms + 1)}, with --after {format_timestamp(ahead.ms)}")
 
 
 @pytest.mark.parametrize("moves_again", [False, True])

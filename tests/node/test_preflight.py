@@ -55,7 +55,7 @@ def test_host_name_resolving_to_loopback_is_refused(
 
 def test_doctor_reports_loopback_host_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     hosts(monkeypatch, n1="127.0.1.1", n2="10.0.0.2")
-    (row,) = asyncio.run(runner.listening(Config.load(write_config(tmp_path))))
+    (row,) = asyncio.run(runner.check_host_names(Config.load(write_config(tmp_path))))
     assert (row.subject, row.fix) == ("node n1", "add 'listen: 0.0.0.0' to node n1 in cluster.yaml")
 
 

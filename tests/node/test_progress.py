@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.processes import readiness
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE
 from tests.storage.sample_data import fill, opened
@@ -21,7 +21,7 @@ def test_progress_counts_decisions_read(tmp_path: Path) -> None:
     stored = len(db.decisions(None, 1000, None))
     db.close()
     (tmp_path / "n1" / SUMS_FILE).unlink()  # with it, nothing is read that is as it was
-    reading = Reading()
+    reading = ReadProgress()
     NodeDb.open(tmp_path / "n1", cluster_name="demo", node="n1", reading=reading).close()
     assert (reading.what, reading.done, reading.total) == ("decisions", stored, stored)
     assert str(reading) == f"decisions: {stored} of {stored}"

@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import EARLIER, NodeRelease, release_of
+from raftcoord.core.releases import UNREPORTED_RELEASE, NodeRelease, release_of
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostRange
@@ -152,14 +152,14 @@ async def test_first_leader_founds_cluster_once() -> None:
         assert n2.proposed(SetClusterId) == []
 
 
-@pytest.mark.parametrize("others_run", [release_of("this", Ledger()), EARLIER, None])
+@pytest.mark.parametrize("others_run", [release_of("this", Ledger()), UNREPORTED_RELEASE, None])
 async def test_new_cluster_uses_newest_common_version(others_run: NodeRelease | None) -> None:
     """A node of the previous release would halt on the command that raises the version."""
     log = Log("n1", "n2", founded=False)
     log.nodes[0].others_run = others_run
     async with serving(log) as (n1, _):
         await async_until(lambda: n1.consensus.ledger.cluster)
-        is_newest = others_run not in (EARLIER, None)
+        is_newest = others_run not in (UNREPORTED_RELEASE, None)
         assert n1.proposed(RaiseVersion) == ([RaiseVersion(NEWEST)] if is_newest else [])
         assert n1.consensus.ledger.version == (NEWEST if is_newest else OLDEST)
 

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.explain import explained
+from raftcoord.api.explain import explain_transaction
 from raftcoord.api.tracing import TRACE, StepKind
 from raftcoord.types import State, TxId
 from tests.node.world import NO, SILENCE, YES, Bank, Caller, Served, new_txid, serving_one
@@ -215,4 +215,4 @@ async def test_why_reports_failing_undo() -> None:
         await a.ask("postponed", new_txid(), "a", "of nothing that is known")
         trace = TRACE.read(await client.ask("trace", txid))
         assert [(step.kind, step.branch, step.times) for step in trace.steps] == [(StepKind.POSTPONED, "a", 2)]
-        assert "a could not carry it out 2 times until" in str(explained(txid, {"n1": trace}, None))
+        assert "a could not carry it out 2 times until" in str(explain_transaction(txid, {"n1": trace}, None))

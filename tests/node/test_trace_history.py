@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.api.explain import Why, explained
+from raftcoord.api.explain import Why, explain_transaction
 from raftcoord.api.tracing import StepKind, Trace, TraceStep
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
@@ -124,7 +124,7 @@ ASKED = (step(StepKind.SUBMITTED, 0, detail="a, b"), step(StepKind.ASKED, 1, "a"
 
 
 def why_of(*nodes: Trace) -> Why:
-    return explained(TXID, {node.node: node for node in nodes}, None)
+    return explain_transaction(TXID, {node.node: node for node in nodes}, None)
 
 
 def test_vote_in_history_gap_is_reported_as_unknown() -> None:

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftcoord.api import operations
-from raftcoord.api.explain import explained
-from raftcoord.api.times import span_text
+from raftcoord.api.explain import explain_transaction
+from raftcoord.api.times import format_duration
 from raftcoord.api.tracing import Leadership, StepKind
 from raftcoord.client.asynchronous import AsyncClient, program_name
 from raftcoord.errors import LocalProtocolError, Unavailable
@@ -214,7 +214,7 @@ def test_timeline_is_causal_despite_clock_skew() -> None:
     first = trace("n1", step(StepKind.SUBMITTED, 0, detail="a"), step(StepKind.DECIDED, 10), clocks={"n2": -60_000})
     second = trace("n2", step(StepKind.SENT, -59_980, "a", "COMMIT"))
     third = trace("n3", step(StepKind.ACKNOWLEDGED, -5_000, "a"))
-    why = explained(TXID, {"n1": first, "n2": second, "n3": third}, None)
+    why = explain_transaction(TXID, {"n1": first, "n2": second, "n3": third}, None)
     assert [(moment.at_ms - NOW_MS, moment.node) for moment in why.timeline] == [
         (0, "n1"),
         (10, "n1"),
@@ -229,17 +229,17 @@ def test_timeline_shows_leader_change_once() -> None:
     changes = [Leadership(NOW_MS - 9_999, "n1", 6), Leadership(NOW_MS + 5, "n2", 7), Leadership(NOW_MS + 500, "n3", 8)]
     seen_later = [Leadership(NOW_MS + 6, "n2", 7)]
     first = trace("n1", step(StepKind.SUBMITTED, 0), step(StepKind.DECIDED, 10), leaders=changes)
-    why = explained(TXID, {"n1": first, "n2": trace("n2", leaders=seen_later)}, None)
+    why = explain_transaction(TXID, {"n1": first, "n2": trace("n2", leaders=seen_later)}, None)
     assert [moment.text for moment in why.timeline if "leads" in moment.text] == ["n2 leads in term 7"]
 
 
 def test_why_names_unreachable_node() -> None:
     away = Unavailable("n2: connection refused")
-    why = explained(TXID, {"n1": trace("n1", row=None), "n2": away}, Unavailable("no majority"))
+    why = explain_transaction(TXID, {"n1": trace("n1", row=None), "n2": away}, Unavailable("no majority"))
     assert why.state is None
     assert said(why) == "The outcome is unknown, because a majority of the nodes is unreachable (no majority)."
     assert "n2 does not answer: n2: connection refused" in why.unknown
-    forgotten = explained(TXID, {"n1": trace("n1", row=None)}, Answer(TXID, State.FORGOTTEN, "", 1, 1))
+    forgotten = explain_transaction(TXID, {"n1": trace("n1", row=None)}, Answer(TXID, State.FORGOTTEN, "", 1, 1))
     assert "older than the retention period" in said(forgotten)
 
 
@@ -248,4 +248,4 @@ def test_why_names_unreachable_node() -> None:
     [(-5, "0 ms"), (999, "999 ms"), (1_000, "1 s"), (119_999, "119 s"), (120_000, "2 min"), (7_200_000, "2 h")],
 )
 def test_span_text_is_compact_and_omits_zero_units(ms: int, text: str) -> None:
-    assert span_text(ms) == text
+    assert format_duration(ms) == text

@@ -32,7 +32,7 @@ def made(request: pytest.FixtureRequest, kind: str, directory: Path) -> str:
 
 def program(url: str) -> Any:
     """Open a driver connection, as an application would."""
-    kind = registry.of_url(url)
+    kind = registry.database_for_url(url)
     assert kind is not None
     return kind.drivers[0].connect(url)
 

@@ -16,7 +16,7 @@ import pytest
 from raftcoord import LocalProtocolError
 from raftcoord.outbox import NotDelivered, OutboxMessage, OutboxRelay, is_new, is_new_async, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import waiting_in
+from raftcoord.outbox.messages import read_backlog
 from tests.outbox.programs import made, program
 from tests.outbox.targets import relaying, speaking
 from tests.support.until import until
@@ -35,7 +35,7 @@ def url(request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def waiting(url: str) -> int:
     with speaking(url) as session:
-        return sum(each.messages for each in waiting_in(session))
+        return sum(each.messages for each in read_backlog(session))
 
 
 class Mailer:
@@ -138,7 +138,7 @@ def test_sync_async_connection_mismatch_is_refused(request: pytest.FixtureReques
     with speaking(url) as session:
         ensure_inbox(session)
         asyncio.run(write())
-        assert not waiting_in(session)
+        assert not read_backlog(session)
 
 
 def test_lock_error_has_no_missing_table_hint(request: pytest.FixtureRequest, tmp_path: Path) -> None:

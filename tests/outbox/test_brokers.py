@@ -20,7 +20,7 @@ from raftcoord.outbox.adapters import adapter_for
 from raftcoord.outbox.brokers import KafkaTopic
 from raftcoord.outbox.inbox import ensure_inbox
 from raftcoord.outbox.interface import CheckedAdapter
-from raftcoord.outbox.messages import OutboxMessage, waiting_in
+from raftcoord.outbox.messages import OutboxMessage, read_backlog
 from raftcoord.outbox.relay import THREADS
 from raftcoord.outbox.targets import common, redis
 from tests.outbox.brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, running
@@ -114,7 +114,7 @@ def test_relay_stops_despite_unresponsive_target(
         written(url, range(2))
         adapter = adapter_for(f"{scheme}://127.0.0.1:{server.getsockname()[1]}", b"", CONFIG, timeout=60.0)
         stopped_while_sending(url, adapter, len(KEYS), monkeypatch)
-        assert [each[:2] for each in waiting_in(other)] == [("orders", 2 * len(KEYS))]
+        assert [each[:2] for each in read_backlog(other)] == [("orders", 2 * len(KEYS))]
     assert "has not accepted 3 messages within 0.5 s. They stay in the database" in caplog.text
     assert "Traceback" not in caplog.text
 
@@ -134,7 +134,7 @@ def test_relay_stops_despite_suspended_broker(
             put(connection, "orders", f"k{number}", "x" * 900_000)
         connection.commit()
         stopped_while_sending(url, adapter, THREADS, monkeypatch)
-        assert [each[:2] for each in waiting_in(other)] == [("orders", THREADS)]
+        assert [each[:2] for each in read_backlog(other)] == [("orders", THREADS)]
 
 
 def sent(adapter: Any, topic: str = "orders") -> None:

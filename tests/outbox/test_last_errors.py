@@ -10,7 +10,7 @@ import pytest
 from raftcoord.databases.session import execute
 from raftcoord.limits import REASON_LENGTH_MAX, OutboxBounds
 from raftcoord.outbox import last_errors, put
-from raftcoord.outbox.messages import table_in
+from raftcoord.outbox.messages import find_outbox_table
 from tests.outbox.programs import made, program
 from tests.outbox.targets import Remembering, relaying, speaking
 from tests.support.until import until
@@ -23,7 +23,7 @@ def test_error_is_stored_until_target_recovers(kind: str, request: pytest.Fixtur
     url, target = made(request, kind, tmp_path), Remembering()
     target.refuses = lambda message: "it's down\nat https://bob:s3/cret@shop.example/hook?t=s3cret " + "ä" * 600
     with speaking(url) as other, closing(program(url)) as connection:
-        execute(other, f"DROP TABLE {table_in(other)}_errors")  # as in an earlier release
+        execute(other, f"DROP TABLE {find_outbox_table(other)}_errors")  # as in an earlier release
         assert last_errors.read(other) == {}
         put(connection, "orders", "alice", 1)
         connection.commit()

@@ -23,7 +23,7 @@ from raftcoord.databases.programs import Statement
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, messages, pages, put, relay
 from raftcoord.outbox.inbox import ensure_inbox, is_new
-from raftcoord.outbox.messages import waiting_in
+from raftcoord.outbox.messages import read_backlog
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -50,7 +50,7 @@ def test_message_is_sent_only_after_commit(url: str) -> None:
         until(lambda: target.taken)
         assert [(each.id, each.topic, each.key) for each in target.taken] == [(message, "orders", "alice")]
         assert target.bodies("alice") == [{"n": "it's \\ ä \u2028 %s"}]
-        until(lambda: not waiting_in(other))
+        until(lambda: not read_backlog(other))
 
 
 def test_messages_are_sent_in_key_order_and_deleted(url: str) -> None:
@@ -62,7 +62,7 @@ def test_messages_are_sent_in_key_order_and_deleted(url: str) -> None:
             connection.commit()
         with relaying(url, target, bounds=OutboxBounds(page_rows=7)):
             until(lambda: len(target.taken) >= 60)
-            until(lambda: [each[:2] for each in waiting_in(other)] == [("letters", 60)])
+            until(lambda: [each[:2] for each in read_backlog(other)] == [("letters", 60)])
     for key in range(3):
         assert target.bodies(f"k{key}") == list(range(key, 60, 3))
     assert len(target.taken) == 60
@@ -237,11 +237,11 @@ def test_participant_can_send_messages_in_confirm(url: str) -> None:
         letters, txid, undone = Letters("letters", url), TxId.new(), TxId.new()
         letters.prepare(txid, "alice")
         letters.prepare(undone, "bob")
-        assert waiting_in(other) == []
+        assert read_backlog(other) == []
         letters.commit(txid)
         letters.abort(undone)
         letters.commit(txid)
-        assert [each[:2] for each in waiting_in(other)] == [("letters", 1)]
+        assert [each[:2] for each in read_backlog(other)] == [("letters", 1)]
         letters.close()
 
 
@@ -251,7 +251,7 @@ def test_relay_keeps_sqlite_journal_mode(tmp_path: Path) -> None:
     with speaking(url) as other, closing(program(url)) as connection, relaying(url, target):
         put(connection, "orders", "alice", 1)
         connection.commit()
-        until(lambda: target.taken and not waiting_in(other))
+        until(lambda: target.taken and not read_backlog(other))
         assert connection.execute("PRAGMA journal_mode").fetchone() == ("delete",)
 
 
@@ -269,7 +269,7 @@ def test_only_one_of_two_relays_sends(url: str) -> None:
 
 def test_overlapping_relays_preserve_order(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """A relay that has lost its database does not notice that another one has taken over."""
-    kind = registry.of_url(url)
+    kind = registry.database_for_url(url)
     assert kind is not None
     real = kind.statements
     object.__setattr__(kind, "statements", replace(real, outbox=real.outbox._replace(alone="SELECT 1 WHERE {0} = {0}")))
@@ -305,7 +305,7 @@ def test_timeout_backoff_survives_other_key_recovery(tmp_path: Path) -> None:
         for number in range(3):
             put(connection, "orders", "bob", number)
             connection.commit()
-            until(lambda: [each.messages for each in waiting_in(other)] == [1])
+            until(lambda: [each.messages for each in read_backlog(other)] == [1])
     assert target.bodies("bob") == [0, 1, 2]
     assert tries.count("alice") == 1
 
@@ -328,7 +328,7 @@ def test_refused_message_delays_only_its_key(tmp_path: Path, caplog: pytest.LogC
             assert "holds back key alice while other keys continue: it is down" in caplog.text
             target.refuses = lambda message: ""
             until(lambda: len(target.bodies("alice")) == 1_200)
-            until(lambda: not waiting_in(other))
+            until(lambda: not read_backlog(other))
     assert target.bodies("alice") == list(range(1_200))
 
 
@@ -365,7 +365,7 @@ def test_keys_equal_by_collation_are_sent_serially(url: str) -> None:
             put(connection, "orders", key, key)
             connection.commit()
         with relaying(url, target, bounds=OutboxBounds(retry_ms_min=1, retry_ms_max=2)):
-            until(lambda: not waiting_in(other))
+            until(lambda: not read_backlog(other))
     assert sorted(each.key for each in target.taken) == ["alice", "alice "]
 
 
@@ -485,9 +485,13 @@ def test_only_stalled_topics_are_reported(url: str, caplog: pytest.LogCaptureFix
     with speaking(url) as other, closing(program(url)) as connection:
         write("orders", "news", "letters", "parcels", "parcels")
         assert reported(100) == []
-        other.execute(Statement(f"DELETE FROM {messages.table_in(other)} WHERE topic = 'letters'", outside=True))
+        other.execute(
+            Statement(f"DELETE FROM {messages.find_outbox_table(other)} WHERE topic = 'letters'", outside=True)
+        )
         write("letters", "bills")  # SQLite uses the number of the deleted letter again
-        other.execute(Statement(f"UPDATE {messages.table_in(other)} SET at_ms = 1 WHERE topic = 'bills'", outside=True))
+        other.execute(
+            Statement(f"UPDATE {messages.find_outbox_table(other)} SET at_ms = 1 WHERE topic = 'bills'", outside=True)
+        )
         assert reported(159) == [], "a minute has not passed"
         assert reported(161) == ["parcels:"]
         assert reported(222) == ["bills:", "letters:", "parcels:"]
@@ -550,7 +554,7 @@ def test_single_use_keys_do_not_accumulate(kind: str, request: pytest.FixtureReq
     """
     url = made(request, kind, tmp_path)
     with speaking(url) as other:
-        table = f"{messages.table_in(other)}_keys"
+        table = f"{messages.find_outbox_table(other)}_keys"
         rows = ", ".join(f"('orders', 'k{number}', 1)" for number in range(60))
         other.execute(Statement(f"INSERT INTO {table} VALUES {rows}", outside=True))
         with relaying(url, Remembering(), bounds=OutboxBounds(page_rows=7)):

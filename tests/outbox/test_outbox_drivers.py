@@ -20,7 +20,7 @@ from raftcoord import LocalProtocolError
 from raftcoord.databases import registry
 from raftcoord.databases.database import Driver
 from raftcoord.databases.programs import Statement
-from raftcoord.django.sqlite import Recorded
+from raftcoord.django.sqlite import RecordedConnection
 from raftcoord.integrations import sqlalchemy as atomic_session
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.limits import OutboxBounds
@@ -52,7 +52,7 @@ def installed(driver: Driver) -> Driver:
 
 
 def bodies(session: Any) -> list[str]:
-    found = session.execute(Statement(f"SELECT body FROM {messages.table_in(session)}", reads=True))
+    found = session.execute(Statement(f"SELECT body FROM {messages.find_outbox_table(session)}", reads=True))
     return [str(body) for (body,) in found.rows]
 
 
@@ -229,7 +229,7 @@ def test_unused_keys_are_deleted(kind: str, request: pytest.FixtureRequest, tmp_
             connection.commit()
         put(connection, "orders", "new", 2)  # the transaction is still open
         messages.prune_keys(other, "orders", OutboxBounds(key_kept_ms=-1000))
-        left = Statement(f"SELECT message_key FROM {messages.table_in(other)}_keys", reads=True)
+        left = Statement(f"SELECT message_key FROM {messages.find_outbox_table(other)}_keys", reads=True)
         assert other.execute(left).rows == [("new",)]
         connection.commit()
         ensure_tables(other)
@@ -247,5 +247,5 @@ def test_put_in_distributed_django_transaction(tmp_path: Path) -> None:
         closing(sqlite3.connect(tmp_path / "ledger")) as connection,
     ):
         with client.transaction() as tx:
-            put(Recorded(tx.enlist(connection, "ledger")), "orders", "alice", "100 %s")
+            put(RecordedConnection(tx.enlist(connection, "ledger")), "orders", "alice", "100 %s")
         assert bodies(other) == ['"100 %s"']

@@ -15,7 +15,7 @@ import pytest
 import raftcoord.testing
 from raftcoord.databases.programs import Statement
 from raftcoord.outbox import put
-from raftcoord.outbox.messages import waiting_in
+from raftcoord.outbox.messages import read_backlog
 from tests.outbox.programs import made
 from tests.outbox.targets import speaking
 from tests.support.paths import ROOT
@@ -51,7 +51,7 @@ def test_custom_target_example_sends_only_its_topic(tmp_path: Path) -> None:
         ):
             names = {"client": cluster.client(), "billing_connection": billing, "orders_connection": orders, "put": put}
             exec(SEVERAL, names)
-            assert [each[:2] for each in waiting_in(other)] == [("orders", 1)]
+            assert [each[:2] for each in read_backlog(other)] == [("orders", 1)]
             put(billing, "letters", "alice", "thank you")
             billing.commit()
         there = PRINTER.replace("/dev/lp0", str(paper)).replace("sqlite:////var/lib/shop/shop.db", urls["billing"])
@@ -60,4 +60,4 @@ def test_custom_target_example_sends_only_its_topic(tmp_path: Path) -> None:
         until(lambda: paper.read_text() == 'alice: "thank you"\n')
         stop.set()
         printing.join()
-        assert [each[:2] for each in waiting_in(other)] == [("orders", 1)]
+        assert [each[:2] for each in read_backlog(other)] == [("orders", 1)]

@@ -12,7 +12,7 @@ import pytest
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
-from raftcoord.outbox.messages import table_in
+from raftcoord.outbox.messages import find_outbox_table
 from raftcoord.outbox.pages import MessagePager, RowId
 from tests.outbox.programs import made, program, write
 from tests.outbox.targets import speaking
@@ -23,7 +23,10 @@ BACKLOG = 2_000
 
 
 def filled(session: DriverSession) -> MessagePager:
-    table, rows = table_in(session), ", ".join(f"('{n:032}', 'orders', 'held', '1', 0)" for n in range(BACKLOG))
+    table, rows = (
+        find_outbox_table(session),
+        ", ".join(f"('{n:032}', 'orders', 'held', '1', 0)" for n in range(BACKLOG)),
+    )
     execute(session, f"INSERT INTO {table} (id, topic, message_key, body, at_ms) VALUES {rows}")
     return MessagePager(session, table, "orders", OutboxBounds())
 
@@ -108,7 +111,7 @@ def test_page_matches_full_scan(kind: str, request: pytest.FixtureRequest, tmp_p
     url, rng, held = made(request, kind, tmp_path), random.Random(1), dict[str, int]()
     with speaking(url) as session, ExitStack() as stack:
         writers = {key: stack.enter_context(closing(program(url))) for key in "abcde"}
-        table = table_in(session)
+        table = find_outbox_table(session)
         pages = MessagePager(session, table, "orders", OutboxBounds())
         for _ in range(1_500):
             key = rng.choice("abcde")

@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.adapters import broker_for
-from raftcoord.outbox.targets.urls import BrokerUrl, with_variables
+from raftcoord.outbox.targets.urls import BrokerUrl, expand_target_url
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
 
@@ -19,7 +19,7 @@ HERE = f"127.0.0.1:{CLOSED_PORT}"
 def test_base64_secret_in_option_is_kept(secret: str) -> None:
     variables = {"PLAIN": "ab+c/d==", "ENCODED": "ab%2Bc%2Fd==", "MORE": "a=x+y&b=2", "ODD": "1+ &#%@"}
     written = f"kafka://{HERE}?sasl.password={secret}&${{MORE}}&c=${{ODD}}"
-    options = BrokerUrl(with_variables(written, variables), "Kafka").options
+    options = BrokerUrl(expand_target_url(written, variables), "Kafka").options
     assert options == {"sasl.password": "ab+c/d==", "a": "x y", "b": "2", "c": "1+ &#%@"}
 
 

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service_under_test import ServiceUnderTest
 from raftcoord.processes.ports import free_ports
-from raftcoord.rpc.http_service import VARIABLE, Service
+from raftcoord.rpc.http_service import SECRET_ENV_VAR, Service
 from raftcoord_cli.main import main
 from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
 from tests.support.until import until
@@ -33,7 +33,7 @@ def check(command: str, payload: str, *more: str) -> Result:
 
 
 def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, SECRET)
+    monkeypatch.setenv(SECRET_ENV_VAR, SECRET)
     (nobody,) = free_ports(1)
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{nobody}")  # a proxy must not be used for a local service
     result = check(command, payload)
@@ -100,7 +100,7 @@ MISTAKES = {
 
 @pytest.mark.parametrize("claim", MISTAKES)
 def test_each_mistake_is_caught_by_its_check(claim: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, SECRET)
+    monkeypatch.setenv(SECRET_ENV_VAR, SECRET)
     right, wrong = MISTAKES[claim]
     text = (EXAMPLES / "shop.py").read_text()
     assert right in text

@@ -24,12 +24,12 @@ from raftcoord.participants.http.participant import AnotherState, HttpParticipan
 from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request
 from raftcoord.rpc.http_service import (
     ANSWER_BYTES_MAX,
-    VARIABLE,
+    SECRET_ENV_VAR,
     Service,
     ServiceFailed,
+    make_trusted_service,
     read_secret,
     sign,
-    trusted,
 )
 from raftcoord.types import TxId, Vote, VoteKind
 from tests.participants.shop_service import Connection, ShopService, answer, liar
@@ -400,12 +400,12 @@ def test_adapter_waits_for_service_and_logs_once(tmp_path: Path, caplog: pytest.
 def test_remote_service_requires_secret_and_tls() -> None:
     secret = b"0123456789abcdef"
     with pytest.raises(ConfigError, match="no secret to sign requests with"):
-        trusted("https://shop.example.org/tcc", b"")
+        make_trusted_service("https://shop.example.org/tcc", b"")
     with pytest.raises(ConfigError, match="has no TLS"):
-        trusted("http://shop.example.org/tcc", secret)
-    trusted("https://shop.example.org/tcc", secret)
-    trusted("http://shop.example.org/tcc", secret, allow_remote=True)
-    trusted("http://127.0.0.1:8080", b"")
+        make_trusted_service("http://shop.example.org/tcc", secret)
+    make_trusted_service("https://shop.example.org/tcc", secret)
+    make_trusted_service("http://shop.example.org/tcc", secret, allow_remote=True)
+    make_trusted_service("http://127.0.0.1:8080", b"")
 
 
 @pytest.mark.skipif(not shutil.which("openssl"), reason="NOT TESTED: TLS to a service: there is no openssl here")
@@ -443,7 +443,7 @@ def test_invalid_url_gives_one_line_error(url: str) -> None:
 
 
 def test_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(VARIABLE, "0123456789abcdef")
+    monkeypatch.setenv(SECRET_ENV_VAR, "0123456789abcdef")
     secret, first = read_secret(None), ("POST", "/a", 1, b"x")
     signatures = {
         sign(secret, *request)
@@ -456,7 +456,7 @@ def test_signature_covers_method_path_time_and_body(tmp_path: Path, monkeypatch:
         )
     }
     assert len(signatures) == 5
-    monkeypatch.setenv(VARIABLE, "short")
+    monkeypatch.setenv(SECRET_ENV_VAR, "short")
     with pytest.raises(ConfigError, match="at least 16 are needed: generate one"):
         read_secret(None)
     with pytest.raises(ConfigError, match="cannot be read"):

@@ -16,7 +16,7 @@ from raftcoord._internal import loops
 from raftcoord._internal.abort_reasons import LOST_REASON
 from raftcoord._internal.env import Env
 from raftcoord.config import Address
-from raftcoord.core.outcome_queries import RUNS_HERE
+from raftcoord.core.outcome_queries import RUNNING_HERE_REASON
 from raftcoord.errors import LocalProtocolError, Overloaded, RaftcoordError, StorageError, Unavailable
 from raftcoord.participants import in_doubt, worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
@@ -592,7 +592,7 @@ def test_restart_does_not_resolve_running_transaction(
 
     async def test() -> None:
         others, coordinator = [FakeNode("n1"), FakeNode("n2")], FakeNode("n3")
-        coordinator.outcome = lambda method, txid: [int(State.UNDECIDED), RUNS_HERE, "", 1, 1]
+        coordinator.outcome = lambda method, txid: [int(State.UNDECIDED), RUNNING_HERE_REASON, "", 1, 1]
         async with serving(bank, *others, coordinator):
             await async_until(lambda: len(coordinator.asked) >= 8)
             assert {method for node in (*others, coordinator) for method, _ in node.asked} == {"status"}
@@ -617,7 +617,7 @@ def test_branch_is_resolved_if_coordinator_gives_up(
 
     async def test() -> None:
         others, coordinator = [FakeNode("n1"), FakeNode("n2")], FakeNode("n3")
-        coordinator.outcome = lambda method, txid: [int(State.UNDECIDED), RUNS_HERE, "", 1, 1]
+        coordinator.outcome = lambda method, txid: [int(State.UNDECIDED), RUNNING_HERE_REASON, "", 1, 1]
         async with serving(bank, *others, coordinator):
             await async_until(lambda: len(coordinator.asked) >= 3)
             for node in (*others, coordinator):

@@ -20,7 +20,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes import commands
 from raftcoord.processes.autostart import ensure_running
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.sharing import Sharing
+from raftcoord.processes.sharing import SharedDatabaseMonitor
 from raftcoord.processes.supervisor import LocalSupervisor
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.support.until import until
@@ -53,7 +53,7 @@ def with_marks(url: str) -> str:
 
 
 def doctor_warns(url: str) -> bool:
-    return any("ledgers" in row for row in doctor.look(ResourceConfig.of_program("a", url), wall_ms).rows)
+    return any("ledgers" in row for row in doctor.look(ResourceConfig.from_url("a", url), wall_ms).rows)
 
 
 def test_shared_single_database_warns_only_for_locks(
@@ -70,7 +70,7 @@ def test_shared_single_database_warns_only_for_locks(
             with psycopg.connect(url) as connection, client.transaction() as tx:
                 tx.enlist(connection, "a").execute("INSERT INTO orders VALUES (1)")
         assert sql(url, "SELECT count(*) FROM orders") == [(2,)]
-        assert len(sql(url, postgresql.database.dialect.names_query(one.cluster_id()))) == 2
+        assert len(sql(url, postgresql.database.dialect.owners_query(one.cluster_id()))) == 2
         assert not doctor_warns(url)
         assert "the ledger in" not in caplog.text
         with one.lock("payout"), two.lock("payout"):
@@ -90,12 +90,12 @@ def test_competing_ledgers_warn_until_one_expires(
         if kind == "sqlite"
         else request.getfixturevalue(kind).make(f"d{secrets.token_hex(6)}")
     )
-    both = [ResourceConfig.of_program("a", with_marks(url)), ResourceConfig.of_program("b", f"sqlite:///{tmp_path}/b")]
+    both = [ResourceConfig.from_url("a", with_marks(url)), ResourceConfig.from_url("b", f"sqlite:///{tmp_path}/b")]
     config = write_local_config(tmp_path, 1)
-    Sharing(config, both, lambda: ONE).look(is_new=True)
+    SharedDatabaseMonitor(config, both, lambda: ONE).look(is_new=True)
     assert not caplog.text
     assert not doctor_warns(url)
-    second = Sharing(config, both, lambda: TWO)
+    second = SharedDatabaseMonitor(config, both, lambda: TWO)
     second.look()
     second.look()
     assert caplog.text.count(f"another local node (cluster {ONE})") == 1
@@ -103,7 +103,7 @@ def test_competing_ledgers_warn_until_one_expires(
     with closing(drivers.connect(url)) as session:
         local_ledgers.renew(session, TWO, wall_ms() + 2 * local_ledgers.RECENT_MS)
     assert not doctor_warns(url)
-    Sharing(config, both, lambda: TWO).look(is_new=True)
+    SharedDatabaseMonitor(config, both, lambda: TWO).look(is_new=True)
     assert "is new, but the database 'a' was used with another one" in caplog.text
 
 

@@ -20,7 +20,7 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import local_process
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.local_process import LocalProcess, look_at
+from raftcoord.processes.local_process import LocalProcess, inspect_process
 from raftcoord_cli.main import main
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import Stopwatch, until
@@ -220,7 +220,7 @@ def test_paused_process_is_detected_and_stoppable(room: Room) -> None:
 def test_recycled_pid_is_never_signalled(room: Room) -> None:
     stranger = subprocess.Popen([sys.executable, "-c", "import signal; signal.pause()"])
     try:
-        earlier = look_at(os.getpid())
+        earlier = inspect_process(os.getpid())
         assert earlier is not None
         room.directory.mkdir()
         (room.directory / "x.pid").write_text(json.dumps({"pid": stranger.pid, "started": earlier.started}))
@@ -250,7 +250,7 @@ def test_zombie_counts_as_exited() -> None:
     assert child.stdout is not None
     child.stdout.read()
     os.waitid(os.P_PID, child.pid, os.WEXITED | os.WNOWAIT)
-    assert look_at(child.pid) is None
+    assert inspect_process(child.pid) is None
     child.wait()
     child.stdout.close()
 
@@ -261,9 +261,9 @@ def test_exit_during_lookup_still_reports_exit_code(room: Room, monkeypatch: pyt
 
     def look_when_it_has_ended(pid: int) -> object:
         os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
-        return look_at(pid)
+        return inspect_process(pid)
 
-    monkeypatch.setattr(local_process, look_at.__name__, look_when_it_has_ended)
+    monkeypatch.setattr(local_process, inspect_process.__name__, look_when_it_has_ended)
     assert process.ended() == (True, 7)
 
 
@@ -426,7 +426,7 @@ def test_throwaway_cluster_exits_when_parent_is_killed(tmp_path: Path) -> None:
             assert None not in pids
             parent.kill()
             parent.wait()
-            until(lambda: not any(look_at(pid) for pid in pids if pid is not None), "both have ended")
+            until(lambda: not any(inspect_process(pid) for pid in pids if pid is not None), "both have ended")
         finally:
             parent.kill()
             cluster.stop_all()

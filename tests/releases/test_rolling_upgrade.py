@@ -22,7 +22,7 @@ from raftcoord.tools.drills import under_load
 from raftcoord.tools.drills.cluster import DrillCluster
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.faults.nodes import wipe_node
-from raftcoord.tools.drills.faults.record import Act, DrillFault, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.faults.record import DrillFault, FaultAction, FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from tests.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
@@ -50,7 +50,7 @@ def before(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return source
 
 
-def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, *acts: Act) -> dict[str, float]:
+def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, *acts: FaultAction) -> dict[str, float]:
     """The figures of these faults, one after the other, in a cluster that begins with the release ``first``."""
     monkeypatch.setattr(tempfile, "tempdir", str(place))
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
@@ -65,7 +65,7 @@ def run(monkeypatch: pytest.MonkeyPatch, place: Path, first: Path, rate: float, 
     return dict(report.figures)
 
 
-def rolling_to(source: Path, nodes_max: int = 3) -> Act:
+def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
     """SIGTERM of each node in turn that runs another release, the leader last, and its start with the one
     in ``source``.
     """
@@ -78,7 +78,7 @@ def rolling_to(source: Path, nodes_max: int = 3) -> Act:
             await cluster.stop(name)
             choose(cluster.config_path, name, source)
             await cluster.start(name)
-            if not await cluster.takes_part(name):
+            if not await cluster.wait_until_active(name):
                 raise PromiseBroken("not back", f"node {name} runs the release in {source}, and takes no part")
         yield FaultStep("they run it")
 
@@ -86,7 +86,7 @@ def rolling_to(source: Path, nodes_max: int = 3) -> Act:
 
 
 async def versions(cluster: DrillCluster) -> set[int]:
-    return {shown["cluster_version"] for shown in (await cluster.shown()).values()}
+    return {node_statuses["cluster_version"] for node_statuses in (await cluster.node_statuses()).values()}
 
 
 async def has_format(node_db: Path, form: int) -> bool:
@@ -115,7 +115,7 @@ async def raising(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"it has version {NEWEST}")
 
 
-def refusing(before: Path) -> Act:
+def refusing(before: Path) -> FaultAction:
     """A node is started with the release ``before`` after that."""
 
     async def refuse(cluster: DrillCluster) -> FaultSteps:

@@ -11,7 +11,7 @@ from dataclasses import dataclass, replace
 import pytest
 
 from raftcoord import COMMIT, ConfigError
-from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.handoff import BranchOutcome
 from raftcoord.databases import drivers, hosts
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
@@ -97,7 +97,7 @@ def test_polled_outcomes_apply_on_new_primary(split: SplitBrain, nodes: Nodes, l
     gid = split.decided(nodes)
     bounds = replace(QUICK, settle_ms=3_600_000)
     resource = looking(split.new, NAME, url=split.url, safety_s=3600, bounds=bounds).resource
-    until(lambda: resource.look() and resource.carry_out([HandedOutcome(gid.txid, COMMIT)]))
+    until(lambda: resource.look() and resource.carry_out([BranchOutcome(gid.txid, COMMIT)]))
     assert gid.txid not in split.new.prepared()
 
 

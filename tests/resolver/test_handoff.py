@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord import COMMIT, Client, Overloaded, TxId, Unavailable, limits
-from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.handoff import BranchOutcome
 from raftcoord.api.operations import FINISH, POLL_OUTCOMES
 from raftcoord.api.problems import database_prefix
 from raftcoord.core.tables.lost_range import LostRange
@@ -95,7 +95,7 @@ def test_mariadb_branch_is_finished_only_by_sweep(my: MariaDbBank, nodes: Nodes,
     set_join_flag(my, name)
     (resolver := looking(my, name)).look()
     gid = committed(nodes, leave(my, nodes.gid(name)))
-    assert not resolver.resource.carry_out([HandedOutcome(gid.txid, COMMIT)])
+    assert not resolver.resource.carry_out([BranchOutcome(gid.txid, COMMIT)])
     assert state(my, gid) is BranchStatus.PREPARED
     resolver.until(lambda: state(my, gid) is BranchStatus.COMMITTED)
 
@@ -103,7 +103,7 @@ def test_mariadb_branch_is_finished_only_by_sweep(my: MariaDbBank, nodes: Nodes,
 def test_missing_branch_is_not_acknowledged(pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look) -> None:
     set_join_flag(pg, name)
     (resolver := looking(pg, name)).look()
-    assert not resolver.resource.carry_out([HandedOutcome(TxId.new(), COMMIT)])
+    assert not resolver.resource.carry_out([BranchOutcome(TxId.new(), COMMIT)])
 
 
 def test_finish_works_without_polling_resolver(pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look) -> None:

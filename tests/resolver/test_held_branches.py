@@ -18,7 +18,7 @@ from raftcoord import ABORT, COMMIT, Client, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import BranchStatus, Holders, PreparedHere, Statement
+from raftcoord.databases.programs import BranchStatus, HoldingSessions, PreparedBranchInfo, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import ResolverBounds
@@ -196,7 +196,7 @@ def test_named_lock_is_released_with_branch(my: MariaDbBank, client: Client, end
 
 def test_unlock_copy_skips_held_branch(my: MariaDbBank) -> None:
     session = prepare(my, gid := gids.make(OTHER_CLUSTER, TxId.new(), new_name()))
-    resource, branches = ResourceConfig(Branch("copy"), my.url), [PreparedHere(gid, None, "", True)]
+    resource, branches = ResourceConfig(Branch("copy"), my.url), [PreparedBranchInfo(gid, None, "", True)]
     assert listing.roll_back(resource, branches) == 0
     session.close()
     until(lambda: listing.roll_back(resource, branches) == 1)
@@ -205,18 +205,18 @@ def test_unlock_copy_skips_held_branch(my: MariaDbBank) -> None:
 
 def test_settle_delay_starts_when_session_ends() -> None:
     hold = HolderTracker(ResolverBounds())
-    hold.observe(GID, Holders({GID: 7}, frozenset({7}), frozenset()), 0.0)
-    hold.observe(GID, Holders({}, frozenset({7}), frozenset()), 10.0)
+    hold.observe(GID, HoldingSessions({GID: 7}, frozenset({7}), frozenset()), 0.0)
+    hold.observe(GID, HoldingSessions({}, frozenset({7}), frozenset()), 10.0)
     assert hold.wait_s(20.0)
-    hold.observe(GID, Holders({}, frozenset(), frozenset()), 30.0)
+    hold.observe(GID, HoldingSessions({}, frozenset(), frozenset()), 30.0)
     assert (hold.wait_s(30.0), hold.wait_s(30.25)) == (0.25, 0)
 
 
 def test_lock_release_restarts_overdue_timer() -> None:
     hold = HolderTracker(ResolverBounds())
-    hold.observe(GID, Holders({GID: 7}, frozenset({7}), frozenset()), 0.0)
+    hold.observe(GID, HoldingSessions({GID: 7}, frozenset({7}), frozenset()), 0.0)
     assert (hold.is_overdue(0.0), hold.is_overdue(3.0)) == (False, True)
-    hold.observe(GID, Holders({}, frozenset({7}), frozenset()), 3.0)
+    hold.observe(GID, HoldingSessions({}, frozenset({7}), frozenset()), 3.0)
     assert (hold.is_overdue(3.0), hold.is_overdue(6.0)) == (False, True)
 
 

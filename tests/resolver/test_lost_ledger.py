@@ -14,7 +14,7 @@ import pytest
 from raftcoord import Client, TxId, limits
 from raftcoord.admin.doctor import branches, databases
 from raftcoord.admin.doctor.findings import Severity
-from raftcoord.api.problems import ProblemKind, ReceivedReport, problems_of
+from raftcoord.api.problems import ProblemKind, ReceivedReport, find_problems
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
@@ -92,13 +92,13 @@ def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch
     report = resolver.resource.report("0" * 32)
     assert report is not None
     node = {"resources": ["stock"], "participants": [], "absent": [], "uptime_s": 1}
-    (problem,) = problems_of({"n1": {**node, "reports": [ReceivedReport(report, 0).write()]}})
+    (problem,) = find_problems({"n1": {**node, "reports": [ReceivedReport(report, 0).write()]}})
     assert problem.kind is ProblemKind.LEFT_PREPARED
     assert problem.what.startswith("1 branch has been prepared in stock")
     found = databases.look(resolver.resource.config, lambda: order.txid.ms).found
     assert found is not None
     monkeypatch.setattr(branches, "ORPHAN_S", -1)
-    rows = branches.judge_prepared("stock", frozenset({"stock"}), found, "0" * 16, {})
+    rows = branches.check_prepared("stock", frozenset({"stock"}), found, "0" * 16, {})
     assert [command in row.fix for row in rows if row.verdict is Severity.ERROR] == [True]
     assert order.state == (100, 100, 2)
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import Client, TxId, limits
-from raftcoord.api.problems import problems_of
+from raftcoord.api.problems import find_problems
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.resolver.resource import Resource
@@ -30,7 +30,7 @@ def test_name_conflict_is_reported_but_not_as_damage(
         return [(ManualResolver(each, client, name).resource, client) for each in banks]
 
     def problems() -> str:
-        return " ".join(each.text for each in problems_of(client.nodes()) if name in each.branches)
+        return " ".join(each.text for each in find_problems(client.nodes()) if name in each.branches)
 
     def reports() -> list[Any]:
         return [each for each in client.node_info()["reports"] if each["branch"] == name]

@@ -63,7 +63,7 @@ def test_old_node_receives_report_without_overdue_work(tmp_path: Path) -> None:
     SqliteBank(tmp_path / "a.db").close()
     with a_node() as node, Client.from_addresses([node.address]) as client:
         node.answers |= {"report": report, "txns": [], "node": node.info() | {"cluster": "0" * 15 + "1"}}
-        config = ResourceConfig.of_program("a", f"sqlite:///{tmp_path / 'a.db'}")
+        config = ResourceConfig.from_url("a", f"sqlite:///{tmp_path / 'a.db'}")
         with closing(Resource(config, frozenset("a"), client, safety_s=1)) as resource:
             assert resource.look() is not None, resource.trouble
             send_report(resource, client, "ab" * 16, (OverdueWork("undos", "charge", 1, 1, True),))

@@ -195,7 +195,7 @@ def test_damage_requires_repeated_observations(pg: Bank, nodes: Nodes, looking: 
     gid = nodes.gid(new_name())
     nodes.client.decide(gid.txid, COMMIT, [gid.branch])
     resolver = looking(pg, gid.branch, bounds=replace(QUICK, damage_ms=60_000))
-    for _ in range(limits.RESOLVER_DAMAGE_LOOKS + 3):
+    for _ in range(limits.RESOLVER_DAMAGE_CHECKS + 3):
         assert resolver.look().damaged == []
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
 
@@ -285,7 +285,7 @@ def test_commit_older_than_marker_table_is_not_damage(
     resolver = looking(bank, name)
     with caplog.at_level(logging.WARNING):
         seen = resolver.until(lambda: len(resolver.look().left) == count)
-    for _ in range(limits.RESOLVER_DAMAGE_LOOKS + 3):
+    for _ in range(limits.RESOLVER_DAMAGE_CHECKS + 3):
         time.sleep(0.04)
         assert not resolver.look().damaged
     assert {each.why for each in seen.left} == {each.why for each in seen.left if "younger" in each.why}
@@ -310,7 +310,7 @@ def test_commit_restored_from_backup_is_not_damage(bank: Bank, looking: Look) ->
         bank.commit_by_hand(leave(bank, nodes.gid(name, older), -1))
         nodes.client.record_outcome(back, COMMIT, [name], "ann", "as in the backup")
         resolver = looking(bank, name, nodes=nodes.client)
-        for _ in range(limits.RESOLVER_DAMAGE_LOOKS + 3):
+        for _ in range(limits.RESOLVER_DAMAGE_CHECKS + 3):
             time.sleep(0.04)
             assert not resolver.look().damaged
         assert resolver.look().left
@@ -821,7 +821,7 @@ def test_stale_open_decision_is_not_damage(bank: Bank, looking: Look) -> None:
         listed = nodes.client.transactions("open")
         nodes.client.complete(gid.txid)
         nodes.append(AdvanceHorizon(gid.txid.ms + 1))
-        bank.other.run(bank.dialect.forget_marks(gid.cluster, TxId.new(gid.txid.ms + 1)))
+        bank.other.run(bank.dialect.delete_old_markers(gid.cluster, TxId.new(gid.txid.ms + 1)))
         nodes.client.transactions = lambda state, **_: listed if state == "open" else []  # type: ignore[method-assign]
         resolver = looking(bank, name, nodes=nodes.client)
         until = time.monotonic() + 5 * QUICK.damage_ms / 1000

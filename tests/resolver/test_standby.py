@@ -14,7 +14,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.programs import NotReplicated
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
-from tests.databases.connections import ASYNC, SYNC, add, connected, say
+from tests.databases.connections import ASYNC, SYNC, add, connected, execute_sql
 from tests.databases.nodes import Nodes
 from tests.databases.prepared_branches import leave, new_name, prepare
 from tests.resolver.sweeps import Look
@@ -86,7 +86,7 @@ async def test_cancelled_standby_wait_fails_async_prepare(
 
         async def pay() -> None:
             async with rc.transaction(timeout=120) as tx:
-                await say(await tx.enlist(connection, "ledger"), "SET LOCAL synchronous_commit = off")
+                await execute_sql(await tx.enlist(connection, "ledger"), "SET LOCAL synchronous_commit = off")
                 await add(connection, -10)
                 assert tx.txid
 

@@ -218,7 +218,7 @@ def test_idle_disconnect_is_detected_without_request() -> None:
         ended: list[str] = []
         conn.on_end = lambda _conn, why: ended.append(why)
         peer.sock.close()
-        conn.notice()
+        conn.poll_input()
         assert conn.closed
         assert ended == ["the other end closed it"]
         reply = ask(conn)
@@ -234,7 +234,7 @@ def test_notifications_arrive_when_idle_and_before_replies(pool: ThreadPoolExecu
 
         peer.sock.sendall(news(1))
         while not heard:
-            conn.notice()
+            conn.poll_input()
         asked = pool.submit(ask, conn, "x")
         peer.sock.sendall(news(2) + peer.frame(peer.next()) + news(3))
         assert asked.result(FAR_S) == ["x"]

@@ -10,7 +10,7 @@ import pytest
 
 from raftcoord.errors import ConfigError
 from raftcoord.rpc import server
-from raftcoord.rpc.sockets import to_bind
+from raftcoord.rpc.sockets import resolve_bind_address
 from tests.rpc.endpoints import FRAME_BYTES_MAX, Recorder
 
 V4 = (socket.AF_INET, socket.SOCK_STREAM, 6, "", ("10.0.0.1", 7601))
@@ -20,7 +20,7 @@ V6 = (socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("fd00::1", 7601, 0, 0))
 @pytest.mark.parametrize(("found", "bound"), [([V6, V4], V4), ([V4], V4), ([V6], V6)])
 def test_bind_supports_ipv6_only_host(found: list[Any], bound: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(socket, "getaddrinfo", lambda *_, **__: found)
-    assert to_bind("n1", 7601) == (bound[0], bound[4])
+    assert resolve_bind_address("n1", 7601) == (bound[0], bound[4])
 
 
 def test_ipv6_wildcard_also_listens_on_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -42,7 +42,7 @@ def gate(shop: Shop) -> Iterator[Gate]:
 
 @pytest.fixture
 def cli(shop: Shop, config: Config, tmp_path: Path) -> Cli:
-    resources = tuple(ResourceConfig.of_program(*each) for each in shop.resources.items())
+    resources = tuple(ResourceConfig.from_url(*each) for each in shop.resources.items())
     (tmp_path / "cluster.yaml").write_text(replace(config, resources=resources).to_yaml())
 
     def run(*arguments: str, code: int = 0) -> str:

@@ -10,7 +10,7 @@ from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.databases.database import Database
 from raftcoord.databases.session import DriverSession, execute
-from raftcoord.resolver.owed_work import OwedWork
+from raftcoord.resolver.owed_work import OverdueWorkMonitor
 from raftcoord.steps.backlog import Backlog
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import Job, JobState
@@ -91,7 +91,7 @@ def test_fetch_does_not_read_the_backlog(shop: Shop, state: JobState) -> None:
 
 @SQLITE
 def test_resolver_counts_a_long_backlog_less_often(shop: Shop) -> None:
-    with closing(OwedWork(shop.store.resource, shop.client)) as owed:
+    with closing(OverdueWorkMonitor(shop.store.resource, shop.client)) as owed:
         short_s = owed.check()
         fill(shop.store.tasks, "many", JobState.WAITING, range(ROWS))
         assert owed.check() == 10 > short_s

@@ -55,7 +55,7 @@ def test_connections_return_to_budget_after_burst(config: Config, postgresql: Da
         programs = {}
         for kind, options, _ in IDLE:
             url = postgresql.make(database := new_database())
-            create_missing_marks([ResourceConfig.of_program(name := new_name(), url)])
+            create_missing_marks([ResourceConfig.from_url(name := new_name(), url)])
             script = str(Path(__file__).with_name("idle_program.py"))
             command = [sys.executable, "-P", script, kind, json.dumps(options), name, url]
             programs[database] = stack.enter_context(
@@ -136,7 +136,7 @@ def test_commit_check_reuses_connection_on_same_server(
             stack.callback((postgresql := DatabaseServer("postgresql")).stop)
             postgresql.start()
         bank = stack.enter_context(closing(PostgreSqlBank(postgresql)))
-        siblings = stack.enter_context(closing(SiblingDatabases([ResourceConfig.of_program("stock", bank.url)])))
+        siblings = stack.enter_context(closing(SiblingDatabases([ResourceConfig.from_url("stock", bank.url)])))
         gid = leave(bank, gids.make(shop.client.cluster_id(), txid := TxId.new(), "stock"))
         was_prepared = siblings._is_prepared(shop.store, "stock", str(txid), workers.monotonic())
         bank.roll_back_by_hand(gid)

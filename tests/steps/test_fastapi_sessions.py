@@ -18,7 +18,7 @@ from sqlalchemy import create_engine, orm, select, text, update
 from raftcoord import LocalProtocolError, Refused, Unavailable
 from raftcoord._frameworks.exchange import warn_once
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
-from raftcoord.steps.home import homes_among
+from raftcoord.steps.home import find_homes
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
@@ -487,7 +487,7 @@ async def test_key_tables_are_created_only_for_keyed_requests(
     with site.sessions.begin() as session:
         session.get(Account, "me")
     assert client._settings.home is not None
-    assert homes_among(client._settings.home.resources) == ({}, {})
+    assert find_homes(client._settings.home.resources) == ({}, {})
     assert await site.post() in ((200, 503) if is_in_router else (200,))
     assert (await site.post(), site.amount()) == (200, 100)
     site.sessions.configure(client=site.shop.new_client())

@@ -16,7 +16,7 @@ import pytest
 import raftcoord
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps import captures, functions, registry, values
-from raftcoord.steps.functions import Step, Task, step_arguments, task_arguments
+from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
 
 NOTIFY = "@task\ndef notify(key, order): return 'billing'\n"
 OTHER = NOTIFY.replace("billing", "shipping")
@@ -124,10 +124,10 @@ def test_captured_values_may_change_under_an_explicit_name(first_name: str | Non
 def test_replaced_definition_must_be_interchangeable() -> None:
     for same in ("europe", object()):
         first, _ = by_closure(same), by_closure(same)
-        task_arguments(first, (), {})
-    task_arguments(by_closure(object()), (), {})
+        dump_task_arguments(first, (), {})
+    dump_task_arguments(by_closure(object()), (), {})
     with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        task_arguments(first, (), {})
+        dump_task_arguments(first, (), {})
 
 
 def test_step_redefined_with_other_undo_is_rejected() -> None:
@@ -140,14 +140,14 @@ def test_step_redefined_with_other_undo_is_rejected() -> None:
 
     europe, _ = define(object()), define(object())
     with pytest.raises(LocalProtocolError, match="cannot distinguish the two"):
-        step_arguments(europe, (), {})
+        dump_step_arguments(europe, (), {})
 
 
 def test_evicted_definition_is_restored_when_scheduled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(captures, "DEFINITIONS_MAX", 2)
     first, *_ = map(by_closure, range(3))
     assert found(first) is None
-    task_arguments(first, (), {})
+    dump_task_arguments(first, (), {})
     assert found(first) is first
 
 
@@ -210,7 +210,7 @@ def test_renamed_function_and_damaged_source_are_reported(deploy: Deploy) -> Non
 )
 def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: object) -> None:
     old = deploy(billing=NOTIFY.replace("order", "card, cents=0")).notify
-    stored = task_arguments(old, ("secret", 950), {})
+    stored = dump_task_arguments(old, ("secret", 950), {})
     new = deploy(billing=NOTIFY.replace("order", parameters)).notify
     reason = explain_unrunnable(old, stored)
     if expected:
@@ -226,12 +226,12 @@ def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: o
 def test_calls_are_compatible_with_the_positional_form(function: Any) -> None:
     step = Step[..., Any](function, "pay", 1)
     step.undo(lambda key, result: None)
-    old, new = values.dump(([1, 2], {"c": 3}), "", 100), step_arguments(step, (1, 2), {"c": 3})
+    old, new = values.dump(([1, 2], {"c": 3}), "", 100), dump_step_arguments(step, (1, 2), {"c": 3})
     args, kwargs = values.load(new)
     assert function("key", *args, **kwargs) == function("key", 1, 2, c=3)
     assert step._digest((1, 2), {"c": 3}) == values.digest(old)
     assert step._is_same_call(old, new)
-    assert not step._is_same_call(old, step_arguments(step, (2, 1), {"c": 3}))
+    assert not step._is_same_call(old, dump_step_arguments(step, (2, 1), {"c": 3}))
 
 
 @pytest.mark.parametrize(
@@ -246,7 +246,7 @@ def test_calls_are_compatible_with_the_positional_form(function: Any) -> None:
 )
 def test_moved_class_is_found_unless_ambiguous(deploy: Deploy, after: dict[str, str], module: str | None) -> None:
     old = deploy(billing=f"from receipts import Receipt\n{NOTIFY}", receipts=RECEIPT)
-    stored = task_arguments(old.notify, (old.Receipt("ch_1"),), {})
+    stored = dump_task_arguments(old.notify, (old.Receipt("ch_1"),), {})
     new = deploy(**after).notify
     if module:
         assert new._load_arguments(stored) == ((sys.modules[module].Receipt("ch_1"),), {})
@@ -289,7 +289,7 @@ def test_deeply_nested_values_do_not_change_the_source() -> None:
 
 def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch: pytest.MonkeyPatch) -> None:
     web = deploy(src__billing=RECEIPT + NOTIFY, billing="")
-    stored = task_arguments(web.notify, (web.Receipt("ch_1"),), {})
+    stored = dump_task_arguments(web.notify, (web.Receipt("ch_1"),), {})
     del sys.modules["src.billing"]
     (link := Path(sys.path[0], "current")).symlink_to("src")
     monkeypatch.syspath_prepend(link)
@@ -301,7 +301,7 @@ def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch:
 
 def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
     old = deploy(billing=NOTIFY).notify
-    stored = task_arguments(old, (7,), {})
+    stored = dump_task_arguments(old, (7,), {})
     deploy(billing=NOTIFY.replace("order", "order_id"))
     assert "(key, new=None, old=None)" in explain_unrunnable(old, stored)
     new = deploy(billing=NOTIFY.replace("order", "order_id=None, order=None")).notify
@@ -311,9 +311,9 @@ def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
 def test_replaced_definition_works_with_unique_name() -> None:
     first, newest = by_closure(object()), by_closure(object())
     with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
-        task_arguments(first, (), {})
+        dump_task_arguments(first, (), {})
     for task in (newest, by_closure(object(), "first"), by_closure(object(), "second")):
-        assert (explain_unrunnable(task, task_arguments(task, (), {})), found(task)) == ("", task)
+        assert (explain_unrunnable(task, dump_task_arguments(task, (), {})), found(task)) == ("", task)
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from raftcoord.admin.jobs import Homes
 from raftcoord.api import operations
 from raftcoord.api.overdue import WorkKind
 from raftcoord.resolver import owed_work
-from raftcoord.resolver.owed_work import OwedWork
+from raftcoord.resolver.owed_work import OverdueWorkMonitor
 from raftcoord.steps import history
 from raftcoord.steps.states import JobState
 from tests.steps.provider import Provider, fail_once
@@ -20,19 +20,19 @@ from tests.steps.shop import EACH, SQLITE, Crash, Shop, buy
 
 
 @pytest.fixture
-def owed(shop: Shop) -> Iterator[OwedWork]:
-    with closing(OwedWork(shop.store.resource, shop.client)) as made:
+def owed(shop: Shop) -> Iterator[OverdueWorkMonitor]:
+    with closing(OverdueWorkMonitor(shop.store.resource, shop.client)) as made:
         yield made
 
 
-def overdue(owed: OwedWork) -> list[tuple[str, int, bool]]:
+def overdue(owed: OverdueWorkMonitor) -> list[tuple[str, int, bool]]:
     owed.check()
     report = operations.REPORT.given("orders", "a" * 32, "", 0, 0, 0, "", owed.overdue)
     return [(work.kind, work.items, work.is_served) for work in report.overdue if work.kind != WorkKind.MESSAGES]
 
 
 @EACH
-def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWork) -> None:
+def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OverdueWorkMonitor) -> None:
     fail_once(provider.hooks, "refund", OSError("a long page\n" * 500))
     buy(shop, KeyError, key="failed")
     buy(shop)
@@ -48,7 +48,7 @@ def test_only_late_work_is_overdue(shop: Shop, provider: Provider, owed: OwedWor
 
 @SQLITE
 @pytest.mark.usefixtures("provider")
-def test_hung_task_is_overdue(shop: Shop, owed: OwedWork) -> None:
+def test_hung_task_is_overdue(shop: Shop, owed: OverdueWorkMonitor) -> None:
     buy(shop)
     shop.store.tasks.lease_oldest("state = 'waiting'", 100)
     shop.store.tasks.update("1 = 1", f"at_ms = at_ms - {2 * limits.JOB_RUNNING_MS_MAX}")
@@ -56,7 +56,7 @@ def test_hung_task_is_overdue(shop: Shop, owed: OwedWork) -> None:
 
 
 @SQLITE
-def test_unreadable_table_is_reported(shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreadable_table_is_reported(shop: Shop, owed: OverdueWorkMonitor, monkeypatch: pytest.MonkeyPatch) -> None:
     shop.orders.sql("DROP TABLE rc_tasks")
     assert overdue(owed) == []
     monkeypatch.setattr(limits, "OVERDUE_MS", 0)
@@ -83,7 +83,7 @@ def test_request_is_found_by_key_or_txid(shop: Shop, provider: Provider) -> None
 @SQLITE
 @pytest.mark.usefixtures("provider")
 def test_overdue_report_stays_accurate_with_backlog(
-    shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, owed: OverdueWorkMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(owed_work, "COUNT_MAX", 1)
     buy(shop)
@@ -99,7 +99,7 @@ def test_overdue_report_stays_accurate_with_backlog(
 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
-def test_locked_outbox_leaves_no_blocked_session(shop: Shop, owed: OwedWork) -> None:
+def test_locked_outbox_leaves_no_blocked_session(shop: Shop, owed: OverdueWorkMonitor) -> None:
     with shop.orders.connect() as migration:
         migration.execute("LOCK raftcoord.rc_outbox")
         owed.check()
@@ -110,7 +110,7 @@ def test_locked_outbox_leaves_no_blocked_session(shop: Shop, owed: OwedWork) -> 
 
 @pytest.mark.parametrize("driver", ["psycopg"], indirect=True)
 @pytest.mark.usefixtures("provider")
-def test_long_backlog_is_counted_for_every_function(shop: Shop, owed: OwedWork) -> None:
+def test_long_backlog_is_counted_for_every_function(shop: Shop, owed: OverdueWorkMonitor) -> None:
     buy(shop)
     (task,) = shop.store.tasks.select("1 = 1")
     for number, name in enumerate(["backlog"] * 1001 + list("abcdef")):
@@ -122,7 +122,7 @@ def test_long_backlog_is_counted_for_every_function(shop: Shop, owed: OwedWork) 
 @EACH
 @pytest.mark.usefixtures("provider")
 def test_backlog_with_active_worker_counts_as_served(
-    shop: Shop, owed: OwedWork, monkeypatch: pytest.MonkeyPatch
+    shop: Shop, owed: OverdueWorkMonitor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "JOB_PAGE_ROWS", 2)
     for key in "abcd":

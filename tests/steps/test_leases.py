@@ -37,7 +37,7 @@ def row(jobs: Jobs) -> Job:
 
 def connect(shop: Shop, jobs: Jobs) -> closing[sqlite3.Connection]:
     file = shop.store.file
-    return closing(sqlite3.connect(file if jobs is shop.store.tasks else journal.path_of(file), timeout=60))
+    return closing(sqlite3.connect(file if jobs is shop.store.tasks else journal.get_path(file), timeout=60))
 
 
 def test_concurrently_renewed_lease_is_not_stolen(jobs: Jobs) -> None:

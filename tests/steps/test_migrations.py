@@ -83,7 +83,7 @@ def test_migration_blocked_by_branch_is_retried(shop: Shop, is_prepared: bool) -
         session.run(keys.insert_new(row._asdict()))
         if not is_prepared:
             home.open()
-        session.check_work()
+        session.check_changes_recorded()
         session.run(dialect.prepare(branch, marks=True))
         shop.orders.disconnect(session)
     assert not home.open().in_branch(tables.KEYS).has("operation")

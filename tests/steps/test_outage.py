@@ -14,7 +14,7 @@ from raftcoord import Unavailable, limits
 from raftcoord.admin.stored_values import as_json
 from raftcoord.steps import values
 from raftcoord.steps.states import JobState
-from raftcoord.steps.tries import Tries
+from raftcoord.steps.tries import JobRunner
 from raftcoord.steps.undo import store_result
 from raftcoord_cli import job as job_commands
 from tests.steps.provider import Provider, charge, fail_once
@@ -74,7 +74,7 @@ def test_task_held_for_crashes_can_be_resumed(shop: Shop, provider: Provider, cl
     tasks = shop.store.tasks
     tasks.update("1 = 1", owner="0" * 16 + "!!", due_ms=0)
     (task,) = tasks.select("1 = 1")
-    Tries().run(tasks, task, lambda _: True)
+    JobRunner().run(tasks, task, lambda _: True)
     assert shop.problems() == [("test-confirm", "held")]
     cli("job", command, task.id)
     assert [(each.state, tasks.count_expired_leases(each)) for each in tasks.select("1 = 1")] == [("waiting", 0)]

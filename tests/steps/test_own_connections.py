@@ -14,7 +14,7 @@ from raftcoord import Client, ConfigError, limits
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.database import Database
-from raftcoord.databases.mariadb.server import BINARY_LOG
+from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.session import execute
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.store import StoredKey
@@ -80,7 +80,7 @@ def test_forked_child_releases_parent_sockets(shop: Shop) -> None:
 
 @pytest.fixture(scope="module")
 def second_server() -> Iterator[DatabaseServer]:
-    server = DatabaseServer("mariadb", settings=BINARY_LOG)
+    server = DatabaseServer("mariadb", settings=BINLOG_SETTINGS)
     try:
         server.start()
         yield server

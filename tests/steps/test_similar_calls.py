@@ -16,7 +16,7 @@ import pytest
 
 import raftcoord
 from raftcoord.api.object_snapshots import DoesNotFit
-from raftcoord.client.txn.request import checked_id
+from raftcoord.client.txn.request import validate_request_id
 from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.steps import functions, registry, values
 from raftcoord.steps.undo import ask_provider
@@ -214,7 +214,7 @@ class Bill(msgspec.Struct):
 
 def test_post_init_does_not_change_a_restored_struct() -> None:
     bill = Bill([Bill([900])])
-    assert values.load(dump(bill)) == values.copy_of(bill, dump(bill)) == bill == Bill([Bill([900])])
+    assert values.load(dump(bill)) == values.copy_value(bill, dump(bill)) == bill == Bill([Bill([900])])
 
 
 def transition(state: str) -> Any:
@@ -252,4 +252,4 @@ def test_scope_can_be_an_int_or_a_uuid(shop: Shop) -> None:
 
 def test_long_key_is_shown_with_both_quotes() -> None:
     with pytest.raises(LocalProtocolError, match=r"the key 'k+\.\.\.' is invalid"):
-        checked_id("k" * 1000, "")
+        validate_request_id("k" * 1000, "")

@@ -38,10 +38,10 @@ def test_undo_blocked_by_prepared_branch_is_overdue(shop: Shop, provider: Provid
         with monkeypatch.context() as patch:
             patch.setattr(type(store), "now_ms", lambda _: later_ms)
             shop.run_worker()
-            (tally,), _ = overdue.survey(store, store.steps, 10)
+            (tally,), _ = overdue.count_pending_jobs(store, store.steps, 10)
     else:
         shop.pass_time(300)
-        (tally,), _ = overdue.survey(store, store.steps, 10)
+        (tally,), _ = overdue.count_pending_jobs(store, store.steps, 10)
         assert "prepared" in overdue.last_error(store.steps, tally.name)
     assert (tally.overdue, provider.paid) == (1, [500])
     bank.roll_back_by_hand(gid)

@@ -22,7 +22,7 @@ from tests.steps.shop import EACH, SQLITE, Shop, buy
 @pytest.mark.parametrize("is_expected", [False, True])
 def test_put_inserts_or_conditionally_updates(shop: Shop, is_expected: bool) -> None:
     claims = shop.store.in_branch(tables.CLAIMS)
-    with setup.connected(shop.store.resource) as session:
+    with setup.open_session(shop.store.resource) as session:
 
         def put(owner: str, **conditions: Any) -> tuple[bool, object]:
             row = {"id": "a", "owner": "new"}
@@ -135,6 +135,6 @@ def test_table_creation_is_attempted_three_times(shop: Shop, monkeypatch: pytest
         create(session)
 
     monkeypatch.setattr(setup.messages, "ensure_tables", collide)
-    with setup.connected(resource) as session, pytest.raises(SqlError) if failures == 3 else nullcontext():
+    with setup.open_session(resource) as session, pytest.raises(SqlError) if failures == 3 else nullcontext():
         setup.create_tables(session, resource)
     assert len(tries) == 3

@@ -10,7 +10,7 @@ import pytest
 import raftcoord
 from raftcoord import limits
 from raftcoord.client.txn.coordinator import ClientCoordinator
-from raftcoord.outbox.messages import waiting_in
+from raftcoord.outbox.messages import read_backlog
 from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
 from raftcoord.steps.siblings import SiblingDatabases
@@ -44,8 +44,8 @@ def test_only_committed_tasks_and_messages_remain(shop: Shop, provider: Provider
             shop.spend(tx)
         take_back()
     assert (shop.run_worker(), list(provider.mails.values())) == ([], ["kept"])
-    with setup.connected(shop.store.resource) as session:
-        assert [(each.topic, each.messages) for each in waiting_in(session)] == [("kept", 1)]
+    with setup.open_session(shop.store.resource) as session:
+        assert [(each.topic, each.messages) for each in read_backlog(session)] == [("kept", 1)]
 
 
 @EACH

@@ -110,7 +110,7 @@ def _no_earlier_warnings() -> None:
 )
 def test_value_keeps_its_type_and_fields(value: object, caplog: pytest.LogCaptureFixture) -> None:
     second_phase = StoredBranch.of(None).with_result(value, None).returned()
-    for copy in (values.load(dump(value)), values.copy_of(value, dump(value)), second_phase):
+    for copy in (values.load(dump(value)), values.copy_value(value, dump(value)), second_phase):
         assert described(copy) == described(value)
     assert not caplog.records
 
@@ -130,14 +130,14 @@ def test_value_keeps_its_type_and_fields(value: object, caplog: pytest.LogCaptur
 )
 def test_lost_type_is_logged_once_and_kept_for_the_caller(value: object, caplog: pytest.LogCaptureFixture) -> None:
     assert values.load(dump(value)) == value
-    assert described(values.copy_of([value], dump([value]))[0]) == described(value)
+    assert described(values.copy_value([value], dump([value]))[0]) == described(value)
     assert [type(value).__name__ in each for each in caplog.messages] == [True]
 
 
 def test_sdk_object_is_stored_without_api_key() -> None:
     response: Any = Response(refunds=[Response(id="re_1")])
     stored = dump(response)
-    values.copy_of(response, stored).refunds.clear()
+    values.copy_value(response, stored).refunds.clear()
     assert values.load(stored).refunds[0].id == response.refunds[0].id == "re_1"
     assert b"sk_secret" not in bytes.fromhex(stored)
 

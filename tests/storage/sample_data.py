@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raftcoord.core.tables.damages import Damage
-from raftcoord.core.tables.decision import Closing, Decision
+from raftcoord.core.tables.decision import ClosedBranch, Decision
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.participants import Binding
 from raftcoord.core.tables.table import NO_CHANGES, Changes, Part, TableChange
@@ -97,7 +97,7 @@ def fill(db: NodeDb, decisions: int = 60) -> None:
     db.write(
         write(changes=moved(START_MS - 5, founding=founding, members=members, **puts(*made[:half])), applied=(6, 1))
     )
-    given_up = Closing("bank-a", "ops", "the machine is gone: künftig ohne", START_MS + 9)
+    given_up = ClosedBranch("bank-a", "ops", "the machine is gone: künftig ohne", START_MS + 9)
     made[-1] = made[-1]._replace(outstanding=(), closed=(given_up,))
     made[-2] = made[-2]._replace(digest="0123456789abcdef")
     bound = TableChange(puts={one.name: one for one in BINDINGS})

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
-from raftcoord.storage.errors import convert_copy_error, convert_read_error, convert_write_error, opening
+from raftcoord.storage.errors import convert_copy_error, convert_open_errors, convert_read_error, convert_write_error
 
 
 def sqlite_error(code: int) -> sqlite3.Error:
@@ -58,7 +58,7 @@ def test_write_errors_are_classified_by_code(fault: Any, kind: type[RaftcoordErr
     ],
 )
 def test_open_errors_are_classified_by_code(fault: Exception, kind: type[RaftcoordError]) -> None:
-    with pytest.raises(kind), opening(PATH):
+    with pytest.raises(kind), convert_open_errors(PATH):
         raise fault
 
 

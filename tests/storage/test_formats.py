@@ -51,7 +51,7 @@ def downgrade_node(directory: Path, form: int) -> None:
         if form == 1:
             db.execute("DROP TABLE participants")
     (directory / watermark.MARK_FILE).write_bytes(
-        watermark._sealed(watermark.Reach(state["writes"], stored.log[-1].index))
+        watermark._encode(watermark.SyncPosition(state["writes"], stored.log[-1].index))
     )
     for path in directory.glob("journal-*"):
         path.unlink()

@@ -17,7 +17,7 @@ import pytest
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Damage, Heuristic
-from raftcoord.core.tables.decision import GROUPED, SPAN_MS, Decision, end_of_span
+from raftcoord.core.tables.decision import GROUPED_ROWS_VERSION, SPAN_MS, Decision, end_of_span
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.table import NO_CHANGES, Command, TableChange
@@ -341,7 +341,9 @@ def test_reloaded_ledger_matches_original(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     ledger = Ledger()
     db = opened(tmp_path)
-    for index, command in enumerate(random_commands(rng, 300, GROUPED if seed % 4 else GROUPED - 1), 2):
+    for index, command in enumerate(
+        random_commands(rng, 300, GROUPED_ROWS_VERSION if seed % 4 else GROUPED_ROWS_VERSION - 1), 2
+    ):
         ledger.apply(command, 1, index)
         if rng.random() < 0.3:
             last = db.load().log[-1].index
@@ -368,7 +370,7 @@ def test_reloaded_ledger_matches_original(tmp_path: Path, seed: int) -> None:
 
 def test_final_decisions_are_grouped_by_time_span(tmp_path: Path) -> None:
     db = opened(tmp_path)
-    db.write(write(changes={"version": TableChange(fields={"version": GROUPED})}))
+    db.write(write(changes={"version": TableChange(fields={"version": GROUPED_ROWS_VERSION})}))
     made = [decision(n * 100, outstanding=(), index=13, commit=n % 4 > 0) for n in range(3 * SPAN_MS // 100)]
     still_open = decision(5, index=13)
     db.write(write(append=rows(2, 13), changes=puts(*made, still_open), applied=(13, 1)))
@@ -401,7 +403,7 @@ def a_group_of_decisions(directory: Path) -> tuple[NodeDb, list[Decision], int]:
     start = -START_MS % SPAN_MS
     made = [decision(start + n, commit=False, outstanding=(), index=3) for n in range(20)]
     db = opened(directory)
-    db.write(write(changes={"version": TableChange(fields={"version": GROUPED})}))
+    db.write(write(changes={"version": TableChange(fields={"version": GROUPED_ROWS_VERSION})}))
     db.write(write(append=rows(2, 5), changes=puts(*made), applied=(3, 1)))
     return db, made, START_MS + start
 

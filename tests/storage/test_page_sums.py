@@ -15,7 +15,7 @@ import pytest
 from raftcoord._internal import permissions
 from raftcoord.errors import CorruptionError
 from raftcoord.limits import NodeBounds
-from raftcoord.storage.directory import Reading
+from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.integrity import IntegrityChecker
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.page_sums import SUMS_FILE, WAL_FRAME_BYTES, PageCheckResult, PageSums
@@ -29,7 +29,7 @@ SMALL_LOG = NodeBounds(segment_bytes=1 << 15, wal_pages=20)
 def checksums_match(directory: Path) -> bool:
     """Return whether all pages match their checksums at startup."""
     with closing(PageSums(directory / "node.db")) as sums:
-        return sums.match(Reading()) is not PageCheckResult.UNKNOWN
+        return sums.match(ReadProgress()) is not PageCheckResult.UNKNOWN
 
 
 def copy_directory(directory: Path, place: Path) -> Path:
@@ -53,7 +53,7 @@ def test_matching_checksums_skip_integrity_check(closed: Path, monkeypatch: pyte
 
     monkeypatch.setattr(IntegrityChecker, "check_structure", examined)
     monkeypatch.setattr(IntegrityChecker, "tables", examined)
-    reading = Reading()
+    reading = ReadProgress()
     for _ in range(2):
         NodeDb.open(closed, cluster_name="demo", node="n1", reading=reading).close()
     assert str(reading) == "log"

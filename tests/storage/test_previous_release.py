@@ -12,12 +12,12 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.consensus.group import ledger_of
+from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import encode_command, encode_entry, open_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.tables.damages import SETTLED, Damage
-from raftcoord.core.tables.decision import Closing
-from raftcoord.core.tables.horizon import LOWERED
+from raftcoord.core.tables.damages import SETTLED_REASON, Damage
+from raftcoord.core.tables.decision import ClosedBranch
+from raftcoord.core.tables.horizon import HORIZON_PSEUDO_BRANCH
 from raftcoord.storage import watermark
 from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo
 from raftcoord.storage.schema import NODE_DB_ID, SNAPSHOT_ID
@@ -25,7 +25,7 @@ from raftcoord.types import State, TxId
 from tests.storage.sample_data import START_MS, field, info_of, items, opened, write
 
 HERE = Path(__file__).parent
-MARK = watermark.Reach(3, 8)
+MARK = watermark.SyncPosition(3, 8)
 TABLES = ("decisions", "damages", "participants")
 
 
@@ -44,7 +44,7 @@ def old(tmp_path: Path) -> Path:
     directory = tmp_path / "old"
     directory.mkdir()
     restore_dump("node_of_format_2.sql", directory / "node.db", NODE_DB_ID)
-    (directory / watermark.MARK_FILE).write_bytes(watermark._sealed(MARK))
+    (directory / watermark.MARK_FILE).write_bytes(watermark._encode(MARK))
     return directory
 
 
@@ -74,7 +74,7 @@ def test_format_2_node_loads_all_data(old: Path) -> None:
         assert stored.members is not None
         assert stored.members.names == ("n1", "n2", "n3")
         assert [one.identity[:2] for one in items(stored, "participants")] == ["aa", "bb"]
-        ledger = ledger_of(stored)
+        ledger = load_ledger(stored)
         forgotten, committed, aborted = State.FORGOTTEN, State.COMMITTED, State.ABORTED
         states = [forgotten, committed, forgotten, committed, committed, aborted, committed, committed]
         assert [ledger.state(txid(number)) for number in range(1, 9)] == states
@@ -82,9 +82,9 @@ def test_format_2_node_loads_all_data(old: Path) -> None:
         assert (ledger.horizon_ms, ledger.state(txid(20))) == (START_MS + 3, State.COMMITTED)
         decided = ledger.decision(txid(4))
         assert decided is not None
-        assert decided.closed == (Closing("bank-a", "ops", SETTLED, START_MS + 31),)
+        assert decided.closed == (ClosedBranch("bank-a", "ops", SETTLED_REASON, START_MS + 31),)
         assert Damage(txid(5), "bank-b", "committed by hand", START_MS + 21, "anna") in ledger.damages()
-        assert LOWERED in {damage.branch for damage in ledger.damages()}
+        assert HORIZON_PSEUDO_BRANCH in {damage.branch for damage in ledger.damages()}
 
 
 def test_replayed_log_produces_identical_rows(old: Path, tmp_path: Path) -> None:

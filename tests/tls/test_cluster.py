@@ -230,7 +230,7 @@ def test_certificates_rotate_without_downtime(cluster: LocalCluster) -> None:
             assert before.decide(TxId.new(), COMMIT).committed
             with Client.from_config(config) as fresh:
                 assert fresh.decide(TxId.new(), COMMIT).committed
-            stays.notice()
+            stays.poll_input()
             assert stays.closed is (number == 3), "it has proven who it is by the old authority"
     assert {node.name: cluster.pid(node.name) for node in config.nodes} == pids
     late = config.data_dir / "late.pem"

@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 from raftcoord import COMMIT, Client, RaftcoordError, TxId
 from raftcoord.config import Config
-from raftcoord.processes.certificates import with_tls
+from raftcoord.processes.certificates import enable_tls
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.rpc import blocking
 from raftcoord.tls import issued, listing
@@ -162,7 +162,7 @@ def test_expired_token_ends_its_connection_without_reload(directory: Path) -> No
     conn, _ = blocking.dial(place.host, place.port, tls=tls.dialer("n1"), **given)  # type: ignore[arg-type]
 
     def is_closed() -> bool:
-        conn.notice()
+        conn.poll_input()
         return conn.closed
 
     until(is_closed, "the node has closed the connection")
@@ -199,7 +199,7 @@ def test_cluster_yaml_stays_private_while_tls_is_added(tmp_path: Path, monkeypat
     monkeypatch.setattr(Path, "chmod", seen)
     before = os.umask(0o022)
     try:
-        with_tls(config)
+        enable_tls(config)
     finally:
         os.umask(before)
     assert modes == [0o600]

@@ -149,7 +149,7 @@ async def test_revocation_closes_http_streams_and_connections(tmp_path: Path) ->
                     assert (await asyncio.to_thread(asked_over, stays, "/v1/cluster"))[0] == 200
                     (tmp_path / "tokens").write_text("")
                 trust.reload()
-                node.check_proven()
+                node.recheck_credentials()
             await async_until(lambda: over_rpc.closed)
             assert (await asyncio.to_thread(asked_over, stays, "/v1/node"))[0] == 401
             # The stream checks the token at the next outcome, or after 10 s.

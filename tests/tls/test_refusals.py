@@ -169,7 +169,7 @@ async def test_token_authenticates_until_revoked(keys: Keys) -> None:
         await dialed(served, who)
         assert served.node._trust is not None
         served.node._trust.reload()
-        served.node.check_proven()
+        served.node.recheck_credentials()
         await async_until(lambda: conn.closed)
         assert not other.closed
         with pytest.raises(ConfigError, match="does not accept this token of client:t, or no longer does"):

@@ -14,10 +14,10 @@ import pytest
 
 from raftcoord import Client
 from raftcoord.config import Config
-from raftcoord.processes.certificates import prepare, with_tls
+from raftcoord.processes.certificates import enable_tls, prepare
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.serve import once
-from raftcoord.tls.keyring import VARIABLE
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 from tests.support.paths import ROOT
 
 PROGRAM = """
@@ -56,7 +56,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
     assert path is not None
     rows = "".join(f"  - {{name: {name}, url: 'sqlite:///{name}.db'}}\n" for name in ("ledger", "orders"))
     path.write_text(path.read_text() + "resources:\n" + rows)
-    config = with_tls(Config.load(path))
+    config = enable_tls(Config.load(path))
     assert {"resolver.ledger.pem", "resolver.orders.pem"} <= {each.name for each in prepare(config)}
     monkeypatch.chdir(tmp_path)
     for name in ("ledger", "orders"):
@@ -101,7 +101,7 @@ def test_resolver_finishes_branches_over_tls(cluster: LocalCluster, monkeypatch:
             assert code in (0, -signal.SIGKILL)
             stopped += code != 0
             with monkeypatch.context() as patch:
-                patch.setenv(VARIABLE, str(cluster.config.tls / "resolver.ledger.pem"))
+                patch.setenv(CREDENTIALS_ENV_VAR, str(cluster.config.tls / "resolver.ledger.pem"))
                 assert all(looked.seen is not None for looked in once(cluster.config, safety_s=0.1))
             ledger, orders = amounts()
             assert ledger == orders, f"killed before step {stop}"

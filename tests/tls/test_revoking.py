@@ -34,7 +34,7 @@ def read_again(served: Served) -> None:
     """Read the files again, as after SIGHUP."""
     assert served.node._trust is not None
     served.node._trust.reload()
-    served.node.check_proven()
+    served.node.recheck_credentials()
 
 
 async def test_revoked_principal_is_rejected_until_reissue(tmp_path: Path, authority: Authority) -> None:
@@ -82,11 +82,11 @@ async def test_connection_closes_when_credentials_expire(
     paths = [issue(authority, Principal.parse(who), days=days) for who, days in (("client:a", 1), ("client:b", 3))]
     async with serving(Log("n1"), certificates=tmp_path) as (served,):
         short, long = [await open_as(served, path) for path in paths]
-        served.node.check_proven()
+        served.node.recheck_credentials()
         assert not short.closed
         for module in (keyring, trust):
             monkeypatch.setattr(module, "wall_ms", lambda: wall_ms() + 2 * 24 * 3600 * 1000)
-        served.node.check_proven()
+        served.node.recheck_credentials()
         await async_until(lambda: short.closed)
         assert not long.closed
 

@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcoord.config import Config
-from raftcoord.processes.certificates import authority_of, prepare, with_tls
+from raftcoord.processes.certificates import authority_of, enable_tls, prepare
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tls import keyring
 from raftcoord.tls.authority import Authority
@@ -36,7 +36,7 @@ class Keys(NamedTuple):
 
 def with_certificates(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
     """Return a cluster on free ports. Its nodes and this user, as an operator, have certificates."""
-    config = with_tls(write_local_config(directory, nodes, cluster))
+    config = enable_tls(write_local_config(directory, nodes, cluster))
     prepare(config)
     return config
 

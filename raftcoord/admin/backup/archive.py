@@ -22,14 +22,14 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord._internal import permissions
-from raftcoord.admin.backup.recovery import newest_ms
+from raftcoord.admin.backup.recovery import newest_decision_ms
 from raftcoord.admin.backup.scratch import scratch_directory
 from raftcoord.admin.backup.survivors import LastEntry
-from raftcoord.consensus.group import STORE_DELAY
+from raftcoord.consensus.group import STORE_DELAY_S
 from raftcoord.errors import ConfigError, CorruptionError, StorageError
 from raftcoord.storage import files
 from raftcoord.storage.directory import check_room, is_in_use
-from raftcoord.storage.errors import NO_SPACE, opening
+from raftcoord.storage.errors import NO_SPACE, convert_open_errors
 from raftcoord.storage.schema import sync_file
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
 
@@ -65,21 +65,21 @@ class Manifest(NamedTuple):
 def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     """Back up a node's ledger from ``directory`` to the new file ``target``. The node may be running.
 
-    Returns the manifest and the time of the newest decision in the backup (``newest_ms``).
+    Returns the manifest and the time of the newest decision in the backup (``newest_decision_ms``).
 
     Raises ConfigError if there is no node or ``target`` exists, StorageError if the disk fails, and CorruptionError.
     """
     if target.exists():
         raise ConfigError(f"{target} exists, and a backup never overwrites a file; choose another name")
     require_node_data(directory)
-    if files.is_of_earlier_release(directory):
+    if files.predates_journal(directory):
         raise ConfigError(
             f"the data in {directory} was written by an earlier release and must be converted before a backup: stop "
             "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
     owner = files.owner(directory)
     if is_in_use(directory):  # let the node store the decisions that it has already reported
-        time.sleep(2 * STORE_DELAY)
+        time.sleep(2 * STORE_DELAY_S)
     try:
         _check_free_space(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
@@ -90,7 +90,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
                 raise ConfigError(
                     f"the cluster of node {owner.node} has not been created yet, so there is nothing to back up"
                 )
-            known_ms, made_at_ms = newest_ms(copy), time.time_ns() // 1_000_000
+            known_ms, made_at_ms = newest_decision_ms(copy), time.time_ns() // 1_000_000
             manifest = Manifest(FORMAT, owner.cluster_name, head.cluster, owner.node, made_at_ms, *info)
             unfinished = place / "backup"  # next to the target, it could collide with a concurrent backup
             permissions.make_file(unfinished)
@@ -136,7 +136,7 @@ def _check_free_space(node_db: Path, place: Path) -> None:
 
 
 @contextmanager
-def opened(path: Path) -> Iterator[tuple[Manifest, Path]]:
+def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
     """Extract and validate a backup, and yield its manifest and a temporary copy of its ledger.
 
     Raises ConfigError if the file is not a backup or was made by a newer release, and CorruptionError if it is damaged.
@@ -179,7 +179,7 @@ def _read_manifest(archive: zipfile.ZipFile, path: Path) -> Manifest:
     return Manifest(**value)
 
 
-class Source(NamedTuple):
+class BackupSource(NamedTuple):
     """A node that a backup can be taken from.
 
     ``last`` is its last applied entry, and ``runs`` is true if it is running. The fields are ordered so that the most
@@ -201,12 +201,12 @@ def require_node_data(directory: Path) -> None:
         )
 
 
-def inspect_node(directory: Path) -> Source:
+def inspect_node(directory: Path) -> BackupSource:
     """Return the state of the node in ``directory``, which may be running.
 
     Raises ConfigError, CorruptionError or StorageError.
     """
     require_node_data(directory)
-    with opening(directory / files.DB_FILE):
-        node, last = files.owner(directory).node, LastEntry(*files.applied(directory))
-        return Source(last, is_in_use(directory), node, directory)
+    with convert_open_errors(directory / files.DB_FILE):
+        node, last = files.owner(directory).node, LastEntry(*files.read_applied_position(directory))
+        return BackupSource(last, is_in_use(directory), node, directory)

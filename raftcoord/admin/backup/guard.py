@@ -7,17 +7,17 @@ from contextlib import suppress
 
 from raftcoord.admin import advice
 from raftcoord.admin.backup.recovery import running_nodes
-from raftcoord.api.leader import leader_among
+from raftcoord.api.leader import find_leader
 from raftcoord.client.members import refresh
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.members import Members
 from raftcoord.errors import ConfigError
-from raftcoord.storage.known_members import has_grown_files, is_grown, recorded
+from raftcoord.storage.known_members import has_grown_files, is_grown, read_record
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Role
 
 
-def check_down(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
+def check_nodes_stopped(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
     """Raise ConfigError if any node is running.
 
     ``name`` is the node to recover, and ``members`` is the membership in the recovered ledger.
@@ -34,7 +34,7 @@ def check_down(config: Config, name: str, members: Members | None, warn: Callabl
         return
     what = f"the cluster is running (the ports of {', '.join(running)} are in use); nothing was changed"
     answers = refresh(config) if is_grown(config) else {}
-    if leader_among(answers) is not None:
+    if find_leader(answers) is not None:
         is_down = name in answers and not isinstance(answers[name], dict)
         repair = f"{advice.for_down_node(name, answers)}. Then " if is_down else ""
         raise ConfigError(
@@ -68,7 +68,7 @@ def _check_all_nodes_probed(config: Config, members: Members | None) -> None:
     """Raise ConfigError if some nodes could not be probed, because they joined after the ledger was saved and no file
     records their addresses.
     """
-    if not has_grown_files(config) or recorded(config) or (members and members.past):
+    if not has_grown_files(config) or read_record(config) or (members and members.past):
         return
     assert config.path is not None
     certs = config.tls or config.path.with_name("certs")

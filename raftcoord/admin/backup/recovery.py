@@ -23,9 +23,9 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal import permissions
-from raftcoord.api.times import clock_text
+from raftcoord.api.times import format_timestamp
 from raftcoord.config import Address, Config, NodeConfig
-from raftcoord.core.tables.decision import ROWS, decisions_in
+from raftcoord.core.tables.decision import ROWS, decode_decisions
 from raftcoord.core.tables.lost_range import LostRange, extend_range
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import NO_CHANGES
@@ -33,18 +33,18 @@ from raftcoord.core.tables.version import NEWEST, ClusterVersion
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.storage.directory import DirectoryLock
-from raftcoord.storage.errors import opening
+from raftcoord.storage.errors import convert_open_errors
 from raftcoord.storage.known_members import (
     MemberRecord,
     has_grown_files,
     members_of,
-    remember,
-    rows_of,
+    save_record,
+    to_rows,
 )
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.records import SnapshotHead
 from raftcoord.storage.schema import connect, sync_file
-from raftcoord.storage.snapshot import edited
+from raftcoord.storage.snapshot import rewrite_head
 from raftcoord.storage.write import Write
 from raftcoord.types import NodeName
 
@@ -118,7 +118,7 @@ def recover_cluster(
             own = db.identity.uuid.hex()
             first_member = Member(0, node.name, own, True, str(node.peer), str(node.client))
             names = tuple(sorted(each.name for each in config.nodes))
-            head, info = edited(
+            head, info = rewrite_head(
                 copy, lambda before: _build_snapshot_head(before, first_member, names, until_ms, now_ms)
             )
             db.write(Write(None, [], (head.term, None), NO_CHANGES, None, None))
@@ -135,7 +135,7 @@ def recover_cluster(
     except OSError as error:
         raise StorageError(f"the data of node {name} cannot be created in {target}: {error}") from None
     if has_grown_files(config):
-        remember(config, MemberRecord(head.cluster, head.index, rows_of(head.fields["members"])), is_recovery=True)
+        save_record(config, MemberRecord(head.cluster, head.index, to_rows(head.fields["members"])), is_recovery=True)
     return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
 
 
@@ -170,18 +170,18 @@ def _move_data_directory(directory: Path, moved: Path) -> None:
         lock.release()
 
 
-def newest_ms(ledger: Path) -> int:
+def newest_decision_ms(ledger: Path) -> int:
     """Return the time of the newest decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
     return max(_newest_times_ms(ledger), default=0)
 
 
 def _newest_times_ms(ledger: Path) -> list[int]:
     """Return the timestamps of the ledger's newest decisions."""
-    with opening(ledger), closing(connect(ledger, "mode=ro")) as connection:
+    with convert_open_errors(ledger), closing(connect(ledger, "mode=ro")) as connection:
         rows = connection.execute(
             f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_RECENT_DECISION_COUNT}"
         ).fetchall()
-    decisions = sorted(decision for row in rows for decision in decisions_in(*row))
+    decisions = sorted(decision for row in rows for decision in decode_decisions(*row))
     return [decision.at_ms for decision in decisions[-_RECENT_DECISION_COUNT:]]
 
 
@@ -195,8 +195,9 @@ def checked_now_ms(now_ms: int, copy: Path) -> int:
     known_ms = statistics.median_low(times_ms) if times_ms else 0
     if now_ms + ClockBounds().spread_ms_max < known_ms:
         raise ConfigError(
-            f"this machine's clock shows {clock_text(now_ms)}, but the ledger has decisions from "
-            f"{clock_text(known_ms)}; nothing was changed. Correct the clock first, or earlier decisions could be lost"
+            f"this machine's clock shows {format_timestamp(now_ms)}, but the ledger has decisions from "
+            f"{format_timestamp(known_ms)}; nothing was changed. Correct the clock first, or "
+            f"earlier decisions could be lost"
         )
     return max(now_ms, known_ms)
 

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from raftcoord._internal import permissions
 from raftcoord.admin.backup.scratch import scratch_directory
 from raftcoord.consensus.engine import MEMBERS
-from raftcoord.consensus.entries import commands_in, members_in
-from raftcoord.consensus.group import ledger_of
+from raftcoord.consensus.entries import decode_commands, decode_members
+from raftcoord.consensus.group import load_ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.lost_range import RecordLostOutcome
@@ -25,8 +25,8 @@ from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.errors import ConfigError, RaftcoordError, StorageError
 from raftcoord.storage import files
-from raftcoord.storage.directory import DirectoryLock, Reading
-from raftcoord.storage.errors import opening
+from raftcoord.storage.directory import DirectoryLock, ReadProgress
+from raftcoord.storage.errors import convert_open_errors
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.snapshot import write_snapshot
 from raftcoord.storage.write import Write
@@ -70,7 +70,7 @@ class Survivor(NamedTuple):
         return max((term for term, first in self.terms if first <= index <= self.last.index), default=None)
 
 
-def survey(directory: Path) -> Survivor:
+def read_survivor(directory: Path) -> Survivor:
     """Read a data directory, which may be on a read-only disk.
 
     Raises ConfigError (no node, in use, or written by a newer release), CorruptionError, or StorageError if the disk
@@ -78,13 +78,13 @@ def survey(directory: Path) -> Survivor:
     """
     if not files.has_node(directory):
         raise ConfigError(f"no node data was found in {directory}")
-    with opening(directory / files.DB_FILE):
+    with convert_open_errors(directory / files.DB_FILE):
         lock = DirectoryLock(directory)
         try:
             owner = files.owner(directory, read_only=True)
-            judged = files.check_data(directory, owner, Reading(), read_only=True)
+            judged = files.check_data(directory, owner, ReadProgress(), read_only=True)
             journal = judged.journal
-            log = journal.log if isinstance(journal, files.EarlierFormat) else files.log_of(journal, judged.state)
+            log = journal.log if isinstance(journal, files.EarlierFormat) else files.rebuild_log(journal, judged.state)
         finally:
             lock.release()
     members: Members | None = judged.fields["members"]
@@ -93,9 +93,9 @@ def survey(directory: Path) -> Survivor:
         if row.index <= judged.state.applied_index:
             continue
         if row.data[:1] == MEMBERS:
-            members = members_in(row.data)
+            members = decode_members(row.data)
         elif not (cluster or proposed):  # after a power failure, node.db can be half a minute behind the log
-            proposed = next((each.cluster for each in commands_in(row.data) if isinstance(each, SetClusterId)), "")
+            proposed = next((each.cluster for each in decode_commands(row.data) if isinstance(each, SetClusterId)), "")
     return Survivor(
         directory,
         owner.node,
@@ -112,7 +112,7 @@ def survey(directory: Path) -> Survivor:
     )
 
 
-def latest(survivors: list[Survivor]) -> Survivor:
+def choose_survivor(survivors: list[Survivor]) -> Survivor:
     """Return the survivor with the latest log that contains every applied entry.
 
     Raises ConfigError if the survivors belong to different clusters, or to none.
@@ -140,7 +140,7 @@ def latest(survivors: list[Survivor]) -> Survivor:
     return best
 
 
-def majority(found: list[Survivor], best: Survivor) -> list[str]:
+def find_majority(found: list[Survivor], best: Survivor) -> list[str]:
     """Return the survivors' names if they form a majority, and otherwise an empty list.
 
     A majority can resume without recovery if its data is unchanged since it stopped. ``best`` is included even if it is
@@ -152,7 +152,7 @@ def majority(found: list[Survivor], best: Survivor) -> list[str]:
 
 
 @contextmanager
-def scratch_for(target: Path) -> Iterator[Path]:
+def recovery_scratch_directory(target: Path) -> Iterator[Path]:
     """Yield a temporary directory for ``copy_ledger`` on the same disk as ``target``. Raises StorageError."""
     with ExitStack() as held:
         try:
@@ -194,15 +194,15 @@ def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> Ledge
     committed = max(each.applied for each in found)
     with closing(NodeDb.open(disk, cluster_name=survivor.cluster_name, node=survivor.node)) as db:
         stored = db.load()
-        ledger = ledger_of(stored)
+        ledger = load_ledger(stored)
         applied = stored.applied_index, stored.applied_term
         proposed: list[Decide] = []
         for row in stored.log:
             if row.index <= stored.applied_index:
                 continue
             if row.data[:1] == MEMBERS:  # committed or not, its ids must never be used again
-                ledger.change_members(members_in(row.data))
-            commands = commands_in(row.data)
+                ledger.change_members(decode_members(row.data))
+            commands = decode_commands(row.data)
             if row.index <= committed:
                 applied = row.index, row.term
                 for command in commands:

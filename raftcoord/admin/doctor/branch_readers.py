@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from raftcoord.databases import owners
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.owners import Marks, refuse_replica
+from raftcoord.databases.owners import MarkerTableState, refuse_replica
 from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError, SqlProgram
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError
@@ -64,7 +64,7 @@ class ResourceReader:
         try:
             refuse_replica(self.name, self._run(self._dialect.may_be_behind()))
             found = self._run(self._dialect.owners())
-            if found is None or owners.check(found, self._gid(TxId.new())) is not Marks.NAMED:
+            if found is None or owners.check(found, self._gid(TxId.new())) is not MarkerTableState.NAMED:
                 raise ConfigError(
                     f"its markers belong to another resource, or to none; run: raftcoord resource init {self.name}"
                 )
@@ -74,7 +74,7 @@ class ResourceReader:
 
     def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         """Read the committed txids from the marker table."""
-        return self._run(self._dialect.marked_in(self._cluster, self.name, since, before, limit))
+        return self._run(self._dialect.list_committed_txids(self._cluster, self.name, since, before, limit))
 
     def prepared(self) -> frozenset[TxId]:
         """Read the prepared txids from the server's list of prepared transactions."""
@@ -91,7 +91,7 @@ class ResourceReader:
         found = {txid: BranchStatus.PREPARED if txid in prepared else BranchStatus.ABSENT for txid in txids}
         found.update({txid: BranchStatus.COMMITTED for txid in txids if str(self._gid(txid)) in marked})
         for txid in sorted(txid for txid, effect in found.items() if effect is BranchStatus.ABSENT):
-            if self._run(self._dialect.covers(self._gid(txid))):
+            if self._run(self._dialect.markers_cover(self._gid(txid))):
                 break  # txids are sorted, so the markers cover all later ones too
             found[txid] = BranchStatus.UNKNOWN
         return found
@@ -109,7 +109,7 @@ class ResourceReader:
         try:
             return self._session.run(steps)
         except SqlError as error:
-            raise Unreadable(self._resource.scrub(self._session.database.explained(error))) from None
+            raise Unreadable(self._resource.scrub(self._session.database.format_error(error))) from None
         except ConnectionLost as error:
             raise Unreadable(self._resource.scrub(str(error))) from None
 

@@ -11,9 +11,9 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord.admin.doctor.findings import CLUSTER, DAMAGE, Row, Severity
 from raftcoord.api.answers import DamagePage
-from raftcoord.api.times import span_text
+from raftcoord.api.times import format_duration
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.programs import PreparedHere
+from raftcoord.databases.programs import PreparedBranchInfo
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import State, TxId
 
@@ -46,7 +46,7 @@ class PreparedBranches(NamedTuple):
         elsewhere: Branches in other databases on the same server.
     """
 
-    ours: list[tuple[PreparedHere, float]]
+    ours: list[tuple[PreparedBranchInfo, float]]
     others: list[str]
     user: str = ""
     owners: Mapping[str, str] = {}
@@ -59,7 +59,7 @@ def find_orphan_txids(found: PreparedBranches, cluster: str) -> list[TxId]:
     return list(dict.fromkeys(stale))[:LISTED_BRANCHES_MAX]
 
 
-def judge_prepared(
+def check_prepared(
     resource: str, named: frozenset[str], found: PreparedBranches, cluster: str, states: Mapping[TxId, State | None]
 ) -> list[Row]:
     """Return the report rows for the prepared branches of ``resource``.
@@ -98,7 +98,7 @@ def _check_own_branches(
     subject: str,
     resource: str,
     named: frozenset[str],
-    mine: list[tuple[PreparedHere, float]],
+    mine: list[tuple[PreparedBranchInfo, float]],
     found: PreparedBranches,
     states: Mapping[TxId, State | None],
 ) -> list[Row]:
@@ -117,7 +117,7 @@ def _check_own_branches(
     for each, age_s in stale[:LISTED_BRANCHES_MAX]:
         state = states.get(each.gid.txid)
         what = (
-            f"{each.gid} has been prepared for {span_text(int(age_s * 1000))} and holds its locks; "
+            f"{each.gid} has been prepared for {format_duration(int(age_s * 1000))} and holds its locks; "
             f"{'the nodes could not be queried' if state is None else f'the ledger records {state}'}"
         )
         if state is State.FORGOTTEN:  # the outcome is unknown, so an operator must determine it
@@ -138,7 +138,7 @@ def _check_own_branches(
     return rows
 
 
-def _orphan_advice(each: PreparedHere, what: str, resource: str, found: PreparedBranches) -> tuple[str, str]:
+def _orphan_advice(each: PreparedBranchInfo, what: str, resource: str, found: PreparedBranches) -> tuple[str, str]:
     owner = found.owners.get(str(each.gid), "")
     if each.gid.branch != resource:
         return what, f"add the resource {each.gid.branch!r} to cluster.yaml, and restart the resolver"
@@ -155,7 +155,8 @@ def _orphan_advice(each: PreparedHere, what: str, resource: str, found: Prepared
 def _check_other_cluster(subject: str, cluster: str, number: int, found: PreparedBranches) -> Row:
     oldest = max(age_s for each, age_s in found.ours if each.gid.cluster == cluster)
     what = (
-        f"{number} prepared by cluster {cluster}, the oldest {span_text(int(oldest * 1000))} ago; this cluster does "
+        f"{number} prepared by cluster {cluster}, the oldest {format_duration(int(oldest * 1000))} "
+        f"ago; this cluster does "
         "not change them"
     )
     name = subject.removeprefix("resource ")
@@ -198,7 +199,7 @@ def check_unfinished(
         number = f"{len(decisions)} transactions wait" if len(decisions) > 1 else "1 transaction waits"
         what = (
             f"{number} for this participant to apply the decision; the oldest is {oldest['txid']}, {oldest['state']} "
-            f"{span_text(now_ms - oldest['at_ms'])} ago"
+            f"{format_duration(now_ms - oldest['at_ms'])} ago"
         )
         fix = f"start {participant} and its database; for details, run: raftcoord txn why {oldest['txid']}"
         yield Row(f"participant {participant}", UNFINISHED, Severity.WARNING, what, fix)

@@ -18,7 +18,14 @@ from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import local_ledgers
 from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.drivers import connect
-from raftcoord.databases.programs import INIT, ConnectionLost, LoginRefused, PreparedHere, SqlError, Statement
+from raftcoord.databases.programs import (
+    INIT_COMMAND,
+    ConnectionLost,
+    LoginRefused,
+    PreparedBranchInfo,
+    SqlError,
+    Statement,
+)
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError
@@ -72,7 +79,7 @@ def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseReport:
     except ConnectionLost as error:
         rows.append(unreachable_row(resource.name, f"{where}: {resource.scrub(str(error))}"))
     except SqlError as error:
-        what = f"{where} refuses to list its branches: {resource.scrub(session.database.explained(error))}"
+        what = f"{where} refuses to list its branches: {resource.scrub(session.database.format_error(error))}"
         fix = "grant that privilege to the user in the URL; the resolver also requires it"
         rows.append(Row(subject, "rights", Severity.ERROR, what, fix))
     finally:
@@ -104,7 +111,7 @@ def _run_checks(
     findings = session.run(checks.check())
     for finding in findings:
         verdict = Severity.ERROR if finding.fatal else Severity.WARNING
-        fix = f"{INIT} {name}" if finding.fix == INIT else finding.fix
+        fix = f"{INIT_COMMAND} {name}" if finding.fix == INIT_COMMAND else finding.fix
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
@@ -112,9 +119,9 @@ def _run_checks(
     located = session.run(session.dialect.located([each for each, _ in aged]))
     found = PreparedBranches(
         aged,
-        session.run(checks.others()),
+        session.run(checks.list_foreign_transactions()),
         session.run(checks.limited_user()),
-        session.run(checks.preparers()),
+        session.run(checks.branch_owners()),
         {each.gid for each in located if not each.here},
     )
     try:
@@ -127,17 +134,19 @@ def _run_checks(
 
 def _check_local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:
     try:
-        count = len(local_ledgers.recent(session, now_ms))
+        count = len(local_ledgers.recent_clusters(session, now_ms))
     except SqlError:  # the set-up check reports a missing table or privilege
         return []
     what = (
         f"{count} separate local nodes used this database for locks or two-phase commits in the last "
-        f"{local_ledgers.RECENT_MS // 60_000} minutes. {local_ledgers.RISK}"
+        f"{local_ledgers.RECENT_MS // 60_000} minutes. {local_ledgers.SEPARATE_LEDGERS_RISK}"
     )
-    return [Row(subject, "ledgers", Severity.WARNING, what, local_ledgers.FIX)] if count > 1 else []
+    return [Row(subject, "ledgers", Severity.WARNING, what, local_ledgers.SEPARATE_LEDGERS_FIX)] if count > 1 else []
 
 
-def _list_prepared_with_age(session: DriverSession, now_ms: Callable[[], int]) -> list[tuple[PreparedHere, float]]:
+def _list_prepared_with_age(
+    session: DriverSession, now_ms: Callable[[], int]
+) -> list[tuple[PreparedBranchInfo, float]]:
     """Return the prepared branches with their ages, using the txid's age if the database reports none.
 
     An old transaction may have prepared its branch just now, so such branches are confirmed by a second listing.
@@ -151,7 +160,7 @@ def _list_prepared_with_age(session: DriverSession, now_ms: Callable[[], int]) -
     return aged
 
 
-def _age_s(each: PreparedHere, now_ms: int) -> float:
+def _age_s(each: PreparedBranchInfo, now_ms: int) -> float:
     return max(0.0, (now_ms - each.gid.txid.ms) / 1000) if each.age_s is None else each.age_s
 
 

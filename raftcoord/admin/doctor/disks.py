@@ -22,7 +22,13 @@ from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.storage.directory import CONTAINER_LAYER, IN_MEMORY, NETWORK, OF_THE_HOST, kind_of
+from raftcoord.storage.directory import (
+    HOST_SHARED_FILE_SYSTEMS,
+    MEMORY_FILE_SYSTEMS,
+    NETWORK_FILE_SYSTEMS,
+    OVERLAY_FILE_SYSTEMS,
+    kind_of,
+)
 from raftcoord.storage.known_members import is_grown, members_of
 
 FREE_BYTES_ERROR: Final = 128 << 20
@@ -96,16 +102,16 @@ def check_file_system(subject: str, directory: Path, kind: str) -> Row:
         "file system",
         "stop the processes that use the directory, move it to a local disk, and configure its new path",
     )
-    if kind in IN_MEMORY:
+    if kind in MEMORY_FILE_SYSTEMS:
         return Row(
             subject, check, Severity.ERROR, f"{directory} is in memory ({kind}), so its data is lost at reboot", fix
         )
-    if kind in NETWORK | OF_THE_HOST:
+    if kind in NETWORK_FILE_SYSTEMS | HOST_SHARED_FILE_SYSTEMS:
         what = f"{directory} is on a network file system ({kind}), so durability depends on the file server"
-        if kind in NETWORK:
+        if kind in NETWORK_FILE_SYSTEMS:
             what += ", and another machine could write to it at the same time"
         return Row(subject, check, Severity.WARNING, what, fix)
-    if kind in CONTAINER_LAYER:
+    if kind in OVERLAY_FILE_SYSTEMS:
         what = f"{directory} is in a container's own layer ({kind}): it is deleted with the container"
         return Row(subject, check, Severity.WARNING, what, "mount a volume there")
     if not kind:

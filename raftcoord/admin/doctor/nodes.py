@@ -16,15 +16,15 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.admin import advice, revocations
 from raftcoord.admin.doctor.clocks import ClockOffset, estimate_offset
 from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
-from raftcoord.api.answers import NodeStatus, not_raised
-from raftcoord.api.leader import leader_among, not_voting, voters, waiting
-from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, problems_of
+from raftcoord.api.answers import NodeStatus, describe_pending_upgrade
+from raftcoord.api.leader import find_leader, find_waiting_nodes, not_voting, voters
+from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, find_problems
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.node.main import OPEN_TO_ALL
+from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.tls.keyring import is_late, node_renewal
+from raftcoord.tls.keyring import is_late, node_renewal_advice
 
 REQUEST_TIMEOUT_S: Final = 3.0
 """Timeout for a request to a node, in seconds."""
@@ -72,7 +72,7 @@ async def measure_clocks(
 def check_statuses(answers: NodeResponses, is_grown: bool = False) -> list[Row]:
     """Return the report rows for the nodes' statuses. ``is_grown`` is true if the nodes joined by invitation."""
     answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
-    leads = leader_among(answering)
+    leads = find_leader(answering)
     leader = None if leads is None else leads.name
     known = {member["name"] for member in (answering[leader].get("members") or ())} if leader is not None else set()
     removed = {
@@ -81,7 +81,7 @@ def check_statuses(answers: NodeResponses, is_grown: bool = False) -> list[Row]:
     rows = [_check_reachable(name, answers, is_grown) for name in answers if name not in removed]
     rows.append(_check_leader(leader, answers, is_grown))
     rows += check_members(answering, tuple(answers), leader, is_grown)
-    if is_grown and leader is None and (empty := waiting(answering)):
+    if is_grown and leader is None and (empty := find_waiting_nodes(answering)):
         fix = "put its data directory back, if you have it"
         rows += [Row(f"node {name}", "takes part", Severity.ERROR, advice.NO_DATA, fix) for name in empty]
     else:
@@ -193,7 +193,7 @@ def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     """Yield a row for each problem that a resolver or participant has reported to the nodes."""
-    problems = problems_of(answering)
+    problems = find_problems(answering)
     resources = {name for info in answering.values() for name in info.get("resources", ())}
     for problem in problems:
         name, fix = problem.branches[0], f"{problem.todo} {problem.run}"
@@ -210,7 +210,7 @@ def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Ro
         yield Row(*RESOLVER, Severity.OK, f"a resolver is monitoring {', '.join(watched)}")
 
 
-def as_strict(row: Row) -> Row:
+def escalate_work_warning(row: Row) -> Row:
     """Raise a warning about overdue or unmonitored work to error severity. Return other rows unchanged."""
     is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
@@ -234,7 +234,7 @@ def _check_versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
             what = f"the node runs release {info['version']}, but this command is release {__version__}"
             fix = "install the same release on every machine, and restart one node at a time, the leader last"
             yield Row(f"node {name}", "release", Severity.WARNING, what, fix)
-    if what := not_raised(answering):
+    if what := describe_pending_upgrade(answering):
         yield Row(CLUSTER, "version", Severity.NOTE, what, "to make the upgrade permanent, run: raftcoord upgrade")
 
 
@@ -287,7 +287,11 @@ def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
         if "certificate" in status:
             expires_s = status["certificate"]["expires_s"]
             what = f"the certificate is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
-            fix = node_renewal(name) if is_grown else f"raftcoord certs issue node:{name}; then copy the file there"
+            fix = (
+                node_renewal_advice(name)
+                if is_grown
+                else f"raftcoord certs issue node:{name}; then copy the file there"
+            )
             if expires_s * 1000 <= wall_ms():
                 yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
             elif is_late(expires_s):
@@ -320,7 +324,9 @@ def check_exposed_ports(config: Config) -> Iterator[Row]:
     for node in config.nodes:
         opened = [address for address in (node.peer, node.client) if not address.loopback]
         if opened:
-            what = f"{' and '.join(map(str, opened))} can be reached from other machines (allow_remote): {OPEN_TO_ALL}"
+            what = (
+                f"{' and '.join(map(str, opened))} can be reached from other machines (allow_remote): {NO_TLS_WARNING}"
+            )
             fix = (
                 "use a firewall that admits only nodes, clients and participants, or listen on 127.0.0.1 if they all "
                 "run on this machine"

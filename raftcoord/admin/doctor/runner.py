@@ -20,15 +20,15 @@ from raftcoord.admin.doctor.databases import DatabaseReport
 from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
 from raftcoord.api.answers import DamagePage
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.members import remember_answers
+from raftcoord.client.members import save_latest_members
 from raftcoord.config import Config, NodeConfig
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.node.preflight import LISTEN, why_local_only
+from raftcoord.node.preflight import LISTEN_SETTING, explain_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
 from raftcoord.storage.known_members import is_grown, local_nodes, members_of
 from raftcoord.tls.expiry import expiring
-from raftcoord.tls.keyring import VARIABLE, keyring_for, node_credentials
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, keyring_for, node_credentials
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
 
@@ -87,7 +87,7 @@ class _CheckRunner:
                     group.create_task(self._check_database(resource)) for resource in self._config.resources
                 ]
                 local = group.create_task(self._check_local())
-                named = group.create_task(self._track_progress("the nodes' host names", listening(self._config)))
+                named = group.create_task(self._track_progress("the nodes' host names", check_host_names(self._config)))
                 node_task = group.create_task(self._check_nodes(database_tasks))
         finally:
             progress_task.cancel()
@@ -105,7 +105,7 @@ class _CheckRunner:
     async def _check_nodes(self, database_tasks: list[asyncio.Task[DatabaseReport]]) -> list[Row]:
         if self._credentials.error:
             what = f"the nodes and the prepared branches were not checked: {self._credentials.error}"
-            fix = f"run this command as the node's user, or set {VARIABLE} to a valid certificate or token"
+            fix = f"run this command as the node's user, or set {CREDENTIALS_ENV_VAR} to a valid certificate or token"
             unchecked = Row(CLUSTER, "credentials", Severity.ERROR, what, fix)
             return [unchecked, *(row for each in await asyncio.gather(*database_tasks) for row in each.rows)]
         rows: list[Row] = []
@@ -118,7 +118,7 @@ class _CheckRunner:
             times = await nodes.measure_clocks(client, answers, self._now_ms)
             answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
             rows += clocks.check_clocks(times, self._config.retention_ms)
-            remember_answers(self._config, answers)
+            save_latest_members(self._config, answers)
             rows += nodes.check_certificates(answering, is_grown(self._config))
             rows += await nodes.check_revocations(client, self._config.tls) if answering else []
             rows += clocks.check_horizon(answering, times, self._now_ms(), self._config.retention_ms)
@@ -130,7 +130,7 @@ class _CheckRunner:
         for resource, each in zip(self._config.resources, reports, strict=True):
             rows += each.rows
             if each.found is not None:
-                rows += branches.judge_prepared(resource.name, named, each.found, cluster, states)
+                rows += branches.check_prepared(resource.name, named, each.found, cluster, states)
         return [*nodes.check_statuses(answers, is_grown(self._config)), *branches.check_damages(found), *rows]
 
     async def _fetch_damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
@@ -209,7 +209,7 @@ class _CheckRunner:
     def _check_local_blocking(self) -> list[Row]:
         here = [Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in expiring(self._config.tls)]
         fix = "install a tested version, upgrade raftcoord, or run your crash tests with this version"
-        here += [Row(clocks.THIS_MACHINE, "packages", Severity.WARNING, what, fix) for what in versions.untested()]
+        here += [Row(clocks.THIS_MACHINE, "packages", Severity.WARNING, what, fix) for what in versions.find_untested()]
         if not self._config.url:
             here += [*disks.check_local_nodes(self._config), *nodes.check_resolver(self._config)]
         return [*here, *nodes.check_exposed_ports(self._config)]
@@ -272,15 +272,15 @@ async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
         return await answered
 
 
-async def listening(config: Config) -> list[Row]:
+async def check_host_names(config: Config) -> list[Row]:
     """Return a row for each node whose host name resolves to a loopback address here."""
 
     async def check_node(node: NodeConfig) -> list[Row]:
         try:
-            what = await run_in_thread(lambda: why_local_only(node), LOOKUP_S_MAX)
+            what = await run_in_thread(lambda: explain_local_only(node), LOOKUP_S_MAX)
         except TimeoutError:  # another row reports the name server
             return []
-        fix = f"add {LISTEN} to node {node.name} in cluster.yaml"
+        fix = f"add {LISTEN_SETTING} to node {node.name} in cluster.yaml"
         return [Row(f"node {node.name}", "address", Severity.WARNING, what, fix)] if what else []
 
     return [row for rows in await asyncio.gather(*map(check_node, local_nodes(config))) for row in rows]

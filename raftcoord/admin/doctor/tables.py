@@ -21,7 +21,7 @@ def check_tables(subject: str, session: DriverSession, file: Path | None) -> Ite
     prefixes = {}
     for table in (*tables.NAMES, *messages.TABLES, inbox.TABLE, fences.TABLE):
         prefix = next(iter(session.run(session.dialect.places(table, found_by_name=True))), "")
-        if schema.columns_of(session, prefix, table):
+        if schema.read_columns(session, prefix, table):
             prefixes[table] = prefix
     published = {
         name for table, at in prefixes.items() for name in session.run(session.dialect.publications(at, table))
@@ -35,7 +35,7 @@ def check_tables(subject: str, session: DriverSession, file: Path | None) -> Ite
         prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides inaccessible tables
     if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
         what = f"this user lacks privileges that programs and workers need on {', '.join(denied)}"
-        yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grants(session, denied)))
+        yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grant_statements(session, denied)))
 
 
 def _check_version(
@@ -44,7 +44,7 @@ def _check_version(
     database, prefix = session.database, prefixes[tables.KEYS]
     missing = schema.missing_columns(session, prefix, prefixes)
     sql = schema.migration_sql(database, prefix, missing)
-    if file is not None and (path := journal.path_of(file)).exists():
+    if file is not None and (path := journal.get_path(file)).exists():
         with closing(drivers.connect(f"{database.name}:///{quote(str(path))}")) as second:
             if more := schema.missing_columns(second, "", [tables.STEPS]):
                 missing += more

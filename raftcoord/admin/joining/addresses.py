@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from raftcoord.config import Address, NodeConfig
 from raftcoord.errors import ConfigError
-from raftcoord.rpc.sockets import to_bind
+from raftcoord.rpc.sockets import resolve_bind_address
 from raftcoord.types import NodeName
 
 PEER_PORT: Final = 7401
@@ -40,7 +40,7 @@ class AddressOptions(NamedTuple):
             return _parse_address("--listen", self.listen, 1).host
         own = self.at(1)
         try:
-            resolved = Address(to_bind(own.host, 0)[1][0], 0)
+            resolved = Address(resolve_bind_address(own.host, 0)[1][0], 0)
         except OSError as error:
             raise ConfigError(f"cannot look up {own.host}: {error.strerror}; correct --address") from None
         # Debian's /etc/hosts maps the machine's own name to 127.0.1.1, which other machines cannot reach.
@@ -78,7 +78,7 @@ def _parse_address(option: str, host: str, port: int) -> Address:
 def listen_on(address: Address, option: str) -> socket.socket:
     """Return a listening socket. Raises ConfigError, which suggests ``option`` if the port is unavailable."""
     try:
-        family, where = to_bind(address.host, address.port)
+        family, where = resolve_bind_address(address.host, address.port)
         return socket.create_server(where, family=family)
     except OSError as error:
         if error.errno in (errno.EADDRINUSE, errno.EACCES):

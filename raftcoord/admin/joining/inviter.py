@@ -23,9 +23,9 @@ from raftcoord.admin.joining.addresses import AddressOptions, is_own_address, li
 from raftcoord.admin.joining.invitation import Invitation
 from raftcoord.admin.joining.tokens import SECRET_BYTES, JoinToken
 from raftcoord.api import fields, operations
-from raftcoord.api.leader import leader_among
+from raftcoord.api.leader import find_leader
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.members import remember_answers, remember_status
+from raftcoord.client.members import save_latest_members, save_reported_members
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError, InDoubt, LocalProtocolError, NotTrusted, RaftcoordError, Unavailable
 from raftcoord.processes.certificates import authority_of, hosts_of
@@ -33,7 +33,7 @@ from raftcoord.storage.known_members import joined_name, members_of
 from raftcoord.storage.started import with_data
 from raftcoord.tls import issued
 from raftcoord.tls.authority import has_same_key, serial_of
-from raftcoord.tls.keyring import VARIABLE, keyring_for
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, keyring_for
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import NodeName, checked_name
 
@@ -56,7 +56,7 @@ class InviteOptions(NamedTuple):
     port: int
     why: str
     addresses: AddressOptions
-    days: int = issued.LONGEST_DAYS
+    days: int = issued.MAX_VALIDITY_DAYS
 
 
 def invite(
@@ -120,7 +120,7 @@ def _check_operator(config: Config) -> None:
     if keyring is not None and keyring.held.principal.role is not Role.OPERATOR:
         raise NotTrusted(
             f"only an operator can invite a node, and {keyring.path} is for {keyring.held.principal}. Nothing was "
-            f"changed. Set {VARIABLE} to an operator's certificate"
+            f"changed. Set {CREDENTIALS_ENV_VAR} to an operator's certificate"
         )
 
 
@@ -213,8 +213,8 @@ class _Inviter:
         if not self._options.renew:
             return list((await self._status())["members"])
         answers = await self._client.nodes()
-        remember_answers(self._config, answers)
-        self._has_leader = leader_among(answers) is not None
+        save_latest_members(self._config, answers)
+        self._has_leader = find_leader(answers) is not None
         nodes = members_of(self._config)
         return [{"name": each.name, "peer": str(each.peer), "client": str(each.client)} for each in nodes]
 
@@ -222,7 +222,7 @@ class _Inviter:
         status = await _status(self._client)
         self._former_members = status.get("former_members", [])
         if status["cluster"]:
-            remember_status(self._config, status)
+            save_reported_members(self._config, status)
         return status
 
     def _next_step(self) -> str:

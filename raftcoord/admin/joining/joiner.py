@@ -21,7 +21,7 @@ from raftcoord._internal import permissions
 from raftcoord._internal.env import wall_ms
 from raftcoord.admin.joining.addresses import AddressOptions, check_ports, format_node_yaml
 from raftcoord.admin.joining.tokens import JoinToken
-from raftcoord.api.times import clock_text
+from raftcoord.api.times import format_timestamp
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError, NotTrusted, Unavailable
@@ -74,7 +74,7 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinRes
             (directory / _KEY_FILE).unlink(missing_ok=True)
             return JoinResult(_set_http_port(config, node, options) if options.differences(node) else config, existing)
         options.check_unchanged(node, config.path)
-        if token.fingerprint not in authority.fingerprints_in(_credentials_path(config, existing)):
+        if token.fingerprint not in authority.read_authority_fingerprints(_credentials_path(config, existing)):
             raise NotTrusted(
                 f"the token is for another cluster, not for the cluster of node {existing} in {directory}. Nothing "
                 "was changed. Use a token from that node's cluster, or another --directory"
@@ -159,7 +159,8 @@ def _connect(token: JoinToken) -> socket.socket:
     except OSError as error:
         if token.expires_s * 1000 <= wall_ms():  # checked only here; a reachable inviter uses its own clock
             raise NotTrusted(
-                f"the token expired at {clock_text(token.expires_s * 1000)}. Nothing was changed. Get a new one with "
+                f"the token expired at {format_timestamp(token.expires_s * 1000)}. Nothing was "
+                f"changed. Get a new one with "
                 "`raftcoord node invite`"
             ) from None
         raise Unavailable(
@@ -185,7 +186,7 @@ def _exchange(token: JoinToken, request: dict[str, Any]) -> dict[str, Any]:
             context.check_hostname = False  # the URI identifies the inviter, whatever its address is
             context.load_verify_locations(cadata=trusted)
             with context.wrap_socket(plain) as connection:
-                if (connection.getpeercert() or {}).get("subjectAltName") != (("URI", authority.INVITER),):
+                if (connection.getpeercert() or {}).get("subjectAltName") != (("URI", authority.INVITER_URI),):
                     raise foreign
                 connection.sendall(json.dumps(request).encode() + b"\n")
                 response = _receive(connection)

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftcoord._internal import loops
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -44,7 +44,7 @@ class BackgroundLoop:
 
     def begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         """Schedule ``call`` in the background loop, and return its future."""
-        return holding(self._lock, partial(self._begin, call))  # so that ``close`` sees every earlier call
+        return call_with_lock(self._lock, partial(self._begin, call))  # so that ``close`` sees every earlier call
 
     def _begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         loop = None if self._closed else self._ensure_loop()
@@ -54,7 +54,7 @@ class BackgroundLoop:
 
     def close(self) -> None:
         """Terminate the pending calls, and stop the thread."""
-        holding(self._lock, partial(setattr, self, "_closed", True))
+        call_with_lock(self._lock, partial(setattr, self, "_closed", True))
         if sys.is_finalizing():
             return  # the interpreter has frozen the thread, so a join would hang
         loop = self.loop
@@ -70,7 +70,7 @@ class BackgroundLoop:
     def _ensure_loop(self) -> asyncio.AbstractEventLoop | None:
         """Return the loop, starting it if necessary, or None if the client was closed concurrently."""
         if self.loop is None:
-            loop = loops.unfrozen()
+            loop = loops.new_unfrozen_loop()
             thread = threading.Thread(target=_serve, args=(loop,), name="raftcoord client", daemon=True)
             thread.start()
             if self.loop is None and not self._closed:

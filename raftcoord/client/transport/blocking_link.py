@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.client.transport.link import CONNECT_S_MAX, PING_TIMEOUT_S, LeaderListener, Link
 from raftcoord.client.transport.runtime import Timer, run_now
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
@@ -51,7 +51,7 @@ class BlockingLink(Link):
         return reply
 
     async def dial(self, until: float) -> None:
-        dialed = holding(self._lock, self._begin_dial)
+        dialed = call_with_lock(self._lock, self._begin_dial)
         if dialed is not None:
             dialed.wait(max(0.0, until - monotonic()))
 
@@ -66,13 +66,13 @@ class BlockingLink(Link):
         return self._dialed
 
     async def open(self, until: float, *, any_cluster: bool = False) -> Any:
-        self.notice()
+        self.poll_input()
         return await super().open(until, any_cluster=any_cluster)
 
-    def notice(self) -> None:
+    def poll_input(self) -> None:
         """Detect a closed connection without a round trip."""
         if self.conn is not None:
-            self.conn.notice()
+            self.conn.poll_input()
 
     def close(self) -> None:
         """Close the connection, and do not connect again. Takes no lock, so a signal handler may call it."""

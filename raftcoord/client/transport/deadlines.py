@@ -117,7 +117,7 @@ class Deadlines:
             keepalive = conn.keepalive
             if keepalive.is_quiet(now, began, conn.heard_at) and conn.call(PING, (), _ignore_pong):
                 keepalive.asked_at = now
-            if keepalive.is_mute(now, began, conn.heard_at, exchange.mute_s):
+            if keepalive.is_unresponsive(now, began, conn.heard_at, exchange.mute_s):
                 mute.append(exchange)
         self._time_out(mute)
         self._listener = self._loop.call_later(_KEEPALIVE_INTERVAL_S, self._check_keepalives) if self._waiting else None

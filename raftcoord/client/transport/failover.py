@@ -30,11 +30,11 @@ from raftcoord.api.fields import to_milliseconds
 from raftcoord.api.operations import DECIDE, A, Operation, R
 from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
 from raftcoord.client.transport.nodes import Nodes
-from raftcoord.core.tables.version import CAUSES, DIGESTS
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
 from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
-from raftcoord.rpc.dial import briefly
+from raftcoord.rpc.dial import shorten_dial_error
 from raftcoord.types import State, TxId
 
 BACKOFF_S_MIN: Final = 0.02
@@ -45,8 +45,8 @@ ATTEMPT_TIMEOUT_S_MIN: Final = 0.5
 STARTUP_RETRY_S: Final = 2.5
 """How long to retry when a node reports that operator action is needed (s). Startup takes about a second."""
 
-RESPONSE_MARGIN_S: Final = limits.CLIENT_PATIENCE_MS / 1000
-_SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_MUTE_SUBMIT_MS / 1000
+RESPONSE_MARGIN_S: Final = limits.CLIENT_DEADLINE_SLACK_MS / 1000
+_SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_SUBMIT_FAILOVER_MS / 1000
 _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
 """The longest timeout that a node accepts (s). A timeout plus its grace period may exceed it."""
 
@@ -71,7 +71,7 @@ class Call(Generic[A]):
     def params(self, duration_s: float, version: int) -> tuple[Any, ...]:
         """Return the parameters for a node that supports ``version``, with a timeout of ``duration_s``."""
         at, params = self._timeout_at, self._params
-        if version < DIGESTS and self._digest_at is not None:
+        if version < DIGESTS_VERSION and self._digest_at is not None:
             if len(params) > self._digest_at + 1:
                 raise NotYet(
                     "a node runs an earlier release that does not support locks, so nothing was attempted; install "
@@ -275,4 +275,4 @@ class Failover:
 
 
 def _format_reasons(reasons: dict[str, str]) -> str:
-    return "; ".join(f"{link}: {briefly(why)}" for link, why in sorted(reasons.items()))
+    return "; ".join(f"{link}: {shorten_dial_error(why)}" for link, why in sorted(reasons.items()))

@@ -15,7 +15,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.api.leader import Leader, read_hint
 from raftcoord.api.operations import NODE
 from raftcoord.client.transport.link import CONNECT_S_MAX, Link
@@ -27,7 +27,7 @@ LEADER: Final = "leader"
 ANY: Final = "any"
 
 
-def is_following(prefer: object) -> bool:
+def prefers_leader(prefer: object) -> bool:
     """Return whether ``prefer`` is LEADER. Raises LocalProtocolError if it is neither LEADER nor ANY."""
     if prefer not in (LEADER, ANY):
         raise LocalProtocolError(f"prefer must be {LEADER!r} or {ANY!r}, got {prefer!r:.60}")
@@ -53,7 +53,7 @@ class LeaderTracker:
         if hint is None or hint.leader is None:
             return
         link.is_full = hint.is_full
-        holding(self._changing, partial(self._record_hint, hint.leader, link))
+        call_with_lock(self._changing, partial(self._record_hint, hint.leader, link))
         self.update_routing()
 
     def _record_hint(self, leader: Leader, link: Link) -> None:
@@ -66,7 +66,7 @@ class LeaderTracker:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
         if self._closed:  # the caller may be a signal handler, which must not wait for the lock
             return
-        holding(self._changing, self._schedule)
+        call_with_lock(self._changing, self._schedule)
 
     def _schedule(self) -> None:
         if self._timer is None and not self._is_switching and not self._is_routing_current:
@@ -120,7 +120,7 @@ class LeaderTracker:
         self._timer, self._is_switching = None, True
 
     async def _switch(self) -> None:
-        holding(self._changing, self._mark_switching)
+        call_with_lock(self._changing, self._mark_switching)
         try:
             await self._connect_to_leader()
         finally:

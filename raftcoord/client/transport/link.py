@@ -14,7 +14,7 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
 from raftcoord.api.operations import NODE
-from raftcoord.api.roster import RESOLVES, ROSTER
+from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError
@@ -26,7 +26,7 @@ from raftcoord.types import TxId
 NOT_TRIED: Final = "not tried"
 
 CONNECT_S_MAX = 1.0
-PING_TIMEOUT_S: Final = limits.CLIENT_MUTE_MS / 1000
+PING_TIMEOUT_S: Final = limits.CLIENT_FAILOVER_MS / 1000
 SUSPECT_PERIOD_S = 2.0
 """How long an unresponsive node stays last in the failover order (s)."""
 
@@ -120,12 +120,12 @@ class Link(ABC):
         hello = {
             "name": self._client_name,
             "cluster": self._cluster.id,
-            leader.FOLLOWS: self._listener is not None,
+            leader.SUBSCRIBE_KEY: self._listener is not None,
             "newest_version": NEWEST,
             ROSTER: self._settings.learns_members,
         }
         if self._settings.resolves:
-            hello[RESOLVES] = list(self._settings.resolves)
+            hello[RESOLVER_DATABASES_KEY] = list(self._settings.resolves)
         return hello if self._keyring is None else hello | self._keyring.introduction
 
     def on_handshake(self, conn: Any, hello: dict[str, Any], now: float) -> None:
@@ -156,7 +156,7 @@ class Link(ABC):
         elif self._early_roster is None or self._early_roster[0] is not conn:
             self._early_roster = conn, hello.get(ROSTER)
         if self._listener is not None:
-            self._listener.on_leader_hint(self, hello.get(leader.LEADING))
+            self._listener.on_leader_hint(self, hello.get(leader.LEADER_HINT_KEY))
             early, self._early = self._early, None
             if early is not None and early[0] is conn:
                 self._listener.on_leader_hint(self, early[1])
@@ -180,7 +180,7 @@ class Link(ABC):
         if method == ROSTER:
             self._on_roster(conn, params)
             return
-        if method != leader.LEADING or self._listener is None:
+        if method != leader.LEADER_HINT_KEY or self._listener is None:
             raise codes.unknown_method(method)
         if (
             self.conn is None or self.offered_cluster_id
@@ -298,10 +298,10 @@ class Link(ABC):
             self._clock = None
             self._set_ready(conn)
         else:
-            self.why, self._is_unfounded = of_no_cluster(reply), True
+            self.why, self._is_unfounded = explain_missing_cluster_id(reply), True
 
 
-def of_no_cluster(status: dict[str, Any]) -> str:
+def explain_missing_cluster_id(status: dict[str, Any]) -> str:
     """Explain why a node has no cluster id: it has not been added yet, or the cluster has not formed."""
     peers = status.get("peers")
     links = (

@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from raftcoord._internal.signal_safe import holding
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.api.roster import NodeAddress
 from raftcoord.client.transport.link import CONNECT_S_MAX, Link
 from raftcoord.client.transport.runtime import Runtime
@@ -70,7 +70,7 @@ class Nodes:
     def links(self) -> Sequence[Link]:
         """The links to configured addresses, followed by those to discovered members. Empty before ``begin``."""
         if self._stamp is not self._settings.learned.stamp and self._links and not self.is_closed:
-            holding(self._changing, self._refresh_links)
+            call_with_lock(self._changing, self._refresh_links)
         return self._links
 
     def _refresh_links(self) -> None:
@@ -80,7 +80,7 @@ class Nodes:
         configured = [
             self._get_or_create_link(each) for each in settings.endpoints if not settings.learned.has_left(each.node)
         ]
-        others = settings.learned.besides(link.endpoint._replace(node=link.node) for link in configured)
+        others = settings.learned.list_unconfigured(link.endpoint._replace(node=link.node) for link in configured)
         self._learned = [self._get_or_create_link(each) for each in others]
         links = [*configured, *self._learned]
         if links != self._links:

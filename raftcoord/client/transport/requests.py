@@ -46,7 +46,7 @@ _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 _EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
 
-RECOVERED: Final = (
+RECOVERED_MESSAGE: Final = (
     "nothing was attempted: either the cluster was just recovered, or this machine's clock is behind. Retry in a "
     "few minutes, or check the clocks with `raftcoord doctor`"
 )
@@ -76,9 +76,9 @@ class RequestExecutor:
         if locks is not None:
             request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
         if txid is not None:
-            request = operations.digested(request)
+            request = operations.add_digest(request)
         deadline = self._nodes.runtime.time() + seconds
-        with tracing.asking(operation.name, checked):
+        with tracing.request_span(operation.name, checked):
             try:
                 try:
                     status = await self._send_request(operation, request, deadline)
@@ -86,7 +86,7 @@ class RequestExecutor:
                     status = await self._await_earlier_submit(operation, request, deadline + grace)
             except FateUnknown as lost:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
-                    raise Unavailable(RECOVERED) from None
+                    raise Unavailable(RECOVERED_MESSAGE) from None
                 return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
             if status.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
                 raise _make_forgotten_error(checked, status)
@@ -164,7 +164,7 @@ class RequestExecutor:
         why = (cause, branch, code) if cause or branch or code else ()
         request = operations.DECIDE.given(txid, verdict, branches, reason, fields.to_milliseconds(seconds), *why)
         deadline = self._nodes.runtime.time() + seconds
-        with tracing.asking("decide", request.txid):
+        with tracing.request_span("decide", request.txid):
             return _to_outcome(request.txid, await self._send_request(operations.DECIDE, request, deadline, grace))
 
     async def admit(self, txid: TxId, timeout: float) -> str:

@@ -127,7 +127,7 @@ class ThreadRequests(ClusterRequests):
             self._poll_at = now + _POLL_S
         for link in self._links:
             if is_due or link is self.nodes.in_use:
-                link.notice()
+                link.poll_input()
 
     def _send_acks(self, batch: Batch, seconds: float) -> None:
         with suppress(RaftcoordError):  # the transactions stay open, and the resolver completes them

@@ -47,7 +47,7 @@ _DECLINE_CAUSES: Final = (AbortCause.VOTED_NO, AbortCause.PARTICIPANT_FAILED)
 _RETRY_DELAY_S: Final = 0.02
 
 
-class Calls:
+class ParticipantCalls:
     """A transaction's participant calls.
 
     ``prepared`` lists the participants that voted yes, and ``unsure`` those whose vote is unknown.

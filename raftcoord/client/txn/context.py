@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
     from raftcoord.client.txn.home_branch import HomeBranch
     from raftcoord.client.txn.joined.calls import ServiceCall
-    from raftcoord.client.txn.joined.sending import Sending
+    from raftcoord.client.txn.joined.sending import OutgoingRequest
     from raftcoord.client.txn.locks import HeldLocks
     from raftcoord.client.txn.request import Request
     from raftcoord.client.txn.step_calls import StepCalls
@@ -116,12 +116,12 @@ class TransactionBlock:
             self._steps = StepCalls(self._coordinator, home)
         return self._steps.run(step, args, kwargs)
 
-    async def _http(self, service: str, sending: Sending) -> Any:
+    async def _http(self, service: str, sending: OutgoingRequest) -> Any:
         call = await self._begin_http(service)
         try:
             response = await self._services.call(sending.with_ticket(call.ticket))
         except Exception as error:
-            raise self._coordinator.service_calls.end_with(call, error) from error
+            raise self._coordinator.service_calls.end_with_error(call, error) from error
         return await self._end_http(call, response)
 
     async def _begin_http(self, service: str) -> ServiceCall:
@@ -228,7 +228,7 @@ class TransactionBlock:
         return self._coordinator.check_enlistment(connection, branch)
 
 
-def warn_inside(client: object, method: str) -> None:
+def warn_if_nested(client: object, method: str) -> None:
     """Warn if ``client.method`` is called inside a block of the same client."""
     found = _block.get()
     block = None if found is None else found()

@@ -7,7 +7,7 @@ from typing import Final
 from raftcoord.client.txn.branches import EnlistedBranch
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO
 from raftcoord.client.txn.rollback_only import RollbackOnly
-from raftcoord.databases.fences import moved, place_of, still_passed
+from raftcoord.databases.fences import advance_fence, find_table_prefix, holds_fences
 from raftcoord.databases.programs import CannotPrepare
 from raftcoord.errors import LockLost
 from raftcoord.types import TxId
@@ -37,9 +37,9 @@ class Fences:
         passed[lock] = token
         name, database = branch.gid.branch, branch.session.database
         if branch not in self._schemas:
-            self._schemas[branch] = branch.place or await self._io.run(branch.session, place_of(database))
+            self._schemas[branch] = branch.place or await self._io.run(branch.session, find_table_prefix(database))
         newest = await self._io.run(
-            branch.session, moved(database, lock, token, self._transaction_tag, self._schemas[branch])
+            branch.session, advance_fence(database, lock, token, self._transaction_tag, self._schemas[branch])
         )
         if newest > token:
             raise LockLost(
@@ -56,7 +56,7 @@ class Fences:
             session = branch.session
             if self._rollback_only.failure() or session.is_failed():
                 continue  # it cannot be committed anyway, and the commit reports the reason
-            steps = still_passed(session.database, tokens, self._transaction_tag, self._schemas.get(branch, ""))
+            steps = holds_fences(session.database, tokens, self._transaction_tag, self._schemas.get(branch, ""))
             try:
                 if not await self._io.run(session, steps):
                     self._rollback_only.set(CannotPrepare(_ROLLED_BACK_MESSAGE), branch)

@@ -31,7 +31,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
 from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
 from raftcoord.steps import context, tables, values
-from raftcoord.steps.functions import Step, Task, task_arguments
+from raftcoord.steps.functions import Step, Task, dump_task_arguments
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store
@@ -98,7 +98,7 @@ class HomeBranch:
         self._operations = coordinator.operations
         self._services = services
         self.request = request
-        self._txid = str(coordinator.minted)
+        self._txid = str(coordinator.internal_txid)
         self._rows: list[Row] = []
         self.claims: dict[str, Claim] = {}
         """The newest claim of each step."""
@@ -107,7 +107,7 @@ class HomeBranch:
         self._own: tuple[DriverSession, EnlistedBranch] | None = None
         self._result = values.dump(None, "", 1)
         self._outbox: list[str] | None = None
-        request.begin_attempt(coordinator.minted, coordinator.timeout)
+        request.begin_attempt(coordinator.internal_txid, coordinator.timeout)
 
     @property
     def position(self) -> int:
@@ -159,7 +159,7 @@ class HomeBranch:
             )
 
     def add_task(self, task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Row:
-        job = self.new_job(task, task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
+        job = self.new_job(task, dump_task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
         if self.request.join is not None:  # the worker asks the ledger about the caller's transaction
             job = job._replace(txid=str(self.request.join.ticket.txid))
         return self._add(_Task(self._operations.current(), job=job))
@@ -187,7 +187,7 @@ class HomeBranch:
 
     async def flush(self, rows: list[Row] | None = None) -> None:
         """Write ``rows`` (default: all) if the home database is enlisted."""
-        if self._rows and self._coordinator.branch_named((await self._open()).resource.name) is not None:
+        if self._rows and self._coordinator.find_branch((await self._open()).resource.name) is not None:
             await self.join()
             await self._write(self.branch, self._rows if rows is None else rows)
 
@@ -312,14 +312,14 @@ class HomeBranch:
 
     async def call_outside_transaction(self, function: Callable[..., Any], *args: Any) -> Any:
         """Call a blocking function that uses raftcoord's own connections."""
-        with self._store.reporting():
+        with self._store.convert_errors():
             return await self.request.call(function, *args)
 
     async def join(self) -> Store:
         """Set up the home branch, enlisting an internal connection if the application has not enlisted one."""
         store = await self._open()
         if self._branch is None:
-            if (branch := self._coordinator.branch_named(store.resource.name)) is not None:
+            if (branch := self._coordinator.find_branch(store.resource.name)) is not None:
                 await self._set_up(store, branch, ())  # a savepoint may be open that is newer than the rows
             else:
                 await self._enlist_own(store)
@@ -333,11 +333,11 @@ class HomeBranch:
                 await self._coordinator.enlist(own_session.adapt_session(session, self._services))
                 return
             except Unavailable:
-                if not (was_idle and session.is_closed()) or self._coordinator.branch_named(name) is not None:
+                if not (was_idle and session.is_closed()) or self._coordinator.find_branch(name) is not None:
                     raise
                 store.branches.close_idle()  # the server has closed them
             finally:
-                if (branch := self._coordinator.branch_named(name)) is not None:
+                if (branch := self._coordinator.find_branch(name)) is not None:
                     branch.is_internal, self._own = True, (session, branch)
                 else:
                     session.close()

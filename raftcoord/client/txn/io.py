@@ -21,7 +21,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.client.transport.runtime import ForkGuard, run_now
 from raftcoord.databases.programs import BranchEnded, CannotPrepare, ConnectionLost, SqlError, SqlProgram
 from raftcoord.databases.session import AsyncDriverSession, BaseSession
-from raftcoord.databases.timeouts import LoopWait, StatementWatchdog
+from raftcoord.databases.timeouts import AsyncStatementTimeout, StatementWatchdog
 
 _T = TypeVar("_T")
 
@@ -142,7 +142,7 @@ class ThreadIO(BlockIO):
             work.close()
             self._driven = [each for each in self._driven if each.cr_running]
             if not self._driven:
-                self._watchdog.let_go()
+                self._watchdog.release_all()
 
     async def check_fit(self, session: Any) -> None:
         self._call(session, session.check_fit)
@@ -247,7 +247,7 @@ class LoopIO(BlockIO):
             self._hung_up.add(session)
             session.hang_up()
 
-        return LoopWait(self._call_later, hang_up, self.time_limit_s())
+        return AsyncStatementTimeout(self._call_later, hang_up, self.time_limit_s())
 
 
 async def _await_if_async(session: Any, result: Any) -> Any:

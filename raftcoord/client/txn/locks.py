@@ -18,7 +18,7 @@ from typing import Final, Protocol
 from raftcoord import limits
 from raftcoord.api import operations
 from raftcoord.api.fields import to_milliseconds
-from raftcoord.api.locks import LockAnswer, SubmittedLocks, lock_names
+from raftcoord.api.locks import LockAnswer, SubmittedLocks, validate_lock_names
 from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.errors import Deadlock, InDoubt, LocalProtocolError, NotLocked, RaftcoordError
 from raftcoord.types import TicketState, TxId
@@ -59,7 +59,7 @@ class TransactionLocks:
     """
 
     def __init__(self, names: Iterable[str], program: str, flow: LockOwner, new_number: Callable[[], int]) -> None:
-        self.names: Final = lock_names(names)
+        self.names: Final = validate_lock_names(names)
         self.token = 0
         """The fencing token, or 0 until the locks are acquired."""
         self._program = program

@@ -71,7 +71,7 @@ _step: Final[ContextVar[tuple[object, str] | None]] = ContextVar("raftcoord_step
 """The owner token and name of the step function that is currently running."""
 
 
-class Turn:
+class ConnectionLock:
     """A reentrant lock on a transaction's connections, for threads or tasks. See ClientServices for the arguments."""
 
     def __init__(self, in_loop: bool, wait: Callable[[Coroutine[Any, Any, Any]], Any] | None) -> None:
@@ -124,7 +124,7 @@ class Turn:
 class Operations:
     """Tracks a transaction's operations. ``owner`` is a token shared by a session's successive transactions."""
 
-    def __init__(self, turn: Turn, owner: object = None) -> None:
+    def __init__(self, turn: ConnectionLock, owner: object = None) -> None:
         self.turn = turn
         self.owner = owner or object()
         self.is_closed = False
@@ -249,7 +249,7 @@ class Operations:
             )
 
 
-def tracked(subject: str) -> Callable[[_Method], _Method]:
+def track_operation(subject: str) -> Callable[[_Method], _Method]:
     """Track an async method in its object's ``_operations``. ``subject`` names the object in error messages."""
 
     def decorate(method: _Method) -> _Method:

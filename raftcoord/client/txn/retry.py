@@ -56,8 +56,8 @@ from raftcoord.errors import (
 
 log: Final = logging.getLogger("raftcoord.client")
 
-PAUSE_S_MIN: Final = 0.05
-PAUSE_S_MAX: Final = 2.0
+BACKOFF_S_MIN: Final = 0.05
+BACKOFF_S_MAX: Final = 2.0
 
 _T = TypeVar("_T")
 
@@ -87,7 +87,7 @@ class RetryPolicy:
             error.add_note(f"given up after {self._failures} attempts")
             return None
         jitter = 0.5 + self._rng.random() / 2  # so that many programs do not retry at the same moment
-        return backoff(self._failures - 1, PAUSE_S_MIN, PAUSE_S_MAX) * jitter
+        return backoff(self._failures - 1, BACKOFF_S_MIN, BACKOFF_S_MAX) * jitter
 
 
 def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
@@ -144,10 +144,10 @@ class Attempt(Transaction):
     def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
         """Call ``work`` in the transaction, and return its result once the transaction is committed."""
         with self._borrowed, self:
-            return work_done(self, call_blocking(work, self, advice="use AsyncClient"))
+            return finalize_result(self, call_blocking(work, self, advice="use AsyncClient"))
 
 
-def work_done(tx: TransactionBlock, result: _T) -> _T:
+def finalize_result(tx: TransactionBlock, result: _T) -> _T:
     """Store the function's result and check the deadline. Return the result as a replay would receive it."""
     stored = tx.store_result(_reject_generator(result))
     tx._coordinator.check_in_time()
@@ -332,11 +332,11 @@ class AsyncAttempt(AsyncTransaction):
     async def carry_out(self, work: Callable[[AsyncAttempt], Awaitable[_T]]) -> _T:
         """See Attempt.carry_out."""
         async with self._borrowed, self:
-            result: _T = work_done(self, await await_result(started, work, self))
+            result: _T = finalize_result(self, await await_result(call_async_work, work, self))
         return result
 
 
-def started(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[_T]:
+def call_async_work(work: Callable[[Any], Awaitable[_T]], attempt: object) -> Awaitable[_T]:
     """Call ``work``, and check that it returns an awaitable.
 
     A plain function cannot have awaited ``tx.enlist`` or ``tx.call``, so it must not commit.

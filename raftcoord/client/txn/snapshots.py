@@ -87,7 +87,7 @@ class SnapshotCoordinator:
         # Check every connection first, so that cleanup cannot roll back an application's open transaction.
         for session in self._sessions:
             await self._io.check_fit(session)
-            session.taken_back()
+            session.on_application_done()
         await self._run_with_cleanup(self._retry_until_consistent())
 
     async def end(self) -> None:
@@ -166,7 +166,7 @@ class SnapshotCoordinator:
             await self._io.enter(session)
         except BRANCH_ERRORS as error:
             raise _make_snapshot_error(session, error) from None
-        await self._run(session, session.dialect.see(self._gid(TxId.new(), session)))
+        await self._run(session, session.dialect.begin_snapshot(self._gid(TxId.new(), session)))
 
     async def _run(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
         try:
@@ -204,9 +204,9 @@ class SnapshotCoordinator:
         ended: list[str] = []
         torn: RaftcoordError | None = None
         for session in self._sessions:
-            session.taken_back()
+            session.on_application_done()
             try:
-                await self._io.run(session, session.dialect.still_seen())
+                await self._io.run(session, session.dialect.check_snapshot())
             except BranchEnded:
                 ended.append(session.branch)
             except Occupied as error:

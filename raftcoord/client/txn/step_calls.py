@@ -31,8 +31,8 @@ from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import context, legacy, restores, values
-from raftcoord.steps.functions import STEPS, Step, is_strict, step_arguments
-from raftcoord.steps.jobs import error_text
+from raftcoord.steps.functions import STEPS, Step, dump_step_arguments, is_strict
+from raftcoord.steps.jobs import format_error
 from raftcoord.steps.origin import ANY_ORIGIN
 from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
 from raftcoord.steps.store import Store
@@ -62,7 +62,7 @@ class StepCalls:
         self._operations = coordinator.operations
         self._home = home
         self._request = home.request
-        self._txid = str(coordinator.minted)
+        self._txid = str(coordinator.internal_txid)
         self._has_read = False
         self._count = 0
         self._last_number = 0
@@ -81,7 +81,7 @@ class StepCalls:
             raise
 
     async def _run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        call = _Call(step, args, kwargs, step_arguments(step, args, kwargs), context.saved())
+        call = _Call(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.saved())
         operations = self._operations
         operation = operations.current()
         async with operations.turn:
@@ -320,7 +320,7 @@ class StepCalls:
                 Undoer(store, request.known).undo_before_call(request.id, chosen)
 
         with suppress(TimeoutError):
-            user_code.start_apart(undo).result(max(0.0, until - monotonic()))
+            user_code.start_in_thread(undo).result(max(0.0, until - monotonic()))
         while True:
             left = [
                 job for job in store.steps.list_unfinished(request.id) if job.id in chosen and _may_have_effect(job)
@@ -369,11 +369,11 @@ class StepCalls:
                 await hook.in_transaction(Point("after", "step", step.name, intent.id), self._coordinator)
             known.result = result
             stored = values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
-            known.result = values.copy_of(result, stored)  # the program may change its own copy
+            known.result = values.copy_value(result, stored)  # the program may change its own copy
             self._request.repeated_steps.discard(intent.id)
             with suppress(SqlError, ConnectionLost):  # a commit does not need it, and a worker can ask the provider
                 await run(store_result, store, intent.id, stored)
-            return values.copy_of(result, stored)
+            return values.copy_value(result, stored)
         finally:
             ended.set()
 
@@ -381,7 +381,7 @@ class StepCalls:
         """Mark the step as refused. On failure, or if a retry or worker has taken over, its result stays unknown."""
         untouched = store.steps.where_owned_by([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
-            if store.steps.apply(Transition.REFUSE, untouched, last_error=error_text(refusal)):
+            if store.steps.apply(Transition.REFUSE, untouched, last_error=format_error(refusal)):
                 self._request.open_steps.discard(intent.id)
 
 

@@ -73,7 +73,7 @@ class PatchedRaft(Raft):
             self._HANDLERS[message["type"]](self, self._node(sender), message)
 
     @property
-    def may_stand(self) -> bool:
+    def may_campaign(self) -> bool:
         """Whether this node may campaign: it is a voter in a membership that it founded or has in its own log.
 
         A leader that removes itself may be the only node with that entry, and then no other node can be elected. So it
@@ -126,7 +126,7 @@ class PatchedRaft(Raft):
         if message["term"] != self.term or self.leader != node.id:
             return
         self._clear_leader()
-        if message["successor"] == self._id and self.may_stand:
+        if message["successor"] == self._id and self.may_campaign:
             self._start_election()
 
     def _clear_leader(self) -> None:
@@ -138,7 +138,7 @@ class PatchedRaft(Raft):
         """Ask for pre-votes, and stand for election only if a majority grants them (H12; Ongaro's dissertation, section
         9.6).
         """
-        if not self.admitted or not self.may_stand or not self._is_overdue(now):
+        if not self.admitted or not self.may_campaign or not self._is_overdue(now):
             return
         if self.voters != {self._id}:
             self._pre_voters, self._asked_at = {self._id}, now

@@ -43,25 +43,25 @@ def check_references(steps: Mapping[str, Payload]) -> None:
         earlier.append(step)
 
 
-def named_in(payload: Payload, results: Mapping[str, Payload]) -> Iterator[Payload]:
+def referenced_values(payload: Payload, results: Mapping[str, Payload]) -> Iterator[Payload]:
     """Return the value of each reference in ``payload``. Raises NoSuchResult."""
     return (_look_up_result(reference, results) for reference in _iter_references(payload))
 
 
-def filled(payload: Payload, results: Mapping[str, Payload]) -> Payload:
+def resolve_references(payload: Payload, results: Mapping[str, Payload]) -> Payload:
     """Return ``payload`` with each reference replaced by its value. Raises NoSuchResult."""
-    return replaced(payload, RESULT, lambda reference: _look_up_result(reference, results))
+    return substitute_placeholders(payload, RESULT, lambda reference: _look_up_result(reference, results))
 
 
-def replaced(payload: Payload, key: str, stands_for: Callable[[str], Payload]) -> Payload:
+def substitute_placeholders(payload: Payload, key: str, stands_for: Callable[[str], Payload]) -> Payload:
     """Return ``payload`` with each object ``{key: text}`` replaced by ``stands_for(text)``."""
     match payload:
         case dict():
             if len(payload) == 1 and isinstance(text := payload.get(key), str):
                 return stands_for(text)
-            return {name: replaced(value, key, stands_for) for name, value in payload.items()}
+            return {name: substitute_placeholders(value, key, stands_for) for name, value in payload.items()}
         case list() | tuple():
-            return [replaced(value, key, stands_for) for value in payload]
+            return [substitute_placeholders(value, key, stands_for) for value in payload]
     return payload
 
 

@@ -38,7 +38,7 @@ from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import no_vote, not_connected, too_late
+from raftcoord._internal.abort_reasons import no_vote_reason, not_connected_reason, vote_timeout_reason
 from raftcoord.core.tables.decisions import DecideResult
 from raftcoord.errors import AbortCause, broken, check
 from raftcoord.types import State, Verdict, Vote, VoteKind
@@ -335,7 +335,7 @@ class Coordinator:
                 return self._on_connected(branch)
             case Move.COUNT, Lost(branch, why, cause):
                 self._update_ballot(branch, BallotEvent.LOST)
-                return self._abort(no_vote(branch, why), branch, cause)
+                return self._abort(no_vote_reason(branch, why), branch, cause)
             case Move.BEGIN, Started(connected):
                 return self._begin(connected)
             case Move.CONCLUDE, ProposalDecided(result):
@@ -397,13 +397,13 @@ class Coordinator:
 
     def _abort_if_not_connected(self) -> list[Effect]:
         absent = self._first_branch_with(Ballot.ABSENT)
-        return [] if absent is None else self._abort(not_connected(absent), absent, AbortCause.NOT_CONNECTED)
+        return [] if absent is None else self._abort(not_connected_reason(absent), absent, AbortCause.NOT_CONNECTED)
 
     def _describe_late_vote(self, after_ms: int) -> tuple[str, str]:
         late = self._first_branch_with(Ballot.ASKED)
         check(late is not None, "every branch has voted and nothing was proposed")
         assert late is not None
-        return too_late(late, after_ms), late
+        return vote_timeout_reason(late, after_ms), late
 
     def _first_branch_with(self, ballot: Ballot) -> str | None:
         return next((branch for branch, its in self.ballots.items() if its is ballot), None)

@@ -20,7 +20,7 @@ from raftcoord.core.tables.table import (
     Tables,
     format_txid,
     keyed_records,
-    out_of_bounds,
+    out_of_bounds_message,
     txid_of,
 )
 from raftcoord.core.tables.version import ClusterVersion
@@ -41,7 +41,7 @@ class AuditEntry(NamedTuple):
             and len(self.what) <= limits.REASON_LENGTH_MAX
             and len(self.why) <= limits.REASON_LENGTH_MAX
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:

@@ -23,12 +23,12 @@ from raftcoord.core.tables.table import (
     decode_branch_pairs,
     format_txid,
     keyed_records,
-    out_of_bounds,
+    out_of_bounds_message,
     txid_of,
 )
 from raftcoord.types import BranchesByTxid, TxId
 
-SETTLED: Final = "its damage was acknowledged"
+SETTLED_REASON: Final = "its damage was acknowledged"
 """The recorded reason when a branch is closed because its damage was acknowledged."""
 
 
@@ -65,7 +65,7 @@ class Heuristic(NamedTuple):
             and len(self.what) <= limits.REASON_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -89,7 +89,7 @@ class Acknowledge(NamedTuple):
             and len(self.who) <= limits.WHO_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -116,7 +116,7 @@ class Settle(NamedTuple):
             and len(self.who) <= limits.WHO_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -197,7 +197,7 @@ class Damages(Table):
                 if not known.acknowledged_by:
                     self.put(known._replace(acknowledged_by=command.who, settled_ms=max(1, command.at_ms)))
                     changed = True
-                changed |= decisions.close(txid, (branch,), command.who, SETTLED, command.at_ms)
+                changed |= decisions.close(txid, (branch,), command.who, SETTLED_REASON, command.at_ms)
                 changed |= decisions.complete(txid, branch)  # for an ABORT, whose branches need not come back
         return CHANGED if changed else UNCHANGED
 

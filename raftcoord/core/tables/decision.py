@@ -5,9 +5,9 @@ A decision that may still change has a row of its own, under its txid:
     flags     what SQL must see of the record: COMMIT_FLAG, OPEN_FLAG, CLOSED_FLAG
     record    the fields in MessagePack
 
-Most decisions are final by the time that the ledger is stored. From version GROUPED on, they are stored in groups: a
-row costs SQLite several times as much as the decision in it. A group holds decisions with the same verdict whose txids
-are of the same span of time (SPAN_MS), so a decision is found by looking at the groups of its span:
+Most decisions are final by the time that the ledger is stored. From version GROUPED_ROWS_VERSION on, they are stored in
+groups: a row costs SQLite several times as much as the decision in it. A group holds decisions with the same verdict
+whose txids are of the same span of time (SPAN_MS), so a decision is found by looking at the groups of its span:
 
     txid      the last txid of the group, then its first one
     flags     GROUP_FLAG and the verdict
@@ -27,7 +27,7 @@ import msgpack
 from raftcoord.core.tables.table import PartialCacheSpec, Rows, format_txid
 from raftcoord.types import VERDICTS, State, TxId, Verdict, fast_constructor, first_txid_of
 
-GROUPED: Final = 5
+GROUPED_ROWS_VERSION: Final = 5
 """The first cluster version that stores decisions in groups."""
 
 COMMIT_FLAG: Final = 1
@@ -46,7 +46,7 @@ GROUP_MAX: Final = 512
 
 _COLUMNS_WITHOUT_CAUSES: Final = 7
 _TXID_BYTES: Final = 16
-ABOVE_ALL: Final = b"\xff" * (_TXID_BYTES + 1)
+TXID_UPPER_BOUND: Final = b"\xff" * (_TXID_BYTES + 1)
 """Sorts after every txid."""
 _SPAN_COUNT: Final = 1 << (48 - SPAN_BITS)
 
@@ -55,7 +55,7 @@ _unpackb = msgpack.unpackb
 _new_txid: Final = bytes.__new__
 
 
-class Closing(NamedTuple):
+class ClosedBranch(NamedTuple):
     """A branch that operator ``who`` closed, for the reason ``why``: the cluster no longer waits for it."""
 
     branch: str
@@ -84,7 +84,7 @@ class Decision(NamedTuple):
     at_ms: int
     term: int
     index: int  # type: ignore[assignment]
-    closed: tuple[Closing, ...] = ()
+    closed: tuple[ClosedBranch, ...] = ()
     digest: str | None = None
     cause: str | None = None
     code: str | None = None
@@ -135,7 +135,7 @@ def _decode_row(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
     )
     if more:
         rows, digest, cause, code = (*more, None, None, None)[:4]
-        return made._replace(closed=tuple(Closing(*row) for row in rows), digest=digest, cause=cause, code=code)
+        return made._replace(closed=tuple(ClosedBranch(*row) for row in rows), digest=digest, cause=cause, code=code)
     return made
 
 
@@ -180,7 +180,7 @@ def _encode_group(decisions: list[Decision]) -> tuple[bytes, int, bytes, int]:
     return _add_checksum(txids[-1] + txids[0], GROUP_FLAG | verdicts[0], record)
 
 
-def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decision]:
+def decode_decisions(key: bytes, flags: int, record: bytes, crc: int) -> list[Decision]:
     """Decode the decisions in a row whose checksum has been verified, in txid order."""
     if not flags & GROUP_FLAG:
         return [_decode_row(key, flags, record, crc)]
@@ -200,10 +200,10 @@ def decisions_in(key: bytes, flags: int, record: bytes, crc: int) -> list[Decisi
 def end_of_span(txid: bytes) -> bytes:
     """Return the exclusive upper key bound of the time span that contains ``txid``."""
     span = (int.from_bytes(txid[:6]) >> SPAN_BITS) + 1
-    return first_txid_of(span << SPAN_BITS) if span < _SPAN_COUNT else ABOVE_ALL
+    return first_txid_of(span << SPAN_BITS) if span < _SPAN_COUNT else TXID_UPPER_BOUND
 
 
-def groups_around(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
+def group_lookup_sql(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
     """Return the SQL fragment ("INDEXED BY ...") and parameters that select the groups that may hold ``txid``."""
     condition = (
         "INDEXED BY decisions_by_flags WHERE flags IN (8, 9) AND txid > ? AND txid < ? AND substr(txid, 17) <= ?"

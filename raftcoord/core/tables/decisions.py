@@ -28,7 +28,7 @@ from types import NoneType
 from typing import Any, ClassVar, Final, NamedTuple, Self
 
 from raftcoord import limits
-from raftcoord.core.tables.decision import ROWS, STATES, Closing, Decision, make_decision
+from raftcoord.core.tables.decision import ROWS, STATES, ClosedBranch, Decision, make_decision
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
@@ -42,12 +42,12 @@ from raftcoord.core.tables.table import (
     are_pairs_within_limits,
     are_strings,
     decode_branch_pairs,
-    out_of_bounds,
+    out_of_bounds_message,
     txid_of,
 )
 from raftcoord.core.tables.version import CAUSES
 from raftcoord.errors import CODE_LENGTH_MAX, check
-from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, fast_constructor, txids_of
+from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, decode_txids, fast_constructor
 
 
 class DecideResult(NamedTuple):
@@ -139,14 +139,14 @@ class Decide(NamedTuple):
 make_decide: Final = fast_constructor(Decide)
 
 
-def plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
+def decode_plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
     """Decode ``rows`` in bulk, or return None unless all are valid, in-bounds decisions without optional fields.
 
     Most entries qualify. Checking column by column is five times faster than ``read`` and ``bounds_error``.
     """
     try:
         kinds, txids, verdicts, branches, reasons, branch, at_ms = zip(*rows, strict=True)
-        ids = txids_of(txids)
+        ids = decode_txids(txids)
     except (TypeError, ValueError):
         return None
     is_valid = (
@@ -170,7 +170,11 @@ class Complete(NamedTuple):
     acks: BranchesByTxid
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if all(len(branches) <= limits.BRANCHES_MAX for _, branches in self.acks) else out_of_bounds(self)
+        return (
+            ""
+            if all(len(branches) <= limits.BRANCHES_MAX for _, branches in self.acks)
+            else out_of_bounds_message(self)
+        )
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -199,7 +203,7 @@ class Close(NamedTuple):
             and len(self.why) <= limits.REASON_LENGTH_MAX
             and 0 <= self.at_ms <= limits.TIME_MS_MAX
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -410,7 +414,7 @@ class Decisions(Table):
         if not closed:
             return False
         left = tuple(branch for branch in known.outstanding if branch not in branches)
-        closings = tuple(Closing(branch, who, why, at_ms) for branch in closed)
+        closings = tuple(ClosedBranch(branch, who, why, at_ms) for branch in closed)
         self._put(known._replace(outstanding=left, closed=known.closed + closings))
         return True
 

@@ -23,12 +23,12 @@ from raftcoord.core.tables.table import (
     TableChange,
     TableField,
     Tables,
-    out_of_bounds,
+    out_of_bounds_message,
 )
 from raftcoord.errors import check
 from raftcoord.types import TxId, first_txid_of
 
-LOWERED: Final = "horizon"
+HORIZON_PSEUDO_BRANCH: Final = "horizon"
 """The pseudo branch name of the pre-acknowledged damage record that documents a lowered horizon."""
 
 
@@ -64,7 +64,7 @@ class LowerHorizon(NamedTuple):
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = self.horizon_ms < self.was_ms and 0 < len(self.who) <= limits.WHO_LENGTH_MAX
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -84,7 +84,7 @@ def _damage_record_key(command: LowerHorizon) -> TxId:
 def is_lowering(damage: Damage) -> bool:
     """Return whether ``damage`` documents a lowered horizon rather than a real branch named "horizon"."""
     is_acknowledged_at_once = bool(damage.acknowledged_by) and not damage.settled_ms
-    return damage.branch == LOWERED and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
+    return damage.branch == HORIZON_PSEUDO_BRANCH and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
 
 
 def _txid_bound(horizon_ms: int) -> bytes:
@@ -120,7 +120,9 @@ class Horizon(Table):
         self.ms = command.horizon_ms
         self.pending = TableChange(fields={"horizon_ms": self.ms}, before=self.pending)
         what = f"the horizon was lowered from {command.was_ms} to {command.horizon_ms} ms"
-        self.ledger[Damages].put(Damage(_damage_record_key(command), LOWERED, what, command.at_ms, command.who))
+        self.ledger[Damages].put(
+            Damage(_damage_record_key(command), HORIZON_PSEUDO_BRANCH, what, command.at_ms, command.who)
+        )
         return CHANGED
 
     @classmethod

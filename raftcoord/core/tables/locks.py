@@ -52,7 +52,7 @@ from raftcoord.core.tables.table import (
     Tables,
     are_strings,
     keyed_records,
-    out_of_bounds,
+    out_of_bounds_message,
 )
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import LocalProtocolError
@@ -147,7 +147,7 @@ class Acquire(NamedTuple):
             and len(self.branches or ()) <= limits.BRANCHES_MAX
             and all(len(branch) <= limits.NAME_LENGTH_MAX for branch in self.branches or ())
         )
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -187,7 +187,7 @@ class Release(NamedTuple):
     numbers: tuple[int, ...]
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if len(self.numbers) <= limits.LOCK_TICKETS_MAX else out_of_bounds(self)
+        return "" if len(self.numbers) <= limits.LOCK_TICKETS_MAX else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -197,7 +197,7 @@ class Release(NamedTuple):
         return None
 
 
-class Released(NamedTuple):
+class ReleaseResult(NamedTuple):
     """The result of Release. ``lost`` lists the tickets whose locks had already been revoked."""
 
     changed: bool
@@ -212,7 +212,7 @@ class Renew(NamedTuple):
     numbers: tuple[int, ...]
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if len(self.numbers) <= limits.LOCK_TICKETS_MAX else out_of_bounds(self)
+        return "" if len(self.numbers) <= limits.LOCK_TICKETS_MAX else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -228,7 +228,7 @@ class Expire(NamedTuple):
     leases: tuple[tuple[str, int], ...]
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if len(self.leases) <= limits.LEASES_EXPIRED_MAX else out_of_bounds(self)
+        return "" if len(self.leases) <= limits.LEASES_EXPIRED_MAX else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -252,7 +252,7 @@ class Break(NamedTuple):
 
     def bounds_error(self, horizon_ms_max: int) -> str:
         within = len(self.name) <= limits.LOCK_NAME_LENGTH_MAX and len(self.why) <= limits.REASON_LENGTH_MAX
-        return "" if within else out_of_bounds(self)
+        return "" if within else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
@@ -452,12 +452,12 @@ class LockTable(Table):
         known = self.leases.get(lease)
         return None if known is None or known.branches is not None else known
 
-    def _release(self, command: Release, term: int, index: int) -> Released:
+    def _release(self, command: Release, term: int, index: int) -> ReleaseResult:
         mine = self._by_lease[command.lease] if self._program_lease(command.lease) else {}
         tickets = [self._tickets[mine[number]] for number in dict.fromkeys(command.numbers) if number in mine]
         lost = tuple(ticket for ticket in tickets if ticket.state > TicketState.HELD)
         left = [ticket.number for ticket in tickets if ticket.state <= TicketState.HELD]
-        return Released(self._end_tickets(command.lease, left, index).changed, lost)
+        return ReleaseResult(self._end_tickets(command.lease, left, index).changed, lost)
 
     def _renew(self, command: Renew, term: int, index: int) -> Done:
         lease = self._program_lease(command.lease)

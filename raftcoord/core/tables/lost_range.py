@@ -25,7 +25,7 @@ from raftcoord.core.tables.table import (
     TableField,
     Tables,
     are_strings,
-    out_of_bounds,
+    out_of_bounds_message,
     txid_of,
 )
 from raftcoord.errors import check
@@ -50,7 +50,7 @@ class RecordLostOutcome(NamedTuple):
         if not 0 < len(self.who) <= limits.WHO_LENGTH_MAX:
             return f"an outcome of {self.txid} without the name of its operator"
         if len(self.why) > limits.REASON_LENGTH_MAX:
-            return out_of_bounds(self)
+            return out_of_bounds_message(self)
         return self.decision.bounds_error(horizon_ms_max)
 
     @property

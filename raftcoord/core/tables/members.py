@@ -173,7 +173,7 @@ def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
     return Members(1, max(member.id for member in members) + 1, tuple(sorted(members)))
 
 
-def follows(old: Members, new: Members) -> bool:
+def is_valid_successor(old: Members, new: Members) -> bool:
     """Return whether ``new`` is one valid step after ``old``."""
     before, after = ({member.id: member for member in each.members} for each in (old, new))
     fresh = [number for number in after if number not in before]
@@ -193,7 +193,7 @@ def follows(old: Members, new: Members) -> bool:
     )
 
 
-def described(members: Members) -> str:
+def format_members(members: Members) -> str:
     """Format the members for display, such as "n1, n2, n3, n4 (learner)"."""
     rows = sorted((member.name, "" if member.voter else " (learner)") for member in members.members)
     return ", ".join(name + note for name, note in rows)

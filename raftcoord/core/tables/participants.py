@@ -16,7 +16,7 @@ from raftcoord.core.tables.table import (
     Table,
     Tables,
     keyed_records,
-    out_of_bounds,
+    out_of_bounds_message,
 )
 from raftcoord.types import is_identity
 
@@ -48,7 +48,7 @@ class Bind(NamedTuple):
     at_ms: int
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if 0 <= self.at_ms <= limits.TIME_MS_MAX else out_of_bounds(self)
+        return "" if 0 <= self.at_ms <= limits.TIME_MS_MAX else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:

@@ -73,7 +73,7 @@ class CommandKind(NamedTuple):
     since: int = 0
 
 
-def out_of_bounds(command: Command) -> str:
+def out_of_bounds_message(command: Command) -> str:
     """Return the message of ``bounds_error`` for a field that is too long, too large or negative."""
     return f"a {type(command).__name__} with a field beyond its bound"
 

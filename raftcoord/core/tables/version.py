@@ -40,7 +40,7 @@ OLDEST: Final = 3
 NEWEST: Final = 6
 """The highest version that this release can write. No ``since`` may be above it."""
 
-DIGESTS: Final = 4
+DIGESTS_VERSION: Final = 4
 """From this version on, decisions and submits may have a digest. Before, it is omitted."""
 
 CAUSES: Final = 6

@@ -20,7 +20,7 @@ from raftcoord.databases.database import (
 )
 from raftcoord.databases.mariadb.checks import MariaDbChecks
 from raftcoord.databases.mariadb.dialect import TRANSIENT_ERRORS, MariaDb, MySql
-from raftcoord.databases.mariadb.server import BINARY_LOG, MariaDbRecipe, MySqlRecipe, find, find_mysql
+from raftcoord.databases.mariadb.server import BINLOG_SETTINGS, MariaDbRecipe, MySqlRecipe, find, find_mysql
 from raftcoord.databases.urls import ConnectParams, ServerUrlFormat
 
 _PORT: Final = 3306
@@ -200,9 +200,9 @@ DATABASE: Final = Database(
         "mariadb.connectionpool": "enlist a connection from get_connection()",
     },
     django="mysql",
-    server=ServerKind(find, MariaDbRecipe, BINARY_LOG),
+    server=ServerKind(find, MariaDbRecipe, BINLOG_SETTINGS),
 )
 
 MYSQL: Final = replace(
-    DATABASE, name="mysql", title="MySQL", dialect=MySql(), server=ServerKind(find_mysql, MySqlRecipe, BINARY_LOG)
+    DATABASE, name="mysql", title="MySQL", dialect=MySql(), server=ServerKind(find_mysql, MySqlRecipe, BINLOG_SETTINGS)
 )

@@ -9,7 +9,7 @@ from typing import Final
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
 from raftcoord.databases.mariadb.dialect import MISSING_TABLE_CODES, NO_MARKER_TABLE_MESSAGE
-from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement
+from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
 
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
@@ -48,7 +48,7 @@ class MariaDbChecks(Checks):
         result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
         settings = {str(name).lower(): str(value) for name, value in result.rows}
         version = settings.get("version", "")
-        found = list(_by_version(version, _is_on(settings, "log_bin")))
+        found = list(_check_version(version, _is_on(settings, "log_bin")))
         if _is_on(settings, "wsrep_on"):
             what = "the server is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
             found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
@@ -101,7 +101,7 @@ class MariaDbChecks(Checks):
             found.append(ConnectionLimit(_to_str(server), name, of_user, len(same), unknown or len(ours & same), fix))
         return found
 
-    def others(self) -> SqlProgram[list[str]]:
+    def list_foreign_transactions(self) -> SqlProgram[list[str]]:
         result = yield Statement("XA RECOVER", reads=True, outside=True)
         return [_to_str(row[3]) for row in result.rows if gids.parse_xa(*row[:4]) is None]
 
@@ -118,7 +118,7 @@ def _check_marker_table() -> SqlProgram[list[Finding]]:
         what = (
             NO_MARKER_TABLE_MESSAGE if error.code in MISSING_TABLE_CODES else f"raftcoord_marks cannot be read: {error}"
         )
-        fix = INIT if error.code in MISSING_TABLE_CODES else (yield from _build_grant())
+        fix = INIT_COMMAND if error.code in MISSING_TABLE_CODES else (yield from _build_grant())
         return [Finding(what, fix, True)]
     found = []
     for sql in _MARKER_WRITE_STATEMENTS:
@@ -240,7 +240,7 @@ def _is_on(settings: dict[str, str], name: str) -> bool:
     return settings.get(name, "OFF").upper() not in ("OFF", "0", "")
 
 
-def _by_version(version: str, binlog: bool) -> Iterator[Finding]:
+def _check_version(version: str, binlog: bool) -> Iterator[Finding]:
     """Yield the known problems of a server version. ``binlog`` is whether the binary log is enabled.
 
     MariaDB

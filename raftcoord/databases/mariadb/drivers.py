@@ -100,14 +100,14 @@ class _MariaDbBase(BaseSession):
 
         XA START suspends autocommit only for the current server session.
         """
-        if (mode := getattr(self.lasting, self._mode_attribute, False)) is not False:
+        if (mode := getattr(self.physical_connection, self._mode_attribute, False)) is not False:
             self._suspended = mode, self._session_id()
-            setattr(self.lasting, self._mode_attribute, False)
+            setattr(self.physical_connection, self._mode_attribute, False)
 
     def _resume_autocommit(self, *, is_closing: bool = False) -> None:
         if self._suspended is not None:
             (mode, session_id), self._suspended = self._suspended, None
-            setattr(self.lasting, self._mode_attribute, mode)
+            setattr(self.physical_connection, self._mode_attribute, mode)
             if not is_closing and session_id != self._session_id():
                 raise ConnectionLost("the connection was reopened inside the block")
 
@@ -359,7 +359,7 @@ class ConnectorSession(_MariaDbSyncSession):
         super().__init__(connection, branch)
 
     @property
-    def lasting(self) -> Any:
+    def physical_connection(self) -> Any:
         return self._inner
 
     @classmethod
@@ -391,7 +391,7 @@ class ConnectorSession(_MariaDbSyncSession):
     def _session_id(self) -> object:
         return self._inner.connection_id
 
-    def taken_back(self) -> None:
+    def on_application_done(self) -> None:
         """Schedule a check for an unread response, which a signal can leave behind in the pure Python driver."""
         self._may_have_unread_response = not hasattr(self._inner, "_cmysql")
 
@@ -405,7 +405,7 @@ class ConnectorSession(_MariaDbSyncSession):
             self._may_have_unread_response = False
         return super().execute(statement)
 
-    def check_held(self) -> None:
+    def check_not_released(self) -> None:
         if getattr(self.connection, "_cnx", self._inner) is None:
             raise BranchEnded("its connection was returned to the pool inside the block; return it after the block")
 
@@ -519,7 +519,7 @@ class AsyncmySession(_AsyncSession):
     _is_released = False
     _is_exclusive = False
 
-    def taken_back(self) -> None:
+    def on_application_done(self) -> None:
         self._is_released, self._is_exclusive = True, False
 
     async def check_exclusive_use(self) -> None:

@@ -18,7 +18,7 @@ from raftcoord.databases.database import ServerNotInstalled
 INSTALL_HINT: Final = "apt-get install mariadb-server-core mariadb-client-core, which starts no service"
 
 
-BINARY_LOG: Final = {"log-bin": "binlog", "sync-binlog": "1", "binlog-format": "ROW", "server-id": "1"}
+BINLOG_SETTINGS: Final = {"log-bin": "binlog", "sync-binlog": "1", "binlog-format": "ROW", "server-id": "1"}
 """Settings that enable the binary log, which changes how the server recovers from a crash."""
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
 from raftcoord.databases.postgresql.dialect import MARKER_LOOKUP, MAX_PREPARED_ADVICE
-from raftcoord.databases.programs import INIT, Finding, SqlError, SqlProgram, Statement, text_of
+from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, text_of
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
@@ -16,7 +16,7 @@ _USE_PRIMARY_ADVICE: Final = (
 PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
 """A server with this finding still supports reads and one-phase commits."""
 _MAJOR_MIN: Final = 12
-_BUGS: Final = (
+_KNOWN_BUGS: Final = (
     ("the server may fail to start after a crash during a checkpoint", {12: 16, 13: 12, 14: 9, 15: 4}),
     (
         "a standby may lose changes that a prepared transaction made after a savepoint",
@@ -92,7 +92,7 @@ class PostgreSqlChecks(Checks):
         if marks:
             found += yield from _check_privileges(user)
         else:
-            found.append(Finding("there is no table raftcoord.marks", INIT, True))
+            found.append(Finding("there is no table raftcoord.marks", INIT_COMMAND, True))
         if not fsync:
             what = "fsync is off: a power failure loses prepared and committed transactions"
             found.append(Finding(what, "ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()", False))
@@ -137,7 +137,7 @@ class PostgreSqlChecks(Checks):
             if allowed >= 0
         ]
 
-    def others(self) -> SqlProgram[list[str]]:
+    def list_foreign_transactions(self) -> SqlProgram[list[str]]:
         result = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)
         return [str(text) for (text,) in result.rows if gids.parse(text) is None]
 
@@ -149,7 +149,7 @@ class PostgreSqlChecks(Checks):
         )
         return str(result.rows[0][0])
 
-    def preparers(self) -> SqlProgram[dict[str, str]]:
+    def branch_owners(self) -> SqlProgram[dict[str, str]]:
         result = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
         return {str(gid): str(owner) for gid, owner in result.rows}
 
@@ -159,7 +159,7 @@ def _check_privileges(user: str) -> SqlProgram[list[Finding]]:
     try:
         result = yield Statement(_PRIVILEGES_QUERY, reads=True, outside=True)
     except SqlError as error:
-        return [Finding(f"the privileges on raftcoord.marks cannot be read: {error}", INIT, False)]
+        return [Finding(f"the privileges on raftcoord.marks cannot be read: {error}", INIT_COMMAND, False)]
     usage, *held = result.rows[0]
     names = ("SELECT", "INSERT", "DELETE")
     missing = [name for name, has in zip(names, held, strict=True) if not has]
@@ -177,7 +177,7 @@ def _check_privileges(user: str) -> SqlProgram[list[Finding]]:
 def _check_version(number: int) -> Iterator[Finding]:
     """Yield the known problems of the version whose server_version_num is ``number``."""
     major, minor = divmod(number, 10_000)
-    bugs = {what: fixed[major] for what, fixed in _BUGS if minor < fixed.get(major, 0)}
+    bugs = {what: fixed[major] for what, fixed in _KNOWN_BUGS if minor < fixed.get(major, 0)}
     if major < _MAJOR_MIN:
         what = f"server {major}.{minor} is older than the versions that raftcoord supports"
         yield Finding(what, f"use PostgreSQL {_MAJOR_MIN} or later", True)

@@ -149,7 +149,7 @@ class _PostgreSqlBase(BaseSession):
     def is_autocommit(self) -> bool:
         return bool(self.connection.autocommit)
 
-    def check_held(self) -> None:
+    def check_not_released(self) -> None:
         """Raise BranchEnded if the application closed the connection, since psycopg's ``with connection:`` commits
         first.
         """
@@ -633,7 +633,7 @@ class AsyncpgSession(AsyncDriverSession):
         self._inner = connection._con if type(connection).__name__ == _POOL_PROXY_CLASS else connection
 
     @property
-    def lasting(self) -> Any:
+    def physical_connection(self) -> Any:
         return self._inner
 
     def is_closed(self) -> bool:

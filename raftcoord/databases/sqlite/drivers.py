@@ -142,7 +142,7 @@ class SqliteSession(DriverSession):
         self.connection.isolation_level = None
         self._recorder = self.given = Recorder(self.connection)
 
-    def check_work(self) -> None:
+    def check_changes_recorded(self) -> None:
         assert self._recorder is not None
         self._recorder.end()
         if self.connection.in_transaction:  # otherwise the branch has ended, and prepare reports that

@@ -200,7 +200,7 @@ class SqliteChecks(Checks):
             return [Finding(what, fix or "use a file", True)]
         version = str((yield Statement(self.version, reads=True)).rows[0][0])
         mode = str((yield Statement("PRAGMA main.journal_mode", reads=True)).rows[0][0])
-        if mode.lower() == "wal" and may_lose_a_commit(version):
+        if mode.lower() == "wal" and has_wal_reset_bug(version):
             what = (
                 f"SQLite {version} can lose a commit in WAL mode when two connections write and checkpoint at the same "
                 "moment (rare; sqlite.org calls it the WAL-reset bug)"
@@ -209,7 +209,7 @@ class SqliteChecks(Checks):
         return []
 
 
-def may_lose_a_commit(version: str) -> bool:
+def has_wal_reset_bug(version: str) -> bool:
     """Return whether this release has the WAL-reset bug (sqlite.org/wal.html)."""
     number = tuple(int(part) for part in version.split("."))
     return number < _WAL_RESET_FIXED.get(number[:2], (3, 51, 3))

@@ -50,7 +50,7 @@ class AiosqliteSession(AsyncDriverSession):
     def hang_up(self) -> None:
         """Do nothing, because there is no socket to shut down."""
 
-    def check_work(self) -> None:
+    def check_changes_recorded(self) -> None:
         """Defer the check until the next statement, because it must run in the connection's thread."""
         self._must_check_work = True
 
@@ -61,7 +61,7 @@ class AiosqliteSession(AsyncDriverSession):
 
         def check_and_run() -> _T:
             if must_check:
-                self._inner.check_work()
+                self._inner.check_changes_recorded()
             return work()
 
         result: _T = await self.connection._execute(check_and_run)

@@ -123,8 +123,8 @@ class _PooledSessionBase(DriverSession):
                 "use an engine without isolation_level='AUTOCOMMIT' or autocommit in connect_args",
             )
 
-    def check_work(self) -> None:
-        self._inner.check_work()
+    def check_changes_recorded(self) -> None:
+        self._inner.check_changes_recorded()
 
     def close(self) -> None:
         """Invalidate the connection, so that SQLAlchemy closes it and stops using it."""
@@ -196,8 +196,8 @@ class _PooledAsyncSession(_PooledSessionBase):
         if not self.database.joins:  # otherwise SQLAlchemy begins the transaction
             await_only(self._inner.enter())
 
-    def taken_back(self) -> None:
-        self._inner.taken_back()
+    def on_application_done(self) -> None:
+        self._inner.on_application_done()
 
     def run(self, steps: SqlProgram[_T]) -> _T:
         """Check for concurrent use first, because protocols bypass SQLAlchemy's own one-task-at-a-time guard."""

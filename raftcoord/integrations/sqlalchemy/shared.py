@@ -14,7 +14,7 @@ from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
 
-from raftcoord._frameworks.common import run_in_blocks
+from raftcoord._frameworks.common import run_with_retries
 from raftcoord._frameworks.exchange import warn_once
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.joined.hooks import Hook
@@ -156,7 +156,7 @@ class SharedSession:
                 yield last
 
         try:
-            return run_in_blocks(request, attempt, work, attempts, DBAPIError)
+            return run_with_retries(request, attempt, work, attempts, DBAPIError)
         finally:
             self._is_committed = last is not None and last._coordinator.has_committed
             if last is not None and self._is_committed:

@@ -49,8 +49,15 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import OnAnswer, get_allowed_branch
 from raftcoord.node.handlers import RequestHandlers
 from raftcoord.node.http import dashboard
-from raftcoord.node.http.as_json import build_openapi, get_timeout_s, of_answer, parse_query, read_object, request_of
-from raftcoord.node.http.cluster import QUESTIONS, ClusterHandlers
+from raftcoord.node.http.as_json import (
+    build_openapi,
+    build_request,
+    get_timeout_s,
+    parse_query,
+    read_object,
+    response_to_json,
+)
+from raftcoord.node.http.cluster import CLUSTER_OPERATIONS, ClusterHandlers
 from raftcoord.node.http.guard import check_host, check_site, get_principal, read_body, reauthenticate
 from raftcoord.node.http.metrics import CONTENT_TYPE, Metrics
 from raftcoord.node.http.stream import EVENT_STREAM_TYPE, OutcomeStream, parse_event_id
@@ -166,7 +173,7 @@ def create_app(
             Route("/v1/{name}", http.serve_operation, methods=_METHODS),
         ],
         middleware=[Middleware(NoStoreByDefault)],
-        exception_handlers=ERRORS,
+        exception_handlers=EXCEPTION_HANDLERS,
     )
 
 
@@ -199,7 +206,7 @@ class _HttpHandlers:
         self._served = {each.operation.name: each for each in handlers.methods(Role.OPERATOR).values()}
         self._operations = {
             **{name: each.operation for name, each in self._served.items()},
-            **{each.name: each for each in QUESTIONS},
+            **{each.name: each for each in CLUSTER_OPERATIONS},
         }
         self._description = json.dumps(build_openapi(self._operations.values()))
 
@@ -256,7 +263,7 @@ class _HttpHandlers:
 
     async def _run_operation(self, request: Request) -> Response:
         """Handle an operation until it is done or the client disconnects."""
-        operation, arguments = await arguments_in(request, self._operations)
+        operation, arguments = await parse_operation(request, self._operations)
         self._check_permission(request, operation)
         if operation is operations.WATCH and EVENT_STREAM_TYPE in request.headers.get("accept", ""):
             return await _await_unless_disconnected(request, self._stream(request, arguments))
@@ -264,7 +271,7 @@ class _HttpHandlers:
             return await _await_unless_disconnected(request, self._answer(operation, arguments, get_principal(request)))
         except asyncio.CancelledError:
             if operation.settles:
-                raise InDoubt(request_of(operation, arguments).txid, "its node is stopping") from None
+                raise InDoubt(build_request(operation, arguments).txid, "its node is stopping") from None
             if not operation.repeatable:
                 raise NotKnown from None
             raise
@@ -273,16 +280,16 @@ class _HttpHandlers:
         self, operation: Operation[Any, Any], arguments: dict[str, Any], principal: Principal | None
     ) -> Response:
         """Call the handler, and return its response as JSON."""
-        asked = operations.digested(request_of(operation, arguments))
-        if operation in QUESTIONS:
-            return JSONResponse(of_answer(operation, asked, await self._cluster().served[operation](asked)))
+        asked = operations.add_digest(build_request(operation, arguments))
+        if operation in CLUSTER_OPERATIONS:
+            return JSONResponse(response_to_json(operation, asked, await self._cluster().served[operation](asked)))
         try:
             answer = await self._call_node(
                 operation, asked, get_timeout_s(operation, asked, _DEFAULT_TIMEOUT_S), principal
             )
         except LocalProtocolError as error:  # the request itself is valid
             return _error_response(error, 409)
-        return JSONResponse(of_answer(operation, asked, answer))
+        return JSONResponse(response_to_json(operation, asked, answer))
 
     async def _stream(self, request: Request, arguments: dict[str, Any]) -> Response:
         """Stream outcomes from now on, or after the last event id that the client received.
@@ -295,7 +302,7 @@ class _HttpHandlers:
             raise Unavailable("the cluster is not founded yet: a majority of the nodes must be up")
         if last_id:
             arguments = {**arguments, "after": parse_event_id(last_id, cluster)}
-        asked = request_of(operations.WATCH, arguments)
+        asked = build_request(operations.WATCH, arguments)
 
         async def ask(after: int, timeout_ms: int = _STREAM_KEEPALIVE_MS) -> Any:
             wanted = asked._replace(after=after, timeout_ms=timeout_ms)
@@ -355,7 +362,7 @@ async def _await_unless_disconnected(request: Request, answering: Coroutine[Any,
         leaving.cancel()
 
 
-async def arguments_in(
+async def parse_operation(
     request: Request, served: Mapping[str, Operation[Any, Any]]
 ) -> tuple[Operation[Any, Any], dict[str, Any]]:
     """Return the operation that was requested, out of ``served``, and its parameters."""
@@ -401,7 +408,7 @@ async def _handle_disconnect(request: Request, error: Any) -> Response:
     return Response(status_code=499)
 
 
-ERRORS: Final[Mapping[Any, Any]] = {
+EXCEPTION_HANDLERS: Final[Mapping[Any, Any]] = {
     HTTPException: _handle_http_error,
     RaftcoordError: _handle_raftcoord_error,
     ClientDisconnect: _handle_disconnect,

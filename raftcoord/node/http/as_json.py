@@ -116,7 +116,7 @@ def _parse_int(name: str, text: str) -> int:
         raise LocalProtocolError(f"{name} {text[:60]!r}: give a whole number") from None
 
 
-def request_of(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> Any:
+def build_request(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> Any:
     """Create the request from its parameters. Raises LocalProtocolError if they are not valid."""
     names = operation.names
     for name in arguments:
@@ -166,7 +166,7 @@ def get_timeout_s(operation: Operation[Any, Any], request: Any, otherwise: float
     return otherwise if operation.timeout_at < 0 else request[operation.timeout_at] / 1000 + 1
 
 
-def of_answer(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
+def response_to_json(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
     """Return the response of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
     if isinstance(answer, TxnStatus):
         outcome = {"txid": str(request.txid), **_to_json(answer)}

@@ -15,11 +15,11 @@ from raftcoord import limits
 from raftcoord.api import answers, fields, lookups, operations
 from raftcoord.api.answers import Row
 from raftcoord.api.fields import WireField
-from raftcoord.api.leader import leader_among, not_voting, voters
+from raftcoord.api.leader import find_leader, not_voting, voters
 from raftcoord.api.operations import Operation
-from raftcoord.api.problems import problems_of
+from raftcoord.api.problems import find_problems
 from raftcoord.client.asynchronous import AsyncClient
-from raftcoord.client.overdue import ROWS, waiting
+from raftcoord.client.overdue import PAGE_SIZE, find_late_decisions
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.config import Config
 from raftcoord.errors import LocalProtocolError
@@ -49,7 +49,7 @@ class Search(NamedTuple):
     """Search the newest few thousand transactions for ``text`` in the txid, a branch name or the reason."""
 
     text: Annotated[str, _TEXT] = ""
-    state: Annotated[str | None, fields.KIND] = None
+    state: Annotated[str | None, fields.STATE_FILTER] = None
 
 
 def _make_operation(name: str, request: type[Any]) -> Operation[Any, Any]:
@@ -61,7 +61,7 @@ WHY: Final = _make_operation("why", operations.TxidRequest)
 WAITING: Final = _make_operation("waiting", operations.EmptyRequest)
 SEARCH: Final = _make_operation("search", Search)
 ATTEMPTS: Final = _make_operation("attempts", lookups.LookUpRequest)
-QUESTIONS: Final = (CLUSTER, WHY, WAITING, SEARCH, ATTEMPTS)
+CLUSTER_OPERATIONS: Final = (CLUSTER, WHY, WAITING, SEARCH, ATTEMPTS)
 
 
 class ClusterNodes(NamedTuple):
@@ -78,7 +78,7 @@ class ClusterNodes(NamedTuple):
     config: Config | None = None
 
 
-def nodes_of(config: Config, keyring: Keyring | None = None) -> ClusterNodes:
+def load_cluster_nodes(config: Config, keyring: Keyring | None = None) -> ClusterNodes:
     """Return the nodes in cluster.yaml."""
     endpoints = [NodeAddress(node.client.host, node.client.port, node.name) for node in config.nodes]
     pages = {str(node.name): str(node.http) for node in config.nodes if node.http}
@@ -86,7 +86,7 @@ def nodes_of(config: Config, keyring: Keyring | None = None) -> ClusterNodes:
 
 
 class ClusterHandlers:
-    """Serves the operations in ``QUESTIONS``. Must be created and used in the HTTP server's event loop."""
+    """Serves the operations in ``CLUSTER_OPERATIONS``. Must be created and used in the HTTP server's event loop."""
 
     def __init__(self, nodes: ClusterNodes) -> None:
         self._nodes = nodes
@@ -109,7 +109,7 @@ class ClusterHandlers:
 
     async def _get_status(self, request: operations.EmptyRequest) -> dict[str, Any]:
         statuses = await self.client.nodes(timeout=_STATUS_TIMEOUT_S)
-        leader = leader_among(statuses)
+        leader = find_leader(statuses)
         return {
             "cluster": self._nodes.name,
             "leader": leader.name if leader else None,
@@ -121,7 +121,7 @@ class ClusterHandlers:
             "resources": list(self._nodes.resources),
             "voters": voters(statuses),
             "not_voting": not_voting(statuses),
-            "problems": [problem.to_json() for problem in problems_of(statuses)],
+            "problems": [problem.to_json() for problem in find_problems(statuses)],
         }
 
     async def _explain_transaction(self, request: operations.TxidRequest) -> dict[str, Any]:
@@ -143,7 +143,7 @@ class ClusterHandlers:
         found: list[Row] = []
         looked, before, is_all = 0, None, False
         while len(found) < _RESULTS_MAX and looked < _SEARCHED_MAX and not is_all:
-            wanted = ROWS if request.text else _RESULTS_MAX
+            wanted = PAGE_SIZE if request.text else _RESULTS_MAX
             rows = await self.client.transactions(request.state, limit=wanted, before=before)
             for row in rows:
                 looked += 1
@@ -161,7 +161,7 @@ class ClusterHandlers:
 
         ``all`` indicates whether the list is complete, so that the counts are exact.
         """
-        rows, is_all = await waiting(self.client)
+        rows, is_all = await find_late_decisions(self.client)
         waits: dict[str, list[Row]] = {}
         for row in rows:
             for name in row["outstanding"]:
@@ -172,7 +172,7 @@ class ClusterHandlers:
 
     async def _explain_branch(self, name: str, group: list[Row]) -> dict[str, Any]:
         oldest = group[0]
-        why = await self.client._why_of_nodes(oldest["txid"], _WHY_TIMEOUT_S)
+        why = await self.client._explain_from_traces(oldest["txid"], _WHY_TIMEOUT_S)
         shown = {"branch": name, "count": len(group), "txid": oldest["txid"], "at_ms": oldest["at_ms"]}
         return {**shown, "why": why.about(name)}
 

@@ -31,7 +31,7 @@ from raftcoord import limits
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.overdue import OverdueWork, WorkKind
-from raftcoord.api.problems import ProblemKind, problems_of
+from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.errors import AbortCause, InDoubt
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.telemetry import events
@@ -344,7 +344,7 @@ class Metrics(Collector):
         Each series exists from the start, so that alerts see it change.
         """
         status = self._facts.status
-        current = problems_of({status["node"]: status})
+        current = find_problems({status["node"]: status})
         found = {(name, each.kind) for each in current for name in each.branches}
         participants = sorted({*status["participants"], *status["absent"]})[: limits.METRICS_PARTICIPANTS_MAX]
         possible_problems = [

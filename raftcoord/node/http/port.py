@@ -25,7 +25,7 @@ from raftcoord.node.http.guard import AuthenticatedApp
 from raftcoord.node.http.metrics import Metrics
 from raftcoord.node.node import Node
 from raftcoord.node.trust import Trust
-from raftcoord.rpc.sockets import to_bind
+from raftcoord.rpc.sockets import resolve_bind_address
 from raftcoord.rpc.tls_transport import SecuredProtocol, TlsTransport
 
 log: Final = logging.getLogger("raftcoord.http")
@@ -115,7 +115,7 @@ class HttpPort:
 def _open_listener(address: Address) -> socket.socket:
     listener = None
     try:
-        family, place = to_bind(address.host, address.port)
+        family, place = resolve_bind_address(address.host, address.port)
         listener = socket.socket(family, socket.SOCK_STREAM)
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         listener.bind(place)

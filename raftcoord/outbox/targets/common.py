@@ -32,7 +32,7 @@ Results = dict[int, NotDelivered | None]
 """The results received so far, keyed by the message's position in its batch."""
 
 
-def text_of_error(error: BaseException) -> str:
+def format_error(error: BaseException) -> str:
     return str(error) or type(error).__name__
 
 
@@ -86,7 +86,7 @@ class AsyncAdapter(BatchAdapter):
     def _to_delivery_error(self, error: BaseException) -> NotDelivered:
         if isinstance(error, NotDelivered):
             return error
-        return NotDelivered(f"{self._broker} did not accept the message: {text_of_error(error)}")
+        return NotDelivered(f"{self._broker} did not accept the message: {format_error(error)}")
 
     async def _send(self, messages: Sequence[OutboxMessage]) -> list[NotDelivered | None]:
         results: Results = {}

@@ -84,7 +84,7 @@ class NatsSubject(common.AsyncAdapter):
 
         async def on_error(error: Exception) -> None:
             if client is self._client:
-                self._last_error = common.text_of_error(error)
+                self._last_error = common.format_error(error)
                 if not self._inbox:
                     connect_errors.append(error)
                     self._last_error = _format_connect_errors(connect_errors)
@@ -166,7 +166,7 @@ class NatsSubject(common.AsyncAdapter):
 
 def _format_connect_errors(connect_errors: Sequence[Exception]) -> str:
     """Format all distinct errors, because one server may refuse the login while the next is down."""
-    causes = "; ".join(dict.fromkeys(map(common.text_of_error, connect_errors)))
+    causes = "; ".join(dict.fromkeys(map(common.format_error, connect_errors)))
     # The client writes PING before it reads the response to its login, so a reset can replace the refusal.
     if any(isinstance(error, ConnectionResetError | BrokenPipeError) for error in connect_errors):
         return f"{causes}. NATS can reset the connection when authorization fails, so check the login"

@@ -95,7 +95,7 @@ class RabbitMqExchange(common.AsyncAdapter):
             try:
                 return await self._pika.connect(self._url.for_host(host), timeout=timeout_s)
             except Exception as error:  # the client's exceptions have no common base class
-                errors.append(f"{host}: {common.text_of_error(error)}")
+                errors.append(f"{host}: {common.format_error(error)}")
         raise NotDelivered(f"there is no connection to RabbitMQ: {'; '.join(sorted(errors))}")
 
     async def _publish(self, messages: Sequence[OutboxMessage], results: common.Results) -> None:

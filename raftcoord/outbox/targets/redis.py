@@ -134,7 +134,7 @@ class RedisStream(BatchAdapter):
     def _describe_error(self, error: Exception) -> str:
         if isinstance(error, self._redis.sentinel.MasterNotFoundError):  # its text can reveal connection options
             return f"no sentinel has a primary for {self._service!r}: check the name, the hosts and sentinel_password"
-        return common.text_of_error(error)
+        return common.format_error(error)
 
     def _fail_over(self, client: Any, error: Exception) -> bool:
         """Prepare another connection after ``error``. Returns whether to try it at once."""

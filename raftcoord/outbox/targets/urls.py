@@ -10,7 +10,7 @@ from urllib.parse import quote, unquote, unquote_plus
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.strict_yaml import expand
-from raftcoord._internal.urls import Url, expanded_url, parse_host
+from raftcoord._internal.urls import Url, expand_url, parse_host
 from raftcoord.errors import ConfigError
 
 log: Final = logging.getLogger("raftcoord.outbox")
@@ -23,13 +23,13 @@ _HOST_LIST_ADVICE: Final = (
 _ENCODING_ADVICE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' as %23, or pass it as ${VARIABLE}"
 
 
-def with_variables(written: str, environ: Mapping[str, str]) -> str:
+def expand_target_url(written: str, environ: Mapping[str, str]) -> str:
     """Expand the variables in a URL, percent-encoding their values in the login and in option values."""
     base, mark, query = written.partition("?")
     encoded = {name: _SPECIAL_IN_QUERY.sub(lambda found: quote(found[0]), value) for name, value in environ.items()}
     pairs = (each.partition("=") for each in query.split("&"))
     options = (expand(name, environ) + equals + expand(value, encoded) for name, equals, value in pairs)
-    return expanded_url(base, environ) + mark + "&".join(options)
+    return expand_url(base, environ) + mark + "&".join(options)
 
 
 class BrokerUrl:

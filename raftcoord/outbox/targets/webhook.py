@@ -14,7 +14,7 @@ from raftcoord._internal.urls import Url
 from raftcoord.errors import ConfigError
 from raftcoord.outbox.interface import NotDelivered, TargetBusy
 from raftcoord.outbox.messages import OutboxMessage
-from raftcoord.rpc.http_service import ServiceFailed, ServiceLate, trusted
+from raftcoord.rpc.http_service import ServiceFailed, ServiceLate, make_trusted_service
 
 TIMEOUT_S: Final = 60.0
 """Default timeout for delivering one message, in seconds."""
@@ -51,7 +51,7 @@ class Webhook:
         timeout: float = TIMEOUT_S,
         headers: Mapping[str, str] | None = None,
     ) -> None:
-        self._service = trusted(url, secret, allow_remote=allow_remote, has_query=True)
+        self._service = make_trusted_service(url, secret, allow_remote=allow_remote, has_query=True)
         self._timeout_s = timeout
         self._keys = _signing_keys(secret)
         given = dict(_validate_header(*each) for each in (headers or {}).items())

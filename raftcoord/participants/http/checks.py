@@ -53,7 +53,7 @@ class Obligation(NamedTuple):
     check: Callable[[ServiceUnderTest], None]
 
 
-class CheckedObligation(NamedTuple):
+class ObligationResult(NamedTuple):
     """The result of a check. ``held`` is None if it was skipped, and ``what`` explains a skip or failure."""
 
     claim: str
@@ -62,7 +62,7 @@ class CheckedObligation(NamedTuple):
     fix: str
 
 
-def check_all(service: ServiceUnderTest) -> Iterator[CheckedObligation]:
+def check_all(service: ServiceUnderTest) -> Iterator[ObligationResult]:
     """Check the obligations one at a time.
 
     Raises ConfigError if the service votes no to the payload, or does not start again.
@@ -73,11 +73,11 @@ def check_all(service: ServiceUnderTest) -> Iterator[CheckedObligation]:
         try:
             check(service)
         except NotChecked as why:
-            yield CheckedObligation(claim, None, str(why), "")
+            yield ObligationResult(claim, None, str(why), "")
         except (ObligationBroken, ServiceFailed) as error:
-            yield CheckedObligation(claim, False, str(error), fix)
+            yield ObligationResult(claim, False, str(error), fix)
         else:
-            yield CheckedObligation(claim, True, "", "")
+            yield ObligationResult(claim, True, "", "")
 
 
 # -- each obligation ----------------------------------------------------------------------------------------------

@@ -117,7 +117,7 @@ class HttpParticipant(Participant):
                     "responds"
                 )
             case ServiceState.ABORTED | ServiceState.UNKNOWN:
-                raise NotPrepared(table.not_prepared(BranchState(state.value), txid))
+                raise NotPrepared(table.not_prepared_message(BranchState(state.value), txid))
         self._known.discard(txid)
 
     def abort(self, txid: TxId) -> None:
@@ -125,7 +125,7 @@ class HttpParticipant(Participant):
         state = send_outcome(self._service, "abort", txid, CALL_S)
         match state:
             case ServiceState.COMMITTED:
-                raise AlreadyCommitted(table.already_committed(txid))
+                raise AlreadyCommitted(table.already_committed_message(txid))
             case ServiceState.PREPARED | ServiceState.UNKNOWN:
                 raise ServiceFailed(
                     f"transaction {txid} is {state} after POST abort; the service must store the txid as aborted "

@@ -16,7 +16,7 @@ import enum
 from typing import Any, Final, NamedTuple, NoReturn
 
 from raftcoord._internal.sanitize import sanitize
-from raftcoord.api.payloads import checked_result
+from raftcoord.api.payloads import validate_result
 from raftcoord.errors import AbortCause, LocalProtocolError
 from raftcoord.rpc.http_service import Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, is_identity
@@ -66,7 +66,7 @@ def read_vote(service: Service, response: dict[str, Any]) -> Vote:
     match response:
         case {"vote": "yes"}:
             try:
-                return Vote.yes(checked_result(response.get("result"), service.url))
+                return Vote.yes(validate_result(response.get("result"), service.url))
             except LocalProtocolError as error:
                 _reject_response(what, response, str(error))
         case {"vote": "read-only"}:

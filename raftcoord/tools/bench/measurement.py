@@ -15,7 +15,7 @@ from time import perf_counter
 from typing import Any, Final, TypeVar
 
 from raftcoord._internal.loops import wait_until
-from raftcoord.client.transport.leader import LEADER, is_following
+from raftcoord.client.transport.leader import LEADER, prefers_leader
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.tools.bench.usage import CpuMeter, cpu_time_between, per_operation_us
 from raftcoord.tools.drills.client_history import percentile
@@ -85,7 +85,7 @@ class BenchOptions:
             if not numbers or not all(1 <= number <= most for number in numbers):
                 given = ", ".join(map(str, numbers)) or "none"
                 raise ConfigError(f"{what} must be from 1 to {most}, got {given}")
-        is_following(self.prefer)
+        prefers_leader(self.prefer)
         if not self.pairs or not all(pair in PAIRS for pair in self.pairs):
             raise ConfigError(
                 f"the pairs must be chosen from {', '.join(PAIRS)}, got {', '.join(self.pairs) or 'none'}"

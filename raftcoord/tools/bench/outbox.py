@@ -24,9 +24,9 @@ from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import broker_for
-from raftcoord.outbox.messages import OutboxMessage, ensure_tables, table_in
+from raftcoord.outbox.messages import OutboxMessage, ensure_tables, find_outbox_table
 from raftcoord.outbox.relay import OutboxRelay
-from raftcoord.outbox.targets.common import text_of_error
+from raftcoord.outbox.targets.common import format_error
 from raftcoord.outbox.targets.urls import BrokerUrl
 from raftcoord.processes.local_process import wait
 from raftcoord.processes.ports import free_ports
@@ -127,7 +127,7 @@ def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: in
             raise
         except Exception as error:  # the client libraries share no base exception
             raise Unavailable(
-                f"the measurement failed: {text_of_error(error)}; check that {broker} is running"
+                f"the measurement failed: {format_error(error)}; check that {broker} is running"
             ) from error
     ratios = [ours / plain for ours, plain in zip(relay, batched, strict=True)]
     return RelayRate(broker, messages, keys, median(relay), median(batched), median(ratios), min(ratios), max(ratios))
@@ -138,7 +138,7 @@ class _Backlog:
 
     def __init__(self, url: str, session: DriverSession) -> None:
         ensure_tables(session)
-        self._url, self._session, self._table = url, session, table_in(session)
+        self._url, self._session, self._table = url, session, find_outbox_table(session)
 
     def fill(self, topic: str, messages: int, keys: int) -> None:
         execute(

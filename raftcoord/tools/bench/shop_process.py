@@ -44,7 +44,7 @@ class Shop(abc.ABC):
     """Measurement code shared by both variants. The payment provider only sleeps, and tasks do no work."""
 
     def __init__(self, url: str) -> None:
-        database = registry.of_url(url)
+        database = registry.database_for_url(url)
         assert database is not None
         self._url, self._database = url, database
         self._local = threading.local()

@@ -33,7 +33,7 @@ from raftcoord.tools.drills.faults.databases import (
     plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill, kill_leader
-from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.faults.record import FaultAction
 from raftcoord.tools.drills.orders import (
     HOME_BANK,
     ORDERS_MAX,
@@ -139,7 +139,7 @@ def load_orders(options: DemoOptions, count: int) -> tuple[Order, ...]:
     return tuple(islice(OrderGenerator(options.seed, banks=_BANKS).orders(), options.count or count))
 
 
-async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: Act, hold_s: float) -> list[Order]:
+async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: FaultAction, hold_s: float) -> list[Order]:
     """Pay ``orders`` while injecting one fault, and return the orders that remain unpaid."""
     load = trial.load
     strike_at = load.paid + FAULT_AT_FRACTION * len(orders)
@@ -230,7 +230,7 @@ def check_databases_installed() -> None:
         raise ConfigError(f"the database demo cannot run here: {lack}. {_FALLBACK_HINT}")
 
 
-def schedule_faults(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, Act, float], ...]:
+def schedule_faults(programs: Sequence[PayingProgram], seed: int) -> tuple[tuple[float, FaultAction, float], ...]:
     """Return the fault schedule as (fraction of orders paid, fault, duration in seconds) tuples.
 
     An odd ``seed`` kills MariaDB, an even one PostgreSQL.

@@ -17,7 +17,7 @@ from typing import Final, NamedTuple
 
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.node.http.cluster import ClusterNodes, nodes_of
+from raftcoord.node.http.cluster import ClusterNodes, load_cluster_nodes
 from raftcoord.tls.keyring import keyring_for
 from raftcoord.tools.demos.demo import DemoOptions, describe_audit, describe_faults
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
@@ -77,7 +77,7 @@ def run_interactive_demo(
 
     async def hold(trial: Trial) -> DrillReport:
         load, controls, config = trial.load, Controls(trial), trial.cluster.config
-        nodes = nodes_of(config, keyring_for(config.tls))
+        nodes = load_cluster_nodes(config, keyring_for(config.tls))
         serve: Callable[[ClusterNodes, Controls], AbstractAsyncContextManager[str]] = serve_dashboard
         with trial.interruptible():
             async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.report_progress():

@@ -20,9 +20,9 @@ from starlette.routing import Route
 from raftcoord.api import answers, fields, operations
 from raftcoord.api.operations import Operation
 from raftcoord.node.http import dashboard
-from raftcoord.node.http.app import ERRORS, arguments_in
-from raftcoord.node.http.as_json import of_answer, request_of
-from raftcoord.node.http.cluster import CLUSTER, QUESTIONS, ClusterHandlers, ClusterNodes
+from raftcoord.node.http.app import EXCEPTION_HANDLERS, parse_operation
+from raftcoord.node.http.as_json import build_request, response_to_json
+from raftcoord.node.http.cluster import CLUSTER, CLUSTER_OPERATIONS, ClusterHandlers, ClusterNodes
 from raftcoord.node.http.port import bounded_server
 from raftcoord.tls.principals import Role
 from raftcoord.tools.demos.interactive import Controls
@@ -31,14 +31,14 @@ from raftcoord.tools.demos.interactive import Controls
 class ActionRequest(NamedTuple):
     """An action on a node or a participant of the demo."""
 
-    what: Annotated[str, fields.WHAT]
+    what: Annotated[str, fields.DESCRIPTION]
     name: Annotated[str, fields.PARTICIPANT]
 
 
 ACT: Final = Operation("act", ActionRequest, answers.RECORD, {Role.OPERATOR: "act"}, repeatable=False)
 _FORWARDED_OPERATIONS: Final = (operations.DAMAGES, operations.ACKNOWLEDGE, operations.PARTICIPANTS)
 _OPERATIONS_BY_NAME: Final[Mapping[str, Operation[Any, Any]]] = {
-    each.name: each for each in (*QUESTIONS, *_FORWARDED_OPERATIONS, ACT)
+    each.name: each for each in (*CLUSTER_OPERATIONS, *_FORWARDED_OPERATIONS, ACT)
 }
 
 
@@ -60,20 +60,20 @@ class _DashboardHandler:
             await self._cluster.close()
 
     async def handle_request(self, request: Request) -> JSONResponse:
-        operation, given = await arguments_in(request, _OPERATIONS_BY_NAME)
-        asked = request_of(operation, given)
+        operation, given = await parse_operation(request, _OPERATIONS_BY_NAME)
+        asked = build_request(operation, given)
         if operation is ACT:
             acting = asyncio.run_coroutine_threadsafe(self._controls.act(*asked), self._loop)
             await asyncio.wrap_future(acting)
             answer: Any = {"done": True}
-        elif operation in QUESTIONS:
+        elif operation in CLUSTER_OPERATIONS:
             answer = await self._cluster.served[operation](asked)
         else:
             is_bare = asked == tuple(operation.request._field_defaults.values())
             answer = await self._cluster.client.ask(operation, *(() if is_bare else asked))
         if operation is CLUSTER:
             answer["acts"] = self._controls.available_actions()
-        return JSONResponse(of_answer(operation, asked, answer))
+        return JSONResponse(response_to_json(operation, asked, answer))
 
 
 @contextlib.asynccontextmanager
@@ -81,7 +81,7 @@ async def serve_dashboard(nodes: ClusterNodes, controls: Controls) -> AsyncItera
     """Serve the dashboard for the duration of the block, and yield its URL."""
     handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
     routes = [*dashboard.routes(), Route("/v1/{name}", handler.handle_request, methods=["GET", "POST"])]
-    app = Starlette(routes=routes, exception_handlers=ERRORS, lifespan=handler.open)
+    app = Starlette(routes=routes, exception_handlers=EXCEPTION_HANDLERS, lifespan=handler.open)
     server = bounded_server(app, lifespan="auto")
     with socket.create_server(("127.0.0.1", 0)) as listening:
         serving = asyncio.create_task(asyncio.to_thread(server.run, [listening]))  # a thread gets no signals

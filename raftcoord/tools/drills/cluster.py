@@ -27,7 +27,7 @@ from raftcoord.config import Config
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
-from raftcoord.processes.certificates import prepare, with_tls
+from raftcoord.processes.certificates import enable_tls, prepare
 from raftcoord.processes.commands import NODE, python
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
@@ -138,7 +138,7 @@ class DrillCluster:
         else:
             config = write_local_config(directory, plan.nodes)
             if plan.tls:
-                config = with_tls(config)
+                config = enable_tls(config)
                 prepare(config, plan.opening)
             if plan.breakable_links or plan.delay_s:
                 self._network = BreakableNetwork(config, random.Random(plan.seed))
@@ -239,7 +239,7 @@ class DrillCluster:
         banks = set(self.plan.opening)
 
         async def is_connected() -> bool:
-            statuses = await self.shown()
+            statuses = await self.node_statuses()
             return len(statuses) == len(self.nodes) and all(
                 node["leader"] is not None and banks <= set(node["participants"]) for node in statuses.values()
             )
@@ -386,7 +386,7 @@ class DrillCluster:
         self._running.add(name)
         return False
 
-    async def shown(self) -> dict[str, dict[str, Any]]:
+    async def node_statuses(self) -> dict[str, dict[str, Any]]:
         """Return the status of each responsive node, keyed by name."""
         return await fetch_statuses(self.links.values())
 
@@ -396,14 +396,14 @@ class DrillCluster:
 
     async def busiest_node(self) -> str:
         """Return the node that is coordinating the most transactions."""
-        statuses = await self.shown()
+        statuses = await self.node_statuses()
         return max(self.nodes, key=lambda name: statuses[name]["running"] if name in statuses else -1)
 
-    async def takes_part(self, name: str) -> bool:
+    async def wait_until_active(self, name: str) -> bool:
         """Return whether the node becomes a leader or an active follower within READY_TIMEOUT_S."""
 
         async def is_member() -> bool:
-            return is_active_member((await self.shown()).get(name))
+            return is_active_member((await self.node_statuses()).get(name))
 
         return await wait_until(is_member, READY_TIMEOUT_S)
 
@@ -414,7 +414,7 @@ class DrillCluster:
         """
 
         async def find_refusing_peers() -> list[str]:
-            statuses = await self.shown()
+            statuses = await self.node_statuses()
             others = [other for other in statuses if other != name and statuses[other]["peers"][name]["refused"]]
             return others or ([""] if is_active_member(statuses.get(name)) else [])
 
@@ -492,7 +492,7 @@ class DrillCluster:
         return "; ".join(left)
 
     async def _list_unfinished_work(self) -> list[str]:
-        statuses = await self.shown()
+        statuses = await self.node_statuses()
         left = [f"node {name} does not answer" for name in self.nodes if name not in statuses]
         if self.plan.user_nodes is not None:  # transactions of other programs do not count
             banks = set(self.plan.opening)

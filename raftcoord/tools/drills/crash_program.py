@@ -91,7 +91,7 @@ def _pay(job: CrashJob, reporter: PointReporter) -> None:
 async def _pay_async(job: CrashJob, reporter: PointReporter) -> None:
     async with AsyncClient.from_config(job.config) as client:
         connections = [
-            await finished(DRIVERS[name].connect(url)) for name, url in zip(job.drivers, job.urls, strict=True)
+            await maybe_await(DRIVERS[name].connect(url)) for name, url in zip(job.drivers, job.urls, strict=True)
         ]
         client.events.attach(reporter, holds=True)
         async with client.transaction(timeout=10.0) as tx:
@@ -185,12 +185,12 @@ async def execute_async(connection: Any, sql: str) -> None:
     if hasattr(connection, "fetchrow"):  # asyncpg has no DB-API cursors
         await connection.execute(sql)
         return
-    cursor = await finished(connection.cursor())
-    await finished(cursor.execute(sql))
-    await finished(cursor.close())
+    cursor = await maybe_await(connection.cursor())
+    await maybe_await(cursor.execute(sql))
+    await maybe_await(cursor.close())
 
 
-async def finished(result: Any) -> Any:
+async def maybe_await(result: Any) -> Any:
     """Return ``result``, awaiting it first if it is awaitable."""
     return await result if inspect.isawaitable(result) else result
 

@@ -10,7 +10,7 @@ from typing import Final, Literal, NamedTuple, cast, get_args
 
 from raftcoord._internal import strict_yaml
 from raftcoord._internal.strict_yaml import Value
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.client.transport.leader import ANY
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
 from raftcoord.tools.drills import user_nodes
@@ -189,7 +189,7 @@ def load(path: Path) -> Drill:
         raise ConfigError(
             f"{path} has more than {FILE_BYTES_MAX} bytes, which is too large for a drill file; check the path"
         )
-    return parse(decoded(raw, path), path)
+    return parse(decode_text(raw, path), path)
 
 
 def parse(text: str, path: Path) -> Drill:

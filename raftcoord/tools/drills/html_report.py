@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from raftcoord.api.explain import Why
-from raftcoord.api.times import clock_text
+from raftcoord.api.times import format_timestamp
 from raftcoord.tools.drills import report_text
 from raftcoord.tools.drills.audit import VIOLATIONS_SHOWN_MAX
 from raftcoord.tools.drills.client_history import PhaseLatency, Timeline
@@ -34,7 +34,7 @@ def render_page(series: SeriesReport) -> str:
     several = len(series.runs) + len(series.left_out) > 1
     title = "raftcoord drills" if several else f"raftcoord drill {series.runs[0].name}"
     clusters = {report.cluster for report in series.reports if report.cluster}
-    return document(
+    return render_document(
         f"{title} on cluster {', '.join(sorted(clusters))}" if clusters else title,
         results,
         *(render_overview(results) if several else ()),
@@ -43,7 +43,7 @@ def render_page(series: SeriesReport) -> str:
     )
 
 
-def document(title: str, results: Mapping[str, Any], *content: Markup, style: str = "") -> str:
+def render_document(title: str, results: Mapping[str, Any], *content: Markup, style: str = "") -> str:
     """Wrap ``content`` in an HTML page, and embed ``results`` as hidden JSON for `raftcoord report`.
 
     ``style`` adds CSS rules.
@@ -78,7 +78,7 @@ def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
         else:
             lines.append([element("a", row.drill, href=f"#{_anchor(row.drill)}"), *cells[1:]])
     heads = ("file", *_COLUMNS) if any("file" in run for run in results["drills"]) else _COLUMNS
-    yield render_summary(report_text.summarize_series(results), table(heads, lines, numbers_from=len(heads) - 4))
+    yield render_summary(report_text.summarize_series(results), render_table(heads, lines, numbers_from=len(heads) - 4))
     for each in results["left_out"]:
         where = f" in {each['file']}" if "file" in each else ""
         yield element("p", f"Left out{where}: {each['drill']}: {each['why']}")
@@ -88,7 +88,7 @@ def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
 
 def render_summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
     """Render (label, text) rows followed by ``more``, as a block that prints on its own page."""
-    return element("div", table(("", ""), rows), *more, class_="summary")
+    return element("div", render_table(("", ""), rows), *more, class_="summary")
 
 
 def _anchor(name: str) -> str:
@@ -126,7 +126,7 @@ def _render_appendix(report: DrillReport, *, titled: bool) -> Markup:
         "div",
         element("h2", f"Appendix: {report.name}" if titled else "Appendix"),
         element("h3", "Figures"),
-        table(("", ""), report_text.format_figures(report.figures), numbers_from=1),
+        render_table(("", ""), report_text.format_figures(report.figures), numbers_from=1),
         *_render_run_details(report),
     )
 
@@ -136,7 +136,7 @@ def _render_violations(report: DrillReport) -> Iterable[Markup]:
         return
     yield element("h3", f"Broken promises: {len(report.violations)}")
     lines = [(each.kind, str(each.txid or ""), each.what) for each in report.violations[:VIOLATIONS_SHOWN_MAX]]
-    yield table(("promise", "transaction", "what was found"), lines)
+    yield render_table(("promise", "transaction", "what was found"), lines)
     if len(report.violations) > VIOLATIONS_SHOWN_MAX:
         yield element("p", f"The first {VIOLATIONS_SHOWN_MAX} are shown.")
     for each in report.violations[:VIOLATIONS_SHOWN_MAX]:
@@ -148,8 +148,8 @@ def _render_history(found: Why) -> Iterable[Markup]:
     """Render a transaction's history as reported by the nodes."""
     yield element("h3", "Transaction ", element("code", str(found.txid)))
     yield element("p", " ".join(found.sentences))
-    lines = [(clock_text(each.at_ms), each.node or "-", each.text) for each in found.timeline]
-    yield table(("when", "node", "what happened"), lines)
+    lines = [(format_timestamp(each.at_ms), each.node or "-", each.text) for each in found.timeline]
+    yield render_table(("when", "node", "what happened"), lines)
     yield from (element("p", each) for each in found.unknown)
 
 
@@ -163,7 +163,9 @@ def _render_actions(report: DrillReport) -> Iterable[Markup]:
     if killed := report_text.format_kill_counts(report):
         yield element("p", killed)
     if points := report.more.get("points"):
-        yield table(("killed at this point", "times"), [(str(point), str(count)) for point, count in points.items()], 1)
+        yield render_table(
+            ("killed at this point", "times"), [(str(point), str(count)) for point, count in points.items()], 1
+        )
 
 
 def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
@@ -175,7 +177,7 @@ def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     if timeline.leaders:
         yield element("p", "A dashed line is the first commit after a new leader was elected.")
     yield plot_timeline(timeline)
-    yield table(
+    yield render_table(
         ("latency of a commit", "commits", "p50", "p99"), [_phase_row(each) for each in timeline.phases], numbers_from=1
     )
     if not timeline.aborts:
@@ -184,7 +186,7 @@ def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     if any(cause.startswith("account") for cause, _ in timeline.aborts):
         yield element("p", "Some accounts are empty on purpose, so that some orders are refused.")
     lines = [(cause, f"{count:,}") for cause, count in timeline.aborts] or [("everything was committed", "")]
-    yield table(("cause", "transactions"), lines, numbers_from=1)
+    yield render_table(("cause", "transactions"), lines, numbers_from=1)
 
 
 def _phase_row(phase: PhaseLatency) -> Sequence[str]:
@@ -198,7 +200,7 @@ def _render_cases(report: DrillReport) -> Iterable[Markup]:
         names = ("pair", "killed", "point", "outcome", "told", "locks_free_s")
         cells = [(*(str(row[name]) for name in names), "held" if row["held"] else "BROKEN") for row in rows]
         yield element("h3", "Cases")
-        yield table(("pair", "killed", "when", "outcome", "program was told", "locks free (s)", ""), cells)
+        yield render_table(("pair", "killed", "when", "outcome", "program was told", "locks free (s)", ""), cells)
     yield from (element("p", f"Not tested: {each}") for each in report.more.get("not_tested", ()))
 
 
@@ -212,7 +214,7 @@ def _render_run_details(report: DrillReport) -> Iterable[Markup]:
         yield element("p", "Files, logs and the history of the clients: ", element("code", str(report.directory)))
 
 
-def table(heads: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int = 99) -> Markup:
+def render_table(heads: Sequence[str], rows: Iterable[Sequence[str]], numbers_from: int = 99) -> Markup:
     """Render a table. Columns from index ``numbers_from`` onwards are right-aligned."""
 
     def render_row(name: str, row: Sequence[str]) -> Markup:

@@ -87,21 +87,23 @@ def plot_timeline(timeline: Timeline) -> Markup:
     in_flight = [PlotLine("", "main", timeline.in_flight)]
     in_doubt = [PlotLine("", "high", timeline.in_doubt)]
     return join_markup(
-        _plot(timeline, "Commits per second", f"counted per {step}", commits, linear, pause=True),
-        _plot(timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic),
-        _plot(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear),
-        _plot(timeline, "Branches in doubt", "prepared, and the outcome is not known there yet", in_doubt, linear),
+        _plot(timeline, "Commits per second", f"counted per {step}", commits, linear_scale, pause=True),
+        _plot(timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic_scale),
+        _plot(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear_scale),
+        _plot(
+            timeline, "Branches in doubt", "prepared, and the outcome is not known there yet", in_doubt, linear_scale
+        ),
     )
 
 
-def linear(values: Iterable[float]) -> Scale:
+def linear_scale(values: Iterable[float]) -> Scale:
     """Return a linear scale from 0 to a round number that covers all values."""
     most = max((value for value in values if not math.isnan(value)), default=0.0)
     top = _round_up(max(most, 1.0))
     return Scale(lambda value: value / top, [(value, f"{value:,g}") for value in (0.0, top / 2, top)])
 
 
-def logarithmic(values: Iterable[float]) -> Scale:
+def logarithmic_scale(values: Iterable[float]) -> Scale:
     """Return a logarithmic scale in milliseconds, bounded by powers of ten."""
     known = [max(value, 0.01) for value in values if not math.isnan(value)] or [1.0, 10.0]
     low, high = math.floor(math.log10(min(known))), math.ceil(math.log10(max(known)))

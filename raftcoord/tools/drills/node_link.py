@@ -163,7 +163,7 @@ async def wait_for_leader(links: Iterable[NodeLink]) -> Leader:
     asked = tuple(links)
 
     async def leader() -> Leader | None:
-        return leading.leader_among(await fetch_statuses(asked))
+        return leading.find_leader(await fetch_statuses(asked))
 
     if (found := await wait_until(leader, LEADER_TIMEOUT_S)) is None:
         raise Unavailable(f"there has been no leader for {LEADER_TIMEOUT_S:g} s; start a majority of the nodes")

@@ -19,7 +19,7 @@ from itertools import islice
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
 
@@ -107,7 +107,7 @@ def load(path: Path) -> tuple[Order, ...]:
         raise ConfigError(
             f"cannot read the orders in {path}: {error.strerror}; specify the path of a CSV or TSV file"
         ) from None
-    return parse(decoded(raw, path), str(path))
+    return parse(decode_text(raw, path), str(path))
 
 
 def parse(text: str, source: str) -> tuple[Order, ...]:

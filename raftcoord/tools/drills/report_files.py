@@ -8,10 +8,10 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any, Final, Self
 
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError
 from raftcoord.tools.drills import series
-from raftcoord.tools.drills.html_report import RESULTS_TAG, document, render_overview
+from raftcoord.tools.drills.html_report import RESULTS_TAG, render_document, render_overview
 from raftcoord.tools.drills.markup import Markup, element
 from raftcoord.tools.drills.series import SeriesRow
 
@@ -128,7 +128,7 @@ def summary_rows(results: Mapping[str, Any]) -> list[tuple[str, SeriesRow]]:
 
 def render_page(results: Mapping[str, Any]) -> str:
     """Render merged results as an HTML table, followed by a section for each drill that failed or could not run."""
-    return document(
+    return render_document(
         "raftcoord drills",
         results,
         *render_overview(results),
@@ -146,7 +146,7 @@ def _render_failure(run: Mapping[str, Any]) -> Markup:
 def _read(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
-            text = decoded(file.read(FILE_BYTES_MAX), path)
+            text = decode_text(file.read(FILE_BYTES_MAX), path)
         if text.lstrip().startswith("<"):
             text = html.unescape(text.partition(RESULTS_TAG)[2].partition("<")[0])
         return _validate_results(json.loads(text), path)

@@ -21,7 +21,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord._internal.loops import wait_until
 from raftcoord.admin import job_changes
-from raftcoord.admin.jobs import Homes, Selection, change, homes_of
+from raftcoord.admin.jobs import Homes, Selection, change, open_homes
 from raftcoord.databases.programs import Statement
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps.history import JobRow
@@ -42,7 +42,7 @@ from raftcoord.tools.drills.faults.databases import (
     plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill_leader, kill_node
-from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.faults.record import FaultAction
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.programs import Point
 from raftcoord.tools.drills.report import DrillReport, OnEvent
@@ -204,7 +204,7 @@ class _ShopTrial:
     async def _run_kills(self) -> None:
         """Kill processes round-robin. Unless ``rounds`` is set, every kind of process is killed at least once."""
         trial, options = self._trial, self._options
-        acts: dict[str, Iterator[Act]] = {
+        acts: dict[str, Iterator[FaultAction]] = {
             "program": self._cycle_kill_faults(
                 self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT
             ),
@@ -224,7 +224,7 @@ class _ShopTrial:
             if count >= options.rounds if options.rounds else count >= len(victims) and trial.now_s() >= until_s:
                 return
 
-    def _cycle_kill_faults(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[Act]:
+    def _cycle_kill_faults(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[FaultAction]:
         """Yield kill faults that cycle through the crash points, starting with ``first`` so every run covers it."""
         for point in itertools.cycle((first, *self._rng.sample(others, len(others)))):
             yield partial(kill_at, point, processes) if point else partial(kill_program, self._rng.choice(processes))
@@ -262,13 +262,13 @@ class _ShopTrial:
             trial.add_violation("job left", what, TxId.parse(job.txid))
 
     def _unfinished_jobs(self) -> list[JobRow]:
-        with homes_of(self._trial.cluster.config) as homes:
+        with open_homes(self._trial.cluster.config) as homes:
             self._given_up += give_up_declined(homes)
             return homes.unfinished(limits.JOB_PAGE_ROWS)
 
     async def _release(self) -> None:
         def release() -> list[JobRow]:
-            with homes_of(self._trial.cluster.config) as homes:
+            with open_homes(self._trial.cluster.config) as homes:
                 return release_crashed_jobs(homes)
 
         for job in await asyncio.to_thread(release):

@@ -37,7 +37,7 @@ from raftcoord.tools.drills.faults.databases import (
     plan_two_databases,
 )
 from raftcoord.tools.drills.faults.nodes import kill_node
-from raftcoord.tools.drills.faults.record import Act
+from raftcoord.tools.drills.faults.record import FaultAction
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.orders import ORDERS_MAX, Order, OrderGenerator, alternate_directions, opening_balances_for
 from raftcoord.tools.drills.report import DrillReport, OnEvent
@@ -169,7 +169,7 @@ class _TransferTrial:
         trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
         await self._wait_until_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
         while not self._is_over:
-            acts: dict[str, Act] = {
+            acts: dict[str, FaultAction] = {
                 "node": kill_node,
                 "resolver": kill_resolver,
                 "mysql": partial(kill_server, "mysql"),

@@ -20,7 +20,7 @@ from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tools.drills.audit import AuditViolation, audit
 from raftcoord.tools.drills.client_history import History, Interval, build_timeline
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.faults.record import Act, FaultSteps, HookFailed, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultSteps, HookFailed, Leader, PromiseBroken
 from raftcoord.tools.drills.load import Load
 from raftcoord.tools.drills.report import (
     DrillReport,
@@ -145,7 +145,7 @@ class Trial:
 
     # -- faults -----------------------------------------------------------------------------------------------------
 
-    async def run_fault(self, act: Act, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
+    async def run_fault(self, act: FaultAction, hold_s: float, until: Callable[[], bool] = lambda: False) -> None:
         """Inject a fault, heal it, and wait for the next commit.
 
         The fault lasts ``hold_s`` seconds, or ends early on Ctrl-C or when ``until()`` is true. A failure to recover is
@@ -167,7 +167,7 @@ class Trial:
             logs = self.cluster.directory / "data"
             self.add_violation("node fell", f"node {name} has ended by itself; look at {name}.log in {logs}")
 
-    async def inject(self, act: Act) -> ActiveFault:
+    async def inject(self, act: FaultAction) -> ActiveFault:
         """Inject a fault. The caller must call ``heal``, unless this raises."""
         began_s, answers_before = self._loop.time(), len(self.history.responses)
         steps = act(self.cluster)

@@ -8,18 +8,18 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from raftcoord.tools.drills.html_report import document, table
-from raftcoord.tools.drills.markup import Markup, PlotLine, element, linear, plot
+from raftcoord.tools.drills.html_report import render_document, render_table
+from raftcoord.tools.drills.markup import Markup, PlotLine, element, linear_scale, plot
 from raftcoord.tools.lab import diagram
 from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol, about
 from raftcoord.tools.lab.play import play
-from raftcoord.tools.lab.scenario import END_S, FAULTS, TRANSACTIONS, draw
+from raftcoord.tools.lab.scenario import FAULTS, RECOVERY_WINDOW_S, TRANSACTIONS, draw
 from raftcoord.tools.lab.study import (
     COST_PARTICIPANTS,
     HELD_UP_S,
-    SIZES,
+    LATENCY_PARTICIPANT_COUNTS,
     ProtocolMeasurements,
-    Record,
+    ProtocolStats,
     TransactionResult,
     compare_costs,
 )
@@ -53,7 +53,7 @@ class LabFindings:
     protocols: Sequence[CommitProtocol]
     seeds: range
     kinds: Sequence[str]
-    records: dict[str, Record]
+    records: dict[str, ProtocolStats]
     prices: dict[str, ProtocolMeasurements] = field(default_factory=dict)
     ended_early: str = ""
 
@@ -85,11 +85,11 @@ class LabFindings:
                 {"what": what, "formula": formula, "paper": paper, "measured": measured}
                 for what, formula, paper, measured in compare_costs(protocol, prices)
             ],
-            "latency_ms": dict(zip(map(str, SIZES), prices.latency_ms, strict=True)),
+            "latency_ms": dict(zip(map(str, LATENCY_PARTICIPANT_COUNTS), prices.latency_ms, strict=True)),
         }
 
 
-def differences(findings: LabFindings) -> list[str]:
+def find_cost_mismatches(findings: LabFindings) -> list[str]:
     """Return the costs that differ from the protocol's paper."""
     return [
         f"{protocol.name}: {what} are {measured}, and the paper says {formula}, which is {paper}"
@@ -100,7 +100,7 @@ def differences(findings: LabFindings) -> list[str]:
     ]
 
 
-HEADS: Final = (
+RESULT_HEADERS: Final = (
     "protocol",
     "contradicted",
     "blocked",
@@ -117,7 +117,7 @@ _IN_DOUBT_THRESHOLDS_S: Final = (0.1, 0.5, 1.0, 2.0, 5.0, 15.0)
 
 
 def rows(findings: LabFindings) -> list[list[str]]:
-    """Return one table row of fault results per protocol, matching ``HEADS``."""
+    """Return one table row of fault results per protocol, matching ``RESULT_HEADERS``."""
     found = []
     for protocol in findings.protocols:
         record = findings.records[protocol.name]
@@ -150,7 +150,7 @@ def page(findings: LabFindings) -> str:
     """Render the report as a complete HTML document."""
     kinds = ", ".join(findings.kinds) or "none"
     early = f", then {findings.ended_early}" if findings.ended_early else ""
-    return document(
+    return render_document(
         "raftcoord lab",
         findings.to_json(),
         element(
@@ -160,12 +160,13 @@ def page(findings: LabFindings) -> str:
             f"faults: {kinds}.",
         ),
         element("h2", "Under the same faults"),
-        table(HEADS, rows(findings), numbers_from=1),
+        render_table(RESULT_HEADERS, rows(findings), numbers_from=1),
         element(
             "p",
             "Contradicted: one site has committed what another has aborted. Held up: participants that had voted yes "
             f"and did not know the outcome for more than {HELD_UP_S:g} s, and for how long. Blocked: still not "
-            f"{END_S:g} s after the last fault. Without need: aborted, although no participant had voted no. "
+            f"{RECOVERY_WINDOW_S:g} s after the last fault. Without need: aborted, although no "
+            f"participant had voted no. "
             "Undecided: the coordinator was down when the application asked it, or no site knows the outcome.",
         ),
         *_render_charts(findings),
@@ -183,7 +184,7 @@ def _render_chart(title: str, unit: str, along: Sequence[str], lines: Mapping[st
     numbers = {name: number for number, name in enumerate(PROTOCOLS)}  # custom protocols use the first colour
     drawn = [PlotLine(", ".join(names), f"k{numbers.get(names[0], 0)}", at) for at, names in together.items()]
     places = [((number + 0.5) / len(along), text) for number, text in enumerate(along)]
-    scale = linear(value for values in lines.values() for value in values)
+    scale = linear_scale(value for values in lines.values() for value in values)
     return plot(title, unit, drawn, scale, places, label=f"{title}: {', '.join(lines)}", name_gap=0.075)
 
 
@@ -207,7 +208,7 @@ def _render_charts(findings: LabFindings) -> Iterable[Markup]:
         yield _render_chart(
             "Latency without faults",
             "ms until the last participant knows the outcome, by the number of participants",
-            [str(size) for size in SIZES],
+            [str(size) for size in LATENCY_PARTICIPANT_COUNTS],
             {
                 name: [math.nan if value is None else value for value in prices.latency_ms]
                 for name, prices in findings.prices.items()
@@ -224,7 +225,7 @@ def _render_costs(findings: LabFindings) -> Iterable[Markup]:
         f"With N = {COST_PARTICIPANTS} participants and F = 1: what the source says / what was measured. In an "
         "abort one participant votes no.",
     )
-    yield table(COST_HEADERS, cost_rows(findings), numbers_from=1)
+    yield render_table(COST_HEADERS, cost_rows(findings), numbers_from=1)
 
 
 def _render_protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterable[Markup]:
@@ -236,7 +237,7 @@ def _render_protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterabl
     fate = worst.worst
     course = play(protocol, draw(worst.seed, findings.kinds), letters=True)
     yield element("h3", f"Its worst run: seed {worst.seed}, transaction {fate.transaction}")
-    yield element("p", story(fate))
+    yield element("p", describe_result(fate))
     drawn = diagram.SequenceDiagram(course, fate.transaction)
     yield element("div", drawn.svg(), class_="wide")
     yield from (element("p", more) for more in drawn.footnotes(0))
@@ -261,7 +262,7 @@ def _render_paragraph(text: str) -> Markup:
     )
 
 
-def story(fate: TransactionResult) -> str:
+def describe_result(fate: TransactionResult) -> str:
     """Summarise a transaction's result at each site in one line."""
     said: dict[str, list[str]] = {}
     for site, outcome in sorted(fate.outcomes.items()):

@@ -5,8 +5,8 @@ a log that survives. The effects of a machine are executed in order. Those after
 if the process is killed during the write, the record may be stored or not. Messages are packets: they can overtake each
 other, a cut link holds them back, and a site that is down does not receive them.
 
-The same protocol and scenario always give the same history. A run always ends: at ``END_S`` after the last fault, or
-when the sites have sent more than ``LETTERS_MAX`` messages, whatever the protocol does.
+The same protocol and scenario always give the same history. A run always ends: at ``RECOVERY_WINDOW_S`` after the last
+fault, or when the sites have sent more than ``MESSAGES_MAX`` messages, whatever the protocol does.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ from raftcoord.tools.lab.machine import (
 )
 from raftcoord.tools.lab.raftcoord_adapter import run_raftcoord_scenario
 from raftcoord.tools.lab.scenario import (
-    END_S,
     FIXED_LATENCY_S,
+    RECOVERY_WINDOW_S,
     ConstantRandom,
     FaultInjector,
     ForcedWrite,
@@ -47,7 +47,7 @@ from raftcoord.tools.sim.disk import SimRunner
 from raftcoord.tools.sim.loop import PASS_DELAY_S_MAX, Process, SimLoop
 from raftcoord.tools.sim.network import Network
 
-LETTERS_MAX: Final = 20_000
+MESSAGES_MAX: Final = 20_000
 """The largest number of messages in one run.
 
 An ordinary run has a few hundred; with unlimited retries, it has a few thousand.
@@ -71,9 +71,9 @@ def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, 
     FaultInjector(premises, course, {site: (site,) for site in premises.sites}, 0.0)
     for transaction in scenario.transactions:
         loop.at(transaction.at_s, loop.world, premises.begin, transaction.name)
-    loop.run_until(scenario.last_event_s + END_S, lambda: len(course.letters) > LETTERS_MAX)
-    if len(course.letters) > LETTERS_MAX:
-        course.cut_short = f"it was ended after {LETTERS_MAX:,} messages, at {loop.now:.3f} s"
+    loop.run_until(scenario.last_event_s + RECOVERY_WINDOW_S, lambda: len(course.letters) > MESSAGES_MAX)
+    if len(course.letters) > MESSAGES_MAX:
+        course.cut_short = f"it was ended after {MESSAGES_MAX:,} messages, at {loop.now:.3f} s"
     course.end_s = loop.now
     loop.finish()
     loop.drop()

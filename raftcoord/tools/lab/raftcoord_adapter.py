@@ -35,9 +35,9 @@ from raftcoord.storage.node_db import Write
 from raftcoord.tools.lab.machine import ABORTED, COMMITTED, VOTES_S
 from raftcoord.tools.lab.scenario import (
     COORDINATOR,
-    END_S,
     FIXED_LATENCY_S,
     HELPERS,
+    RECOVERY_WINDOW_S,
     ConstantRandom,
     FaultInjector,
     ForcedWrite,
@@ -193,7 +193,7 @@ def _run_transactions(world: World, watcher: _RecordingChecker, steady: bool, le
         world.loop.at(begin_s + transaction.at_s, world.loop.world, submit)
     end_s = begin_s + scenario.last_event_s
     world.loop.run_until(end_s + 1.0)
-    while world.loop.now < end_s + END_S and not watcher.course.cut_short and watcher.in_doubt():
+    while world.loop.now < end_s + RECOVERY_WINDOW_S and not watcher.course.cut_short and watcher.in_doubt():
         world.loop.run_until(world.loop.now + 0.5)
 
 

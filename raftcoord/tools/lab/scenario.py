@@ -34,7 +34,7 @@ FAULT_WINDOW_S: Final = 0.006
 """Faults begin within this time after a transaction starts (s). Most protocols decide faster than this."""
 FAULT_DURATION_RANGE_S: Final = (0.5, 5.0)
 REFUSAL_RATE: Final = 0.15
-END_S: Final = 15.0
+RECOVERY_WINDOW_S: Final = 15.0
 """The time from the last fault to the end of a run (s).
 
 A participant that is in doubt then counts as in doubt indefinitely.

@@ -1,8 +1,8 @@
 """Runs protocols on many seeds, and judges the results by the same rules for every protocol.
 
 contradicted    one site has committed a transaction that another site aborted, or that a participant had refused
-held up         a participant that had voted yes did not know the outcome for longer than ``HELD_UP_S``. The time in
-                which it was down itself does not count. Indefinitely: not even ``END_S`` after the last fault
+held up         a participant voted yes, and then waited longer than ``HELD_UP_S`` for the outcome, excluding its own
+                downtime. The wait counts as indefinite if it outlasts the last fault by ``RECOVERY_WINDOW_S``
 without need    a transaction was aborted although no participant had refused it
 """
 
@@ -85,7 +85,7 @@ class RunResult(NamedTuple):
         return max(self.fates, key=lambda fate: (fate.contradicted, max(fate.held_up_s, default=0.0)))
 
 
-def judge(course: RunTrace) -> RunResult:
+def evaluate_run(course: RunTrace) -> RunResult:
     """Evaluate each transaction of a run."""
     fates = []
     for transaction in course.scenario.transactions:
@@ -128,7 +128,7 @@ def _in_doubt_s(course: RunTrace, site: str, reached: Iterable[StateChange]) -> 
 
 
 @dataclass
-class Record:
+class ProtocolStats:
     """One protocol's results, aggregated over seeds. ``held_up_s`` has one duration per held-up participant."""
 
     protocol: str
@@ -213,7 +213,7 @@ def study(
 def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> RunResult:
     seed, number = divmod(run, len(protocols))
     try:
-        return judge(play(protocol_named(protocols[number]), draw(seed, kinds)))
+        return evaluate_run(play(protocol_named(protocols[number]), draw(seed, kinds)))
     except Exception as error:
         return RunResult(protocols[number], seed, (), f"it raised {type(error).__name__}: {error}")
 
@@ -242,7 +242,7 @@ def _result_from_json(protocol: str, seed: int, fates: list[Any], cut_short: str
 
 COST_PARTICIPANTS: Final = 4
 """The number of participants in the transaction whose messages are counted."""
-SIZES: Final = (2, 4, 8, 16, 32)
+LATENCY_PARTICIPANT_COUNTS: Final = (2, 4, 8, 16, 32)
 """The numbers of participants for which latency is measured."""
 _SAMPLES: Final = 15
 _RAFTCOORD_SAMPLES: Final = 5
@@ -301,7 +301,7 @@ def _time_to_outcome_s(course: RunTrace) -> float:
 class ProtocolMeasurements(NamedTuple):
     """The measured costs of one protocol.
 
-    ``latency_ms`` has one value per entry of ``SIZES``. None marks a run that did not finish.
+    ``latency_ms`` has one value per entry of ``LATENCY_PARTICIPANT_COUNTS``. None marks a run that did not finish.
     """
 
     commit: MeasuredCosts | None
@@ -327,7 +327,7 @@ def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, P
     return prices
 
 
-_MEASUREMENTS_PER_PROTOCOL: Final = 2 + len(SIZES)
+_MEASUREMENTS_PER_PROTOCOL: Final = 2 + len(LATENCY_PARTICIPANT_COUNTS)
 """The number of measurements per protocol: one commit, one abort, and one latency per size."""
 
 
@@ -336,7 +336,7 @@ def _run_measurement(protocols: Sequence[str], run: int) -> MeasuredCosts | floa
     protocol = protocol_named(protocols[at])
     if number < 2:
         return count_costs(protocol, refused=number == 1)
-    latency = latency_ms(protocol, SIZES[number - 2])
+    latency = latency_ms(protocol, LATENCY_PARTICIPANT_COUNTS[number - 2])
     return None if math.isnan(latency) else latency
 
 

@@ -12,7 +12,7 @@ from raftcoord._internal.abort_reasons import is_presumed
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.locks import Expire
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import DIGESTS
+from raftcoord.core.tables.version import DIGESTS_VERSION
 from raftcoord.participants.interface import Abort, AlreadyCommitted, Commit, NotPrepared, Prepare, Reply, Request
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.events import BranchAnswered, OutcomeMade
@@ -140,7 +140,7 @@ class BranchChecker(DurabilityChecker):
         The check is skipped while the cluster version is too old to store payload digests, as after a bootstrap with a
         node missing. Such a cluster cannot always detect different payloads under the same txid.
         """
-        if self.ledger_model[VersionModel].version < DIGESTS:
+        if self.ledger_model[VersionModel].version < DIGESTS_VERSION:
             return
         token = self.ledger_model[LocksModel].tokens.get(txid, 0)
         for name, payload in payloads.items():

@@ -16,13 +16,13 @@ from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.recipe import Recipe, plan_to_json
 from raftcoord.tools.sim.simulation import Report, Settings, Simulation
 from raftcoord.tools.sim.synced_disks import Violation
-from raftcoord.tools.sim.timeline import Traced
+from raftcoord.tools.sim.timeline import TracedRun
 
 _GIT_TIMEOUT_S: Final = 5.0
 
 
 @dataclass(frozen=True)
-class Case:
+class FailureCase:
     """A minimised, reproducible invariant violation.
 
     ``plan`` is the smallest failing subset of the ``drawn`` original faults. ``replay`` is the command line that reruns
@@ -55,12 +55,12 @@ class Case:
         }
 
 
-def explain(seed: int, recipe: Recipe) -> Case:
+def explain(seed: int, recipe: Recipe) -> FailureCase:
     """Rerun a failing seed, shrink its fault plan and trace the result.
 
     Raises RaftcoordError if the violation does not reproduce.
     """
-    with recipe.surroundings():
+    with recipe.build_context():
         shrunk = shrink(seed, recipe.made())
         if shrunk is None:
             raise RaftcoordError(
@@ -68,9 +68,9 @@ def explain(seed: int, recipe: Recipe) -> Case:
                 "than the seed. Check the last changes and your own participants for random numbers, clocks or the "
                 "order of a set"
             )
-        traced = Traced(seed, shrunk.settings, shrunk.plan)
+        traced = TracedRun(seed, shrunk.settings, shrunk.plan)
     broken = traced.report.violation or shrunk.violation
-    return Case(
+    return FailureCase(
         seed,
         broken.invariant,
         broken.what,
@@ -100,7 +100,7 @@ def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> s
     return shlex.join(["raftcoord", "sim", verb, what, *options, *more])
 
 
-def built_from() -> str:
+def describe_build() -> str:
     """Return the raftcoord and Python versions, plus the git commit when running from a checkout.
 
     A seed gives the same run only with the same code and Python.

@@ -131,7 +131,7 @@ class SimServer:
         self.loop = loop
         self.name = name
         self.amount = 0
-        self.marks: dict[str, float] = {owners.SINCE: -1.0}
+        self.marks: dict[str, float] = {owners.CREATION_ROW: -1.0}
         """The marker table: virtual write times (s), keyed by gid."""
         self.prepared: dict[str, SimBranch] = {}
         self.process = Process(loop, name)
@@ -325,7 +325,7 @@ class SimServer:
 
     def owner_rows(self) -> list[tuple[str]]:
         """Return the marker rows that identify the owning cluster."""
-        return [(gid,) for gid in sorted(self.marks) if owners.FIRST <= gid < owners.LAST]
+        return [(gid,) for gid in sorted(self.marks) if owners.RANGE_START <= gid < owners.RANGE_END]
 
     def add_mark(self, connection: SimConnection, gid: str) -> Result:
         """Insert a marker outside any branch."""
@@ -341,7 +341,11 @@ class SimServer:
 
     def _select_marker_coverage(self, connection: SimConnection, head: str, gid: str, since_ms: str) -> Result:
         older = any(head <= mark < gid for mark in self.marks)
-        named = [at for mark, at in self.marks.items() if mark == owners.SINCE or owners.FIRST <= mark < owners.LAST]
+        named = [
+            at
+            for mark, at in self.marks.items()
+            if mark == owners.CREATION_ROW or owners.RANGE_START <= mark < owners.RANGE_END
+        ]
         return query_result([(older or any(self._epoch_ms + at * 1000 < int(since_ms) for at in named),)])
 
     def _select_marker_at_offset(self, connection: SimConnection, first: str, last: str, skipped: str) -> Result:

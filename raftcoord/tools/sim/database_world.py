@@ -17,7 +17,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from raftcoord.api.handoff import HandedOutcome
+from raftcoord.api.handoff import BranchOutcome
 from raftcoord.api.operations import POLL_OUTCOMES
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.transport.link import Link
@@ -27,7 +27,7 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import RaftcoordError
-from raftcoord.resolver.handoff import ANSWER_S, RETRY_S
+from raftcoord.resolver.handoff import POLL_TIMEOUT_S, RETRY_DELAY_S
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.sim.blocking import BlockingClient, BlockingRunner
 from raftcoord.tools.sim.database import SimBranch, SimServer
@@ -51,7 +51,7 @@ _RESTART_DELAY_S: Final = 2.0
 _RESOLVER_GRACE_CHOICES_S: Final = (0.05, 1.2)
 _HANDOFF_COUNTER: Final = "outcome handed to a resolver"
 
-_HandoffBatch = tuple[list[HandedOutcome], asyncio.Future[list[TxId]]]
+_HandoffBatch = tuple[list[BranchOutcome], asyncio.Future[list[TxId]]]
 
 
 class DatabaseWorld:
@@ -317,10 +317,12 @@ class _OutcomePollers:
         done: list[TxId] = []
         while True:
             try:
-                outcomes = await executor.ask_at(link, loop.time() + ANSWER_S, POLL_OUTCOMES, self._resource.name, done)
+                outcomes = await executor.ask_at(
+                    link, loop.time() + POLL_TIMEOUT_S, POLL_OUTCOMES, self._resource.name, done
+                )
             except RaftcoordError:
                 done = []
-                await asyncio.sleep(RETRY_S)
+                await asyncio.sleep(RETRY_DELAY_S)
             else:
                 self._handed.put_nowait((outcomes, finished := loop.create_future()))
                 done = await finished

@@ -32,7 +32,7 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.consensus import engine
-from raftcoord.consensus.entries import members_in
+from raftcoord.consensus.entries import decode_members
 from raftcoord.consensus.group import Group
 from raftcoord.core.commands import KINDS, open_entry
 from raftcoord.core.tables.decisions import Decide
@@ -241,9 +241,9 @@ class Invariants(BranchChecker):
 
     def _apply(self, data: bytes, term: int, index: int) -> None:
         if data[:1] == engine.MEMBERS:
-            self._check_membership_change(members_in(data))
+            self._check_membership_change(decode_members(data))
             self.ledger_model.replay(data, term, index)
-            self.wiped -= {m.name for m in members_in(data).members if m.identity == self._identity.get(m.name)}
+            self.wiped -= {m.name for m in decode_members(data).members if m.identity == self._identity.get(m.name)}
         if data[:1] != engine.REGULAR:
             return
         sealed = open_entry(data[1:])

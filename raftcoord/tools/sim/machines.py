@@ -115,8 +115,8 @@ class FaultyConsensus(Consensus):
             mischief.repeated += 1
             super().on_message(node, message)
 
-    def on_copy(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
+    def on_snapshot_request(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
         """Handle a ledger copy request, occasionally corrupting the chunk first."""
-        super().on_copy(
+        super().on_snapshot_request(
             node, step, self.message_faults.maybe_corrupt_chunk(params) if step == "copy_chunk" else params, reply
         )

@@ -14,8 +14,8 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from raftcoord import limits
 from raftcoord.consensus import engine
-from raftcoord.consensus.entries import members_in
-from raftcoord.core.commands import SINCE, open_entry
+from raftcoord.consensus.entries import decode_members
+from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, open_entry
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
@@ -27,7 +27,7 @@ from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import CAUSES, DIGESTS, RaiseVersion
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
@@ -128,8 +128,8 @@ class VersionModel(TableModel):
     @staticmethod
     def _version_needed(command: Command) -> int:
         if not isinstance(command, Decide):
-            return SINCE.get(type(command), 0)
-        return CAUSES if command.cause is not None else DIGESTS if command.digest is not None else 0
+            return MIN_VERSION_BY_COMMAND.get(type(command), 0)
+        return CAUSES if command.cause is not None else DIGESTS_VERSION if command.digest is not None else 0
 
     def expected(self) -> Any:
         return {"version": self.version, "too early": None}
@@ -564,7 +564,7 @@ class LedgerModel:
         """Apply the next log entry."""
         if data[:1] == engine.MEMBERS:
             for model in self._models.values():
-                model.apply_membership(members_in(data))
+                model.apply_membership(decode_members(data))
         elif data[:1] == engine.REGULAR:
             for command in open_entry(data[1:]).commands():
                 self.apply(command, term, index)

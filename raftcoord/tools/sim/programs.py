@@ -138,7 +138,7 @@ class Program:
         while not self._databases.stopped:
             await asyncio.sleep(self._rng.expovariate(1 / _TRANSACTION_INTERVAL_S))
             tx = self._client.transaction(timeout=self._rng.choice((0.3, 1.0, 3.0)))
-            txid = tx._coordinator.minted  # not through tx.txid: reading that changes how the block commits
+            txid = tx._coordinator.internal_txid  # not through tx.txid: reading that changes how the block commits
             if self._databases.joins and self._rng.random() < self._databases.joins:
                 with suppress(RaftcoordError):  # the resolvers finish any remaining branches
                     await self._call_services(txid)

@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord._internal.text_files import decoded
+from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError
 from raftcoord.tools.sim.fault import NODES, PARTICIPANTS, SERVICES, Fault
 from raftcoord.tools.sim.faults import KINDS
@@ -59,7 +59,7 @@ class Recipe:
         check_kinds(made.kinds)
         return made
 
-    def surroundings(self) -> AbstractContextManager[Any]:
+    def build_context(self) -> AbstractContextManager[Any]:
         """Return the context manager for the simulations. Raises ConfigError."""
         if not self.around:
             return nullcontext()
@@ -74,7 +74,7 @@ class Recipe:
     def check(self) -> None:
         """Raise ConfigError if the recipe is invalid."""
         self.made()
-        self.surroundings()
+        self.build_context()
 
 
 def check_kinds(kinds: Sequence[str]) -> None:
@@ -140,7 +140,7 @@ def plan_to_json(seed: int, settings: Settings, faults: Sequence[Fault]) -> dict
 def read_plan(path: Path) -> Plan:
     """Read the plan from a file. Raises ConfigError."""
     try:
-        found = json.loads(decoded(path.read_bytes(), path))
+        found = json.loads(decode_text(path.read_bytes(), path))
     except OSError as error:
         raise ConfigError(f"the plan {path} cannot be read: {error}") from error
     except (ValueError, RecursionError) as error:

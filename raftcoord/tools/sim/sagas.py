@@ -66,7 +66,7 @@ class SteppingBank(Participant):
             case Action.REFUSE:
                 return Vote.no(table.refusal(state, txid))
             case Action.VOTE_AGAIN if before != payload:
-                return Vote.no(table.other_payload(txid))
+                return Vote.no(table.payload_mismatch_reason(txid))
             case Action.VOTE:
                 match payload:
                     case {"name": str(name), "amount": int(amount)}:
@@ -83,7 +83,7 @@ class SteppingBank(Participant):
         """Mark the step as committed. ``prepare`` has already updated the balance."""
         state, _ = self._load_branch(txid)
         if TABLE[state, Ask.COMMIT].action is Action.NOT_PREPARED:
-            raise NotPrepared(table.not_prepared(state, txid))
+            raise NotPrepared(table.not_prepared_message(state, txid))
         self._store_branch(txid, BranchState.COMMITTED)
 
     def abort(self, txid: TxId) -> None:
@@ -91,7 +91,7 @@ class SteppingBank(Participant):
         state, payload = self._load_branch(txid)
         action = TABLE[state, Ask.ABORT].action
         if action is Action.ALREADY_COMMITTED:
-            raise AlreadyCommitted(table.already_committed(txid))
+            raise AlreadyCommitted(table.already_committed_message(txid))
         with self._transaction():
             if action is Action.UNDO:
                 self._adjust_balance(payload["name"], -payload["amount"])

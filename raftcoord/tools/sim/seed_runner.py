@@ -33,7 +33,7 @@ def hunt(
     Raises ConfigError before the first run if the recipe is invalid.
     """
     recipe.check()
-    job = SeedJob(partial(_run, recipe), recipe.around, recipe.surroundings)
+    job = SeedJob(partial(_run, recipe), recipe.around, recipe.build_context)
     return _convert_results(run_seeds(job, seeds, workers=workers, seed_s_max=seed_s_max))
 
 

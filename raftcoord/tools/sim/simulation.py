@@ -130,9 +130,9 @@ class Simulation:
     def run(self) -> Report:
         """Run the simulation. The same Python, seed, settings and plan give the same report, except for ``wall_s``."""
         if self._trace:
-            from raftcoord.tools.sim.timeline import Traced
+            from raftcoord.tools.sim.timeline import TracedRun
 
-            return Traced(self._seed, self._settings, self._plan).report
+            return TracedRun(self._seed, self._settings, self._plan).report
         began = time.perf_counter()
         events = create_observers()
         with apart(events if self._observers else None) as root:

@@ -12,7 +12,7 @@ from typing import Final
 
 from raftcoord.consensus import engine
 from raftcoord.consensus.consensus import Consensus
-from raftcoord.consensus.entries import members_in
+from raftcoord.consensus.entries import decode_members
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.table import Command
@@ -125,7 +125,7 @@ class DurabilityChecker:
         if self._known.setdefault((index, term), entry) != entry:
             self.violate("log matching", f"{name} stored another entry {index} of term {term} than a node before it")
         if data[:1] == engine.MEMBERS:
-            self.admitted_identities.update(member.identity for member in members_in(data).members)
+            self.admitted_identities.update(member.identity for member in decode_members(data).members)
 
     def on_installed(self, name: str, index: int, term: int) -> None:
         """Check and record a ledger copy that replaces a node's log up to (index, term)."""

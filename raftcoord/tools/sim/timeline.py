@@ -53,7 +53,7 @@ class TimelineEntry(NamedTuple):
         return f"{self.at:9.4f}  {self.who:9} {self.what}{about}"
 
 
-class Traced:
+class TracedRun:
     """Runs a simulation and records its timeline."""
 
     def __init__(self, seed: int, settings: Settings, plan: Sequence[Fault] | None = None) -> None:
@@ -68,7 +68,7 @@ class Traced:
         self.report = simulation.run()
         self._finish_timeline(self.report)
 
-    def everything(self) -> list[str]:
+    def format_all(self) -> list[str]:
         """Return the full timeline as text lines."""
         return [line.text(named=True) for line in self.lines]
 
@@ -82,7 +82,7 @@ class Traced:
         broken = report.violation
         if broken is not None:
             self.lines.append(TimelineEntry(report.virtual_s, "BROKEN", str(broken), broken.txid, True))
-        report.timeline = self.everything()
+        report.timeline = self.format_all()
 
     def _on_event(self, at: float, acting: str, event: object) -> None:
         """Append the timeline lines for a simulation event (see events.py)."""

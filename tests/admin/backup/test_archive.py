@@ -23,7 +23,7 @@ from raftcoord.admin.backup import archive, recovery, scratch, survivors
 from raftcoord.admin.backup.recovery import running_nodes
 from raftcoord.config import Address, Config
 from raftcoord.consensus.engine import REGULAR
-from raftcoord.consensus.group import ledger_of
+from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
@@ -91,7 +91,7 @@ def rewritten(file: Path, **changed: Any) -> None:
 
 
 def test_backup_has_manifest_and_private_mode(backup: Path) -> None:
-    with archive.opened(backup) as (manifest, copy):
+    with archive.open_backup(backup) as (manifest, copy):
         assert (manifest.cluster_name, manifest.cluster, manifest.node) == ("demo", CLUSTER, "n1")
         assert (manifest.index, manifest.term) == (6, 1)
         assert copy.stat().st_size == manifest.bytes
@@ -127,7 +127,7 @@ def test_backup_copies_most_recent_ledger(config: Config, tmp_path: Path) -> Non
     stopped = made(config, "n1", entries=3)
     made(config, "n2", entries=6)
     with closing(NodeDb.open(config.node("n2").data_dir, cluster_name="demo", node="n2")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         ledger.apply(Decide(TxId.new(NOW_MS), Verdict.COMMIT, (), "", "", NOW_MS), 1, 8)
         db.write(Write(None, [Entry(b"\x01", 8, 1)], None, ledger.take_changes(), (8, 1), None))  # it is in node.db-wal
         done = backed_up(config, tmp_path / "newest")
@@ -150,7 +150,7 @@ def test_backup_time_excludes_later_decisions(config: Config, tmp_path: Path, mo
     def while_one_is_decided(directory: Path, target: Path) -> tuple[archive.Manifest, int]:
         result = make(directory, target)
         with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-            ledger = ledger_of(db.load())
+            ledger = load_ledger(db.load())
             ledger.apply(Decide(TxId.new(NOW_MS), Verdict.COMMIT, (), "", "", NOW_MS), 1, 3)
             db.write(Write(None, [Entry(b"\x01", 3, 1)], None, ledger.take_changes(), (3, 1), None))
         return result
@@ -230,12 +230,12 @@ def test_backup_works_without_hard_links_or_locks(
     monkeypatch.setattr(os, "link", refuse)
     monkeypatch.setattr(scratch, "DirectoryLock", refuse)
     manifest, _ = archive.write(directory, tmp_path / "new")
-    with archive.opened(tmp_path / "new") as (found, _):
+    with archive.open_backup(tmp_path / "new") as (found, _):
         assert found == manifest
     monkeypatch.setattr(Path, "exists", lambda path: path.name != "new")  # another one has just got that name
     with pytest.raises(ConfigError, match="never overwrites"):
         archive.write(directory, tmp_path / "new")
-    with archive.opened(tmp_path / "new") as (found, _):
+    with archive.open_backup(tmp_path / "new") as (found, _):
         assert found == manifest
 
 
@@ -286,13 +286,13 @@ def test_concurrent_backups_to_same_file_conflict(
     monkeypatch.setattr(zipfile.ZipFile, "write", packing)
     try:
         manifest, _ = archive.write(directory, target)
-        with archive.opened(target) as (found, _):
+        with archive.open_backup(target) as (found, _):
             assert found == manifest
     finally:
         may_go_on.set()
         second.join()
     assert "never overwrites" in str(refused)
-    with archive.opened(target) as (found, _):
+    with archive.open_backup(target) as (found, _):
         assert found == manifest
 
 
@@ -300,18 +300,18 @@ def test_concurrent_backups_to_same_file_conflict(
 def test_truncated_backup_is_refused(backup: Path, keep: float) -> None:
     content = backup.read_bytes()
     backup.write_bytes(content[: int(keep if keep > 1 else keep * len(content))])
-    with pytest.raises(CorruptionError, match="nothing was changed"), archive.opened(backup):
+    with pytest.raises(CorruptionError, match="nothing was changed"), archive.open_backup(backup):
         pass
 
 
 def test_flipped_byte_is_detected_or_harmless(backup: Path) -> None:
     content = backup.read_bytes()
-    with archive.opened(backup) as (manifest, copy):
+    with archive.open_backup(backup) as (manifest, copy):
         whole = copy.read_bytes()
     for at in range(0, len(content), 97):
         backup.write_bytes(content[:at] + bytes([content[at] ^ 0x10]) + content[at + 1 :])
         try:
-            with archive.opened(backup) as (found, copy):
+            with archive.open_backup(backup) as (found, copy):
                 assert (found, copy.read_bytes()) == (manifest, whole)
         except RaftcoordError:
             continue
@@ -325,7 +325,7 @@ def test_corrupt_zip_directory_is_detected(backup: Path, byte: int, bit: int, wh
     content = bytearray(backup.read_bytes())
     content[content.index(b"PK\x01\x02") + byte] ^= bit
     backup.write_bytes(content)
-    with pytest.raises(CorruptionError, match=what), archive.opened(backup):
+    with pytest.raises(CorruptionError, match=what), archive.open_backup(backup):
         pass
 
 
@@ -344,14 +344,14 @@ def test_corrupt_zip_directory_is_detected(backup: Path, byte: int, bit: int, wh
 )
 def test_invalid_manifest_is_refused(backup: Path, changed: dict[str, Any], why: str) -> None:
     rewritten(backup, **changed)
-    with pytest.raises(RaftcoordError, match=why), archive.opened(backup):
+    with pytest.raises(RaftcoordError, match=why), archive.open_backup(backup):
         pass
 
 
 def test_non_backup_file_is_refused(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="does not exist"), archive.opened(tmp_path / "missing"):
+    with pytest.raises(ConfigError, match="does not exist"), archive.open_backup(tmp_path / "missing"):
         pass
-    with pytest.raises(RaftcoordError), archive.opened(tmp_path):
+    with pytest.raises(RaftcoordError), archive.open_backup(tmp_path):
         pass
 
 
@@ -360,7 +360,7 @@ def test_full_temp_directory_suggests_tmpdir(backup: Path, monkeypatch: pytest.M
         raise OSError(28, "No space left on device")
 
     monkeypatch.setattr(shutil, "copyfileobj", full)
-    with pytest.raises(StorageError, match="TMPDIR to use another directory"), archive.opened(backup):
+    with pytest.raises(StorageError, match="TMPDIR to use another directory"), archive.open_backup(backup):
         pass
 
 
@@ -373,24 +373,24 @@ def test_recovery_creates_node_atomically(config: Config, backup: Path, monkeypa
     def fail(*_: Any) -> None:
         raise OSError(28, "No space left on device")
 
-    with monkeypatch.context() as patch, archive.opened(backup) as (_, copy):
+    with monkeypatch.context() as patch, archive.open_backup(backup) as (_, copy):
         patch.setattr(NodeDb, "install", fail)
         with pytest.raises(RaftcoordError, match="No space left"):
             recovery.recover_cluster(config, "n2", copy, NOW_MS)
         assert not target.exists()
-    with archive.opened(backup) as (_, copy):
+    with archive.open_backup(backup) as (_, copy):
         done = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     assert [member.name for member in done.members.members] == ["n2"]
-    found = survivors.survey(target)
+    found = survivors.read_survivor(target)
     assert (found.cluster, found.nodes) == (CLUSTER, ("n2",))
-    with archive.opened(backup) as (_, copy), pytest.raises(ConfigError, match="nothing was changed"):
+    with archive.open_backup(backup) as (_, copy), pytest.raises(ConfigError, match="nothing was changed"):
         recovery.recover_cluster(config, "n2", copy, NOW_MS)
 
 
 def test_concurrent_recovery_is_refused(config: Config, backup: Path) -> None:
     """Otherwise the first recovery would install the second one's incomplete data."""
     unfinished = config.node("n2").data_dir.with_name("n2.unfinished")
-    with archive.opened(backup) as (_, copy):
+    with archive.open_backup(backup) as (_, copy):
         with closing(NodeDb.open(unfinished, cluster_name="demo", node="n2")):
             with pytest.raises(ConfigError, match="another command"):
                 recovery.recover_cluster(config, "n2", copy, NOW_MS)
@@ -407,7 +407,7 @@ def test_recovery_as_root_preserves_file_owner(config: Config, backup: Path, is_
     if not is_there:
         shutil.rmtree(node)
     os.chown(node if is_there else config.data_dir, 4711, 4712)
-    with archive.opened(backup) as (_, copy):
+    with archive.open_backup(backup) as (_, copy):
         recovery.recover_cluster(config, "n1", copy, NOW_MS, moved if is_there else None)
     owners = {(path.stat().st_uid, path.stat().st_gid) for path in (node, *node.iterdir())}
     assert owners == {(4711, 4712)}
@@ -444,22 +444,22 @@ def test_recovery_handles_long_membership_history(config: Config, tmp_path: Path
         members = members.added(NodeName("n4"), f"{number + 9:032x}", "", "").promoted().removed("n4")
     directory, file = made(config, "n1", entries=4), tmp_path / "ledger.backup"
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         ledger.change_members(members)
         db.write(Write(None, [Entry(b"\x01", 6, 1)], None, ledger.take_changes(), (6, 1), None))
     archive.write(directory, file)
-    with archive.opened(file) as (_, copy):
+    with archive.open_backup(file) as (_, copy):
         made_anew = recovery.recover_cluster(config, "n2", copy, NOW_MS).members
-    assert survivors.survey(config.node("n2").data_dir).nodes == ("n2",)
+    assert survivors.read_survivor(config.node("n2").data_dir).nodes == ("n2",)
     assert made_anew.past[-1] == tuple(names), "a file of before names members of before"
 
 
 def test_each_recovery_extends_lost_range(config: Config, backup: Path, tmp_path: Path) -> None:
-    with archive.opened(backup) as (_, copy):
+    with archive.open_backup(backup) as (_, copy):
         first = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     again = tmp_path / "again.backup"
     archive.write(config.node("n2").data_dir, again)
-    with archive.opened(again) as (_, copy):
+    with archive.open_backup(again) as (_, copy):
         second = recovery.recover_cluster(config, "n3", copy, NOW_MS + 5)
     assert (first.gap.number, first.gap.until_ms) == (1, NOW_MS)
     assert (second.gap.number, second.gap.until_ms) == (2, NOW_MS + 5)
@@ -474,9 +474,9 @@ def test_recovered_log_reuses_no_index(config: Config, backup: Path) -> None:
     """
     lasts = []
     for name, at_ms in (("n2", NOW_MS), ("n3", NOW_MS + 60_000)):
-        with archive.opened(backup) as (_, copy):
+        with archive.open_backup(backup) as (_, copy):
             recovery.recover_cluster(config, name, copy, at_ms)
-        lasts.append(survivors.survey(config.node(name).data_dir).last)
+        lasts.append(survivors.read_survivor(config.node(name).data_dir).last)
     first, second = lasts
     assert first.index > 60_000 * 30
     assert second.index > first.index + 60_000 * 30, "more than a cluster decides in a minute"
@@ -487,9 +487,9 @@ def test_second_recovery_starts_at_higher_index(config: Config, backup: Path) ->
     """Lock tokens are entry numbers. With smaller ones, every fence would refuse every holder."""
     lasts = []
     for name, now_ms, ahead_ms in (("n2", NOW_MS, 300_000), ("n3", NOW_MS + 60_000, 5_000)):
-        with archive.opened(backup) as (_, copy):
+        with archive.open_backup(backup) as (_, copy):
             recovery.recover_cluster(config, name, copy, recovery.latest_lost_ms(now_ms, ahead_ms), now_ms=now_ms)
-        lasts.append(survivors.survey(config.node(name).data_dir).last)
+        lasts.append(survivors.read_survivor(config.node(name).data_dir).last)
     assert lasts[1].index > lasts[0].index + 60_000 * 30
 
 
@@ -500,15 +500,15 @@ def test_future_horizon_extends_lost_range_to_zero(config: Config, tmp_path: Pat
     """
     directory = made(config, "n1", entries=2)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         ledger.apply(AdvanceHorizon(NOW_MS + 10 * 365 * 86_400_000), 1, 4)
         db.write(Write(None, [Entry(b"\x01", 4, 1)], None, ledger.take_changes(), (4, 1), None))
     archive.write(directory, tmp_path / "later.backup")
-    with archive.opened(tmp_path / "later.backup") as (_, copy):
+    with archive.open_backup(tmp_path / "later.backup") as (_, copy):
         done = recovery.recover_cluster(config, "n2", copy, NOW_MS)
     assert done.gap == (1, 0, NOW_MS)
     with closing(NodeDb.open(config.node("n2").data_dir, cluster_name="demo", node="n2")) as db:
-        assert ledger_of(db.load()).in_gap(T)
+        assert load_ledger(db.load()).in_gap(T)
 
 
 # -- what is left -------------------------------------------------------------------------------------------------
@@ -518,44 +518,45 @@ def test_log_missing_applied_entry_is_not_chosen(config: Config) -> None:
     """Figure 8 of the Raft paper: a leader of term 2 was cut off, while the lost nodes committed the
     entries of term 1.
     """
-    applied, cut_off = (survivors.survey(made(config, name, entries=5)) for name in ("n1", "n2"))
+    applied, cut_off = (survivors.read_survivor(made(config, name, entries=5)) for name in ("n1", "n2"))
     last = applied.last.index
     applied = applied._replace(applied=last)
     cut_off = cut_off._replace(
         applied=last - 1, last=survivors.LastEntry(2, last), terms=(*cut_off.terms, survivors.LastEntry(2, last))
     )
-    assert survivors.latest([cut_off, applied]) is applied
+    assert survivors.choose_survivor([cut_off, applied]) is applied
     behind = cut_off._replace(terms=(), last=survivors.LastEntry(2, last - 1))
-    assert survivors.latest([behind, applied]) is applied
+    assert survivors.choose_survivor([behind, applied]) is applied
 
 
 def test_latest_log_is_chosen_if_nothing_was_applied(config: Config) -> None:
     """A power failure soon after the cluster was created leaves only the logs."""
     shorter, longer = (
-        survivors.survey(made(config, name, entries=entries))._replace(
+        survivors.read_survivor(made(config, name, entries=entries))._replace(
             applied=0, terms=(survivors.LastEntry(0, 0), survivors.LastEntry(1, 1))
         )
         for name, entries in (("n1", 3), ("n2", 6))
     )
-    assert survivors.latest([shorter, longer]) is longer
+    assert survivors.choose_survivor([shorter, longer]) is longer
 
 
 def test_disk_with_latest_log_is_used(config: Config) -> None:
     found = [
-        survivors.survey(made(config, name, entries=entries)) for name, entries in (("n1", 3), ("n2", 6), ("n3", 5))
+        survivors.read_survivor(made(config, name, entries=entries))
+        for name, entries in (("n1", 3), ("n2", 6), ("n3", 5))
     ]
-    assert survivors.latest(found).node == "n2"
+    assert survivors.choose_survivor(found).node == "n2"
     newer = found[1]._replace(last=survivors.LastEntry(2, 7))
-    assert survivors.latest([*found, newer]) is newer, "a later term beats a longer log"
+    assert survivors.choose_survivor([*found, newer]) is newer, "a later term beats a longer log"
     with pytest.raises(ConfigError, match="different clusters"):
-        survivors.latest([found[0], found[1]._replace(cluster="ffffffffffffffff")])
+        survivors.choose_survivor([found[0], found[1]._replace(cluster="ffffffffffffffff")])
     by_log = [each._replace(cluster="", proposed=f"{number:016x}") for number, each in enumerate(found)]
-    assert survivors.latest(by_log) is by_log[1], "two first leaders in turn, and the second one's counts"
+    assert survivors.choose_survivor(by_log) is by_log[1], "two first leaders in turn, and the second one's counts"
     with pytest.raises(ConfigError, match="different clusters"):
-        survivors.latest([found[0], by_log[1]])
-    assert survivors.latest([found[1], by_log[0]]) is found[1], "a first leader whose founding came to nothing"
+        survivors.choose_survivor([found[0], by_log[1]])
+    assert survivors.choose_survivor([found[1], by_log[0]]) is found[1], "a first leader whose founding came to nothing"
     with pytest.raises(ConfigError, match="restore a backup"):
-        survivors.latest([found[0]._replace(cluster="")])
+        survivors.choose_survivor([found[0]._replace(cluster="")])
 
 
 def test_unapplied_entries_are_reported_not_applied(config: Config) -> None:
@@ -585,7 +586,7 @@ def test_unapplied_entries_are_reported_not_applied(config: Config) -> None:
     ]
     assert said["lost_until_ms"] >= began_ms + ClockBounds().future_ms_max
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         assert (ledger.state(applied), ledger.state(proposed)) == (State.COMMITTED, State.FORGOTTEN)
 
 
@@ -605,7 +606,7 @@ def test_recovery_after_power_loss_in_new_cluster(config: Config) -> None:
     assert f"{decided} committed a" in listed
     assert "raftcoord node start n1" in then, "what to do next comes last: the list may be long"
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         assert (ledger.cluster, ledger.state(decided)) == (CLUSTER, State.FORGOTTEN)
 
 
@@ -614,16 +615,18 @@ def test_recover_warns_if_majority_still_has_its_data(config: Config) -> None:
     names = {NodeName(f"n{number}"): (number, f"{number:032x}", "", "") for number in (1, 2, 3)}
     voters = tuple(member.identity for member in founded(names).members)
     found = [
-        survivors.survey(made(config, f"n{number}", entries=3))._replace(identity=f"{number:032x}", voters=voters)
+        survivors.read_survivor(made(config, f"n{number}", entries=3))._replace(
+            identity=f"{number:032x}", voters=voters
+        )
         for number in (1, 2)
     ]
-    assert survivors.majority(found, found[0]) == ["n1", "n2"]
-    assert not survivors.majority([found[0], found[0]], found[0])
+    assert survivors.find_majority(found, found[0]) == ["n1", "n2"]
+    assert not survivors.find_majority([found[0], found[0]], found[0])
     replaced = found[1]._replace(identity="ff" * 16)
-    assert not survivors.majority([found[0], replaced], found[0]), "another node has taken its place"
+    assert not survivors.find_majority([found[0], replaced], found[0]), "another node has taken its place"
     removed = found[0]._replace(voters=voters[1:2])
-    assert survivors.majority([removed, found[1]], removed) == ["n1", "n2"], "n1 led, and removed itself"
-    assert not survivors.majority([removed], removed)
+    assert survivors.find_majority([removed, found[1]], removed) == ["n1", "n2"], "n1 led, and removed itself"
+    assert not survivors.find_majority([removed], removed)
 
 
 def test_recover_does_not_advise_starting_old_nodes(config: Config) -> None:
@@ -638,17 +641,17 @@ def test_recover_does_not_advise_starting_old_nodes(config: Config) -> None:
 def test_recovery_does_not_modify_source_disk(config: Config, tmp_path: Path) -> None:
     directory = made(config, "n1", entries=4)
     before = {path.name: path.read_bytes() for path in directory.iterdir()}
-    survivor = survivors.survey(directory)
+    survivor = survivors.read_survivor(directory)
     workshop = tmp_path / "workshop"
     workshop.mkdir()
     survivors.copy_ledger(survivor, [survivor], workshop)
     assert {path.name: path.read_bytes() for path in directory.iterdir()} == before
     (directory / "node.db").write_bytes(b"x" * 5000)
     with pytest.raises(CorruptionError):
-        survivors.survey(directory)
+        survivors.read_survivor(directory)
     shutil.rmtree(directory)
     with pytest.raises(ConfigError, match="no node data"):
-        survivors.survey(directory)
+        survivors.read_survivor(directory)
 
 
 def test_recovery_works_from_read_only_disk(config: Config, tmp_path: Path) -> None:
@@ -658,19 +661,19 @@ def test_recovery_works_from_read_only_disk(config: Config, tmp_path: Path) -> N
     left = tmp_path / "mnt"
     directory, decided = made(config, "n2", entries=4), TxId.new(T.ms + 50)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n2")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         ledger.apply(Decide(decided, Verdict.COMMIT, (), "", "", 1), 1, 6)
         db.write(Write(None, [Entry(b"\x01", 6, 1)], None, ledger.take_changes(), (6, 1), None))
         shutil.copytree(directory, left, ignore=shutil.ignore_patterns("*-shm"))  # as kill -9 leaves it
     shutil.rmtree(config.data_dir)
     before = {path.name: path.read_bytes() for path in left.iterdir()}
     assert before["node.db-wal"]
-    assert survivors.survey(left).applied == 6
+    assert survivors.read_survivor(left).applied == 6
     done = CliRunner().invoke(main, ["recover", str(left), "-y", "-c", str(config.path)])
     assert done.exit_code == 0, done.output
     assert {path.name: path.read_bytes() for path in left.iterdir()} == before
     with closing(NodeDb.open(directory, cluster_name="demo", node="n2")) as db:
-        assert ledger_of(db.load()).state(decided) is State.COMMITTED
+        assert load_ledger(db.load()).state(decided) is State.COMMITTED
 
 
 def test_read_only_files_are_recovered(config: Config, tmp_path: Path) -> None:
@@ -681,7 +684,7 @@ def test_read_only_files_are_recovered(config: Config, tmp_path: Path) -> None:
         path.chmod(0o500)
     workshop = tmp_path / "workshop"
     workshop.mkdir()
-    survivor = survivors.survey(left)
+    survivor = survivors.read_survivor(left)
     survivors.copy_ledger(survivor, [survivor], workshop)
     assert [
         path.name for path in (workshop / "n1", *(workshop / "n1").iterdir()) if not path.stat().st_mode & 0o200
@@ -717,7 +720,7 @@ def test_recover_refuses_lagging_clock(config: Config, tmp_path: Path, monkeypat
     directory, file = made(config, "n1", entries=5), tmp_path / "later.backup"
     decided_ms = T.ms + 3_600_000
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
-        ledger = ledger_of(db.load())
+        ledger = load_ledger(db.load())
         for index in range(7, 207):
             one_is_wrong = 86_400_000 if index == 206 else 0
             decide = Decide(TxId.new(decided_ms), Verdict.COMMIT, (), "", "", decided_ms + one_is_wrong)
@@ -742,7 +745,7 @@ def test_recover_refuses_lagging_clock(config: Config, tmp_path: Path, monkeypat
 def test_disk_in_use_is_refused(config: Config) -> None:
     directory = made(config, "n1", entries=4)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), pytest.raises(ConfigError, match="is in use"):
-        survivors.survey(directory)
+        survivors.read_survivor(directory)
 
 
 @contextmanager
@@ -775,11 +778,11 @@ def test_proxy_without_node_is_not_counted_as_running(config: Config) -> None:
 
 def test_recovery_does_not_move_running_node_data(config: Config, backup: Path) -> None:
     directory = config.node("n1").data_dir
-    with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), archive.opened(backup) as (_, copy):
+    with closing(NodeDb.open(directory, cluster_name="demo", node="n1")), archive.open_backup(backup) as (_, copy):
         with pytest.raises(ConfigError, match="is in use by process"):
             recovery.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before"))
         assert (directory / "node.db").exists()
-    with archive.opened(backup) as (_, copy):
+    with archive.open_backup(backup) as (_, copy):
         assert recovery.recover_cluster(config, "n1", copy, NOW_MS, directory.with_name("n1.before")).moved is not None
 
 

@@ -126,10 +126,10 @@ def test_lost_commit_is_not_treated_as_abort(town: Town) -> None:
     for name in gone:
         shutil.rmtree(town.config.node(name).data_dir)
 
-    survivor = survivors.latest([survivors.survey(town.config.node(left).data_dir)])
+    survivor = survivors.choose_survivor([survivors.read_survivor(town.config.node(left).data_dir)])
     made = recovered(town.config, left, survivor)
     assert made.moved is not None
-    assert survivors.survey(made.moved) == survivor._replace(directory=made.moved), (
+    assert survivors.read_survivor(made.moved) == survivor._replace(directory=made.moved), (
         "the disk that was left is as it was"
     )
 
@@ -197,7 +197,7 @@ def test_partitioned_leader_proposal_is_not_decision(town: Town) -> None:
         town.cluster.kill(name)
         shutil.rmtree(town.config.node(name).data_dir)
 
-    recovered(town.config, left, survivors.latest([survivors.survey(town.config.node(left).data_dir)]))
+    recovered(town.config, left, survivors.choose_survivor([survivors.read_survivor(town.config.node(left).data_dir)]))
     town.cluster.start(left)
     with town.client() as client:
         assert client.resolve(txid, branch="bank-b", timeout=20).state is State.FORGOTTEN
@@ -213,7 +213,7 @@ def test_old_nodes_halt_after_recovery(town: Town) -> None:
         until(lambda: backed_up(town, town.config.path.with_name("backup"), "n1") >= index)
     for name in ("n1", "n2", "n3"):
         town.cluster.kill(name)
-    recovered(town.config, "n1", survivors.survey(town.config.node("n1").data_dir))
+    recovered(town.config, "n1", survivors.read_survivor(town.config.node("n1").data_dir))
     town.cluster.start("n1")
     for name in ("n2", "n3"):
         town.cluster.start(name, wait_ready=False)
@@ -252,7 +252,7 @@ def test_restore_keeps_decisions_and_guesses_none(town: Town, tmp_path: Path) ->
     for name in ("n1", "n2", "n3"):
         town.cluster.kill(name)
         shutil.rmtree(town.config.node(name).data_dir)
-    with archive.opened(file) as (manifest, copy):
+    with archive.open_backup(file) as (manifest, copy):
         made = recovery.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
     assert (manifest.node, made.moved) == ("n2", None)
     town.cluster.start("n3")
@@ -299,7 +299,7 @@ def test_backup_under_load_keeps_acknowledged_outcomes(town: Town, tmp_path: Pat
     for name in ("n1", "n2", "n3"):
         town.cluster.kill(name)
         shutil.rmtree(town.config.node(name).data_dir)
-    with archive.opened(file) as (manifest, copy):
+    with archive.open_backup(file) as (manifest, copy):
         recovery.recover_cluster(town.config, "n3", copy, int(time.time() * 1000))
     town.cluster.start("n3")
     town.cluster.start_participant("bank-b", town.files["bank-b"])

@@ -141,7 +141,7 @@ def test_lagging_node_causes_no_contradictions(bank: Bank, is_open: bool) -> Non
             listed = [{**row, "outstanding": []} for row in listed]
         nodes.client.complete(old)
         nodes.append(AdvanceHorizon(old.ms + 1))
-        bank.other.run(bank.dialect.forget_marks(CLUSTER, TxId.new(old.ms + 1)))
+        bank.other.run(bank.dialect.delete_old_markers(CLUSTER, TxId.new(old.ms + 1)))
         nodes.client.transactions = lambda **_: listed  # type: ignore[method-assign]
         report, found = audited(nodes, looked)
         assert (report.agree, report.unknown, found) == (1, 1, [])

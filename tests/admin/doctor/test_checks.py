@@ -22,9 +22,9 @@ from raftcoord.api.answers import DamagePage, DamageRow
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb import checks as mariadb
-from raftcoord.databases.programs import Finding, PreparedHere, SqlError
+from raftcoord.databases.programs import Finding, PreparedBranchInfo, SqlError
 from raftcoord.databases.registry import named
-from raftcoord.databases.sqlite.file import may_lose_a_commit
+from raftcoord.databases.sqlite.file import has_wal_reset_bug
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.storage.directory import kind_of
@@ -511,10 +511,10 @@ def mysql(more: dict[str, list[tuple[Any, ...]] | SqlError] | None = None, **cha
     ("version", "log_bin"), [("8.0.36", "ON"), ("8.4.0", "OFF"), ("9.7.4", "ON"), ("5.7.44", "OFF")]
 )
 def test_only_mysql_from_9_7_is_reported_as_unsupported(version: str, log_bin: str) -> None:
-    found = mariadb._by_version(version, log_bin == "ON")
+    found = mariadb._check_version(version, log_bin == "ON")
     assert [each.fatal for each in found if UNSUPPORTED in each.what] == ([False] if version == "9.7.4" else [])
     for tried in ("10.11.19-MariaDB", "11.4.2-MariaDB-log"):
-        assert not [each for each in mariadb._by_version(tried, True) if UNSUPPORTED in each.what]
+        assert not [each for each in mariadb._check_version(tried, True) if UNSUPPORTED in each.what]
 
 
 def test_good_settings_have_no_findings() -> None:
@@ -614,7 +614,7 @@ def test_writable_replica_is_detected() -> None:
     ],
 )
 def test_sqlite_wal_reset_bug_is_detected_by_version(version: str, is_bad: bool) -> None:
-    assert may_lose_a_commit(version) is is_bad
+    assert has_wal_reset_bug(version) is is_bad
 
 
 @pytest.mark.parametrize("name", ["SHOW MASTER STATUS", "SHOW BINARY LOG STATUS"])
@@ -642,9 +642,9 @@ def test_missing_xa_recover_admin_is_fatal() -> None:
 
 def test_orphan_list_is_truncated() -> None:
     number = branches.LISTED_BRANCHES_MAX + 5
-    each = [PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), 90.0, "db", True) for _ in range(number)]
+    each = [PreparedBranchInfo(gids.make("a" * 16, TxId.new(), "bank"), 90.0, "db", True) for _ in range(number)]
     found = PreparedBranches([(one, 90.0) for one in each], [])
-    rows = branches.judge_prepared("bank", frozenset({"bank"}), found, "a" * 16, {})
+    rows = branches.check_prepared("bank", frozenset({"bank"}), found, "a" * 16, {})
     assert sum(row.check == "orphan" for row in rows) == branches.LISTED_BRANCHES_MAX + 1
     assert "5 more" in having(rows, "5 more").what
     assert len(branches.find_orphan_txids(found, "a" * 16)) == branches.LISTED_BRANCHES_MAX
@@ -652,17 +652,17 @@ def test_orphan_list_is_truncated() -> None:
 
 @pytest.mark.parametrize(("age_s", "orphans"), [(branches.ORPHAN_S, 1), (branches.ORPHAN_S - 0.1, 0)])
 def test_branch_becomes_orphan_at_age_threshold(age_s: float, orphans: int) -> None:
-    each = PreparedHere(gids.make("a" * 16, TxId.new(), "bank"), age_s, "db", True)
-    rows = branches.judge_prepared("bank", frozenset({"bank"}), PreparedBranches([(each, age_s)], []), "a" * 16, {})
+    each = PreparedBranchInfo(gids.make("a" * 16, TxId.new(), "bank"), age_s, "db", True)
+    rows = branches.check_prepared("bank", frozenset({"bank"}), PreparedBranches([(each, age_s)], []), "a" * 16, {})
     assert sum(row.check == "orphan" for row in rows) == orphans
     assert any(row.verdict is Severity.OK for row in rows) == (not orphans)
 
 
 def test_branch_is_reported_only_for_its_own_resource() -> None:
-    each = PreparedHere(gids.make("a" * 16, TxId.new(), "other"), 90.0, "db", True)
+    each = PreparedBranchInfo(gids.make("a" * 16, TxId.new(), "other"), 90.0, "db", True)
     found = PreparedBranches([(each, 90.0)], [])
-    assert not troubles(branches.judge_prepared("bank", frozenset({"bank", "other"}), found, "a" * 16, {}))
-    assert troubles(branches.judge_prepared("other", frozenset({"bank", "other"}), found, "a" * 16, {}))
+    assert not troubles(branches.check_prepared("bank", frozenset({"bank", "other"}), found, "a" * 16, {}))
+    assert troubles(branches.check_prepared("other", frozenset({"bank", "other"}), found, "a" * 16, {}))
 
 
 # -- the report ---------------------------------------------------------------------------------------------------

@@ -71,7 +71,7 @@ def url_of(server: DatabaseServer, user: str, database: str = "") -> str:
 
 def own(stack: ExitStack, url: str, driver: str = "") -> DriverSession:
     """Open a raftcoord connection. Retry, because a server frees a closed connection's slot with a delay."""
-    known = registry.of_url(url).drivers
+    known = registry.database_for_url(url).drivers
     connect = next((each.session_class().connect for each in known if each.name == driver), drivers.connect)
     return stack.enter_context(closing(until(lambda: connect(url))))
 

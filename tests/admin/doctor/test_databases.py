@@ -46,7 +46,7 @@ def judged(url: str, states: dict[TxId, State | None] | None = None, cluster: st
     """Return the rows about prepared branches."""
     found = look(url).found
     assert found is not None
-    return branches.judge_prepared(NAME, NAMED, found, cluster, states or {})
+    return branches.check_prepared(NAME, NAMED, found, cluster, states or {})
 
 
 def new_gid(cluster: str = OURS, *, age_s: float = 0, branch: str = NAME) -> Gid:

@@ -24,7 +24,7 @@ from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
-from raftcoord.tls.principals import Principal, this_user
+from raftcoord.tls.principals import Principal, current_user_name
 from tests.admin.joining.site import Site, run, running, token_of
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
@@ -95,7 +95,7 @@ def test_local_node_grows_to_three_nodes(site: Site) -> None:
         assert {path.name for path in (second / "certs").iterdir()} == {"node.n2.pem", "revoked", "tokens"}
         invited, joined, added = site.audit_log()[:3]
         assert ("n2 invited" in invited, "n2 joins from" in joined, "add of node n2" in added) == (True, True, True)
-        assert invited.endswith(this_user())
+        assert invited.endswith(current_user_name())
 
         assert "n3" in until(lambda: run("status", "-c", str(second)), "status accepts the node's certificate")
         run("node", "kill", "n2", "-c", str(second))

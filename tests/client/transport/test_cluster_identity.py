@@ -16,7 +16,7 @@ from raftcoord import AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.errors import Unavailable
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.storage.files import founded_in
+from raftcoord.storage.files import find_founded_cluster
 from raftcoord.storage.node_db import NodeDb
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
@@ -47,7 +47,7 @@ def ids(clusters: tuple[LocalCluster, LocalCluster]) -> tuple[str, str]:
     first, second = clusters
     with Client.from_config(second.config) as client:
         running = client.node_info("n1")["cluster"]
-    return founded_in([first.config.node("n1").data_dir])[0], running
+    return find_founded_cluster([first.config.node("n1").data_dir])[0], running
 
 
 def test_wrong_cluster_error_shows_both_ids(clusters: tuple[LocalCluster, LocalCluster]) -> None:
@@ -107,14 +107,14 @@ def test_invalid_node_db_gives_no_cluster_id(tmp_path: Path) -> None:
         (tmp_path / name).mkdir()
         (tmp_path / name / "node.db").write_bytes(content)
     NodeDb.open(tmp_path / "n3", cluster_name="demo", node="n3").close()  # not founded
-    assert founded_in(tmp_path / name for name in ("n0", "n1", "n2", "n3")) == ("", Path())
+    assert find_founded_cluster(tmp_path / name for name in ("n0", "n1", "n2", "n3")) == ("", Path())
 
 
 def test_reading_cluster_id_creates_no_files(clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path) -> None:
     copy = tmp_path / "n1"
     shutil.copytree(clusters[0].config.node("n1").data_dir, copy)
     before = sorted(path.name for path in copy.iterdir())
-    assert founded_in([copy])[0]
+    assert find_founded_cluster([copy])[0]
     assert sorted(path.name for path in copy.iterdir()) == before
 
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from raftcoord import InDoubt, TxId, Verdict
-from raftcoord.consensus.proposals import NEVER_HANDED_OVER
+from raftcoord.consensus.proposals import NO_LEADER_MESSAGE
 from raftcoord.errors import TxidUsed, Unavailable
 from raftcoord.rpc.codes import to_rpc
 from tests.client.scripted_node import HANG_UP, ClientOf, cluster, committed, in_turn
@@ -15,7 +15,7 @@ from tests.client.scripted_node import HANG_UP, ClientOf, cluster, committed, in
 
 @pytest.mark.parametrize("method", ["decide", "submit"])
 def test_in_doubt_message_omits_later_rejection(client_of: ClientOf, method: str) -> None:
-    answer = in_turn(HANG_UP, to_rpc(Unavailable(NEVER_HANDED_OVER)))
+    answer = in_turn(HANG_UP, to_rpc(Unavailable(NO_LEADER_MESSAGE)))
 
     async def scene() -> None:
         async with cluster(3) as nodes, client_of(nodes) as client:
@@ -35,7 +35,7 @@ def test_in_doubt_message_omits_later_rejection(client_of: ClientOf, method: str
 
 def test_in_doubt_message_omits_payload_check_error(client_of: ClientOf) -> None:
     txid = TxId.new()
-    submit = in_turn(to_rpc(TxidUsed("it is running", txid)), to_rpc(Unavailable(NEVER_HANDED_OVER)))
+    submit = in_turn(to_rpc(TxidUsed("it is running", txid)), to_rpc(Unavailable(NO_LEADER_MESSAGE)))
 
     async def scene() -> None:
         async with cluster(3) as nodes, client_of(nodes) as client:

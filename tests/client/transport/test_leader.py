@@ -7,7 +7,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftcoord import COMMIT, AsyncClient, Client, LocalProtocolError, TxId, limits
-from raftcoord.api.leader import LEADING
+from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.client.transport import leader as following
 from raftcoord.client.transport import thread_requests
 from raftcoord.client.transport.async_link import AsyncLink
@@ -116,10 +116,12 @@ def test_leader_hint_during_handshake_is_handled() -> None:
     settings = AsyncClient([NodeAddress("n1", 1)], cluster_id="0" * 16)._settings
     link = AsyncLink(NodeAddress("n1", 1), settings, Listener(), None)  # type: ignore[arg-type]
     conn, stranger = SimpleNamespace(closed=False), SimpleNamespace(closed=False)
-    link.on_notify(stranger, LEADING, ["n9", 9, False])
-    link.on_notify(conn, LEADING, ["n3", 2, False])
+    link.on_notify(stranger, LEADER_HINT_KEY, ["n9", 9, False])
+    link.on_notify(conn, LEADER_HINT_KEY, ["n3", 2, False])
     assert not heard
-    link.on_handshake(conn, {"node": "n1", "cluster": "0" * 16, "cluster_name": "c", LEADING: ["n2", 1, False]}, 0.0)
+    link.on_handshake(
+        conn, {"node": "n1", "cluster": "0" * 16, "cluster_name": "c", LEADER_HINT_KEY: ["n2", 1, False]}, 0.0
+    )
     assert heard == [["n2", 1, False], ["n3", 2, False]]
 
 

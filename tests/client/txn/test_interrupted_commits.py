@@ -240,7 +240,7 @@ def test_observers_receive_each_commit_event() -> None:
     course, seen = Course("ab"), list[Any]()
     course.events.attach(seen.append)
     course.drive(course.coordinator.commit())
-    txid = course.coordinator.minted
+    txid = course.coordinator.internal_txid
     assert seen == [
         Asking(txid, "a"),
         Asking(txid, "b"),

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import AsyncClient, Client
-from raftcoord.client.txn.context import warn_inside
+from raftcoord.client.txn.context import warn_if_nested
 from tests.client.scripted_node import Awaited, ClientOf, cluster, committed
 
 
@@ -66,7 +66,7 @@ def test_task_outliving_block_does_not_warn() -> None:
 
             async def later() -> None:
                 await ended.wait()
-                warn_inside(client, "submit")
+                warn_if_nested(client, "submit")
 
             async with client.transaction():
                 task = asyncio.create_task(later())

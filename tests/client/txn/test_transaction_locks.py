@@ -26,7 +26,7 @@ from raftcoord import (
 )
 from raftcoord.api import operations
 from raftcoord.client.transport.failover import Call
-from raftcoord.node.http.as_json import request_of
+from raftcoord.node.http.as_json import build_request
 from raftcoord.participants.interface import Commit
 from raftcoord.testing import OneNodeCluster
 from tests.client.gated_bank import GatedBank
@@ -206,9 +206,9 @@ def test_locks_are_not_sent_to_old_node() -> None:
 
 def test_json_request_validates_lock_names() -> None:
     given = {"txid": str(TxId.new()), "payloads": {"a": 1}, "locks": ["b", "a"]}
-    assert request_of(operations.SUBMIT, given).locks == ("a", "b")
+    assert build_request(operations.SUBMIT, given).locks == ("a", "b")
     with pytest.raises(LocalProtocolError, match="named twice"):
-        request_of(operations.SUBMIT, {**given, "locks": ["a", "a"]})
+        build_request(operations.SUBMIT, {**given, "locks": ["a", "a"]})
 
 
 def test_older_holder_takes_the_lock_if_both_use_wound(client: Client) -> None:

@@ -14,7 +14,7 @@ from raftcoord.core.tables.table import (
     Table,
     Tables,
     keyed_records,
-    out_of_bounds,
+    out_of_bounds_message,
 )
 
 
@@ -23,7 +23,7 @@ class Note(NamedTuple):
     text: str
 
     def bounds_error(self, horizon_ms_max: int) -> str:
-        return "" if len(self.text) <= 100 else out_of_bounds(self)
+        return "" if len(self.text) <= 100 else out_of_bounds_message(self)
 
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:

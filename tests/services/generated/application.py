@@ -13,7 +13,7 @@ from unittest import mock
 
 import raftcoord
 from raftcoord._frameworks import idempotency
-from raftcoord._frameworks.exchange import Exchange, Rules
+from raftcoord._frameworks.exchange import Exchange, ResponseRules
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import request
@@ -109,7 +109,7 @@ class Visit:
     ) -> None:
         self.run, self.service, self.key, self.root = run, service, key, root or self
         self.operations, self.tx, self.coordinator = operations, operations.tx, operations.tx._coordinator
-        self.txid = self.root.coordinator.minted
+        self.txid = self.root.coordinator.internal_txid
         self.work: list[Work] = []
         self.planned: list[Fault] = []
         self.error: Exception | None = None
@@ -265,7 +265,7 @@ class View(Exchange):
     def __init__(
         self, call: Call, root: Visit, headers: dict[str, str], before_rollback: Callable[[], object] = lambda: None
     ) -> None:
-        super().__init__(call, Rules(join=True), join=Join(headers.get(TICKET_HEADER)))
+        super().__init__(call, ResponseRules(join=True), join=Join(headers.get(TICKET_HEADER)))
         self.call, self.root, self.before_rollback = call, root, before_rollback
         self.visit: Visit | None = None
 
@@ -313,10 +313,10 @@ class View(Exchange):
             return Response(409)
         return Response(200, str(self.visit.number).encode())
 
-    def parts(self, response: Response) -> tuple[int, list[tuple[str, str]], bytes]:
+    def split_response(self, response: Response) -> tuple[int, list[tuple[str, str]], bytes]:
         return response.status_code, [], response.content
 
-    def replayed(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Response:
+    def build_replay(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Response:
         return Response(status, body)
 
     def json_response(self, failure: Failure) -> Response:

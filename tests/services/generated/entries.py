@@ -11,7 +11,7 @@ import psycopg
 from django.db import DatabaseError, connections, transaction
 from sqlalchemy import table, text
 
-from raftcoord._frameworks.common import run_in_blocks
+from raftcoord._frameworks.common import run_with_retries
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined.join import Join
@@ -99,6 +99,6 @@ class Entry(NamedTuple):
             return work(Operations(tx, tx, execute, savepoint, partial(transaction.on_commit, using=self.service)))
 
         try:
-            return run_in_blocks(request, block, attempt, self.attempts, DatabaseError)
+            return run_with_retries(request, block, attempt, self.attempts, DatabaseError)
         finally:
             connections.close_all()

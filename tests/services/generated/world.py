@@ -94,7 +94,7 @@ class World(ExitStack):
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
         self.enter_context(mock.patch.object(request, "DUPLICATE_WAIT_S", 0.2))
         directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
-        resources = tuple(ResourceConfig.of_program(name, bank.url) for name, bank in self.banks.items())
+        resources = tuple(ResourceConfig.from_url(name, bank.url) for name, bank in self.banks.items())
         config = replace(write_local_config(directory, nodes), resources=resources)
         if nodes == 1:
             config = replace(config, timing=Timing(heartbeat_ms=10, election_ms_min=30, election_ms_max=31))

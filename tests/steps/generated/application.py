@@ -12,7 +12,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import raftcoord
-from tests.databases.connections import finished
+from tests.databases.connections import maybe_await
 from tests.steps.generated import services, stories
 from tests.steps.generated.process import process
 from tests.steps.generated.provider import Call, ProviderError
@@ -189,7 +189,7 @@ class Run:
         order = Write("second" if self.request.order == "elsewhere" else "default")
         body = [*self.request.body, order] if self.request.order == "last" else [order, *self.request.body]
         if tx.on_commit:
-            await finished(tx.on_commit(lambda: attempt.hooks.append(None)))
+            await maybe_await(tx.on_commit(lambda: attempt.hooks.append(None)))
         await attempt.block(body, ())
         process.check()
         attempt.has_returned = True
@@ -267,7 +267,7 @@ class Attempt:
         try:
             result = self.tx.step(STEPS[step.function], *call.arguments)
             work.is_forgotten = not step.is_awaited and not self.has_returned
-            effect = await finished(result) if step.is_awaited else None
+            effect = await maybe_await(result) if step.is_awaited else None
         finally:
             _calling.set(None)
         if effect is not None and self.is_late and not self.run.tasks:
@@ -279,13 +279,13 @@ class Attempt:
         work.call = Call("task", work.statement.function, arguments)
         result = self.tx.task(TASKS[work.statement.function], *arguments)
         if work.statement.is_awaited:
-            await finished(result)
+            await maybe_await(result)
         return arguments
 
     async def write(self, work: Work) -> str:
         await self.run.wait_for_tasks()  # they use the same connection
         row = f"row {self.number}.{self.work.index(work)}"
-        await finished(self.tx.write(work.statement.database, row))
+        await maybe_await(self.tx.write(work.statement.database, row))
         return row
 
     async def reserve(self, work: Work) -> str | None:
@@ -293,12 +293,12 @@ class Attempt:
             return None
         label, reserve = f"call {self.number}.{self.work.index(work)}", work.statement
         payload = {"label": label, "seconds": reserve.pauses * PAUSE_S, "is_declined": reserve.is_declined}
-        await finished(self.tx.call(self._unused_services.pop(), payload))
+        await maybe_await(self.tx.call(self._unused_services.pop(), payload))
         return label
 
     async def publish(self, work: Work) -> str:
         label = f"message {self.number}.{self.work.index(work)}"
-        await finished(self.tx.publish("orders", label, None))
+        await maybe_await(self.tx.publish("orders", label, None))
         return label
 
     async def savepoint(self, body: list[Any], savepoints: tuple[object, ...]) -> None:
@@ -308,7 +308,7 @@ class Attempt:
         try:
             async with AsyncExitStack() as stack:
                 enter = stack.enter_async_context if "async" in play.story.entry else stack.enter_context
-                await finished(enter(self.tx.savepoint()))
+                await maybe_await(enter(self.tx.savepoint()))
                 try:
                     await self.block(body, savepoints)
                 except BaseException:

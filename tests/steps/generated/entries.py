@@ -24,7 +24,7 @@ import raftcoord.fastapi
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.testing import OneNodeCluster
 from tests.databases.banks import Bank
-from tests.databases.connections import ASYNC, connected, finished, say
+from tests.databases.connections import ASYNC, connected, execute_sql, maybe_await
 from tests.steps.engines import Account, engine_of
 from tests.steps.generated.application import Operations, Run
 from tests.steps.generated.process import Crash
@@ -103,7 +103,7 @@ class Entries(ExitStack):
                     connection = await stack.enter_async_context(connected(driver, bank))
                     enlisting = tx.enlist(connection, name)
                     enlisted[name] = await enlisting if is_async else enlisting
-                await say(enlisted[name], f"INSERT INTO accounts VALUES ('{row}', 0)")
+                await execute_sql(enlisted[name], f"INSERT INTO accounts VALUES ('{row}', 0)")
 
             return Operations(tx.step, tx.after_commit, tx.call, tx.publish, tx.savepoint, write)
 
@@ -112,8 +112,8 @@ class Entries(ExitStack):
             return await _in_block(run, client.transaction(timeout=run.timeout), operations, is_async)
         work, options = _function(run, operations, is_async), {"attempts": run.request.attempts, "timeout": run.timeout}
         if style == "run":
-            return await finished(client.run(work, key=run.request.key, **options))
-        return await finished(raftcoord.transactional(key=lambda: run.request.key, **options)(work)(client))
+            return await maybe_await(client.run(work, key=run.request.key, **options))
+        return await maybe_await(raftcoord.transactional(key=lambda: run.request.key, **options)(work)(client))
 
     async def sqlalchemy(self, run: Run, style: str, stack: AsyncExitStack, is_async: bool) -> int:
         engines, request = self.async_engines if is_async else self.engines, run.request
@@ -136,7 +136,7 @@ class Entries(ExitStack):
 
         work = _function(run, operations, is_async)
         if style == "run":
-            return await finished(new_session().run(work, key=request.key, attempts=request.attempts))
+            return await maybe_await(new_session().run(work, key=request.key, attempts=request.attempts))
         if style == "block":
             session = new_session()
             return await _in_block(run, session.begin(), lambda _: operations(session), is_async)
@@ -173,11 +173,11 @@ class Entries(ExitStack):
             return await _in_block(run, atomic(), operations, is_async)
         if style == "decorator":
             decorator = atomic(key=lambda _: request.key, attempts=request.attempts)
-            return await finished(decorator(_function(run, operations, is_async))(None))
+            return await maybe_await(decorator(_function(run, operations, is_async))(None))
         decorator = atomic(key=request.key and _HEADER, attempts=request.attempts)
         view = decorator(_function(run, operations, is_async, HttpResponse))
         posted = RequestFactory().post(f"/{request.function}", headers={_HEADER: request.key or ""})
-        return _result(await finished(view(posted)))
+        return _result(await maybe_await(view(posted)))
 
 
 def _function(run: Run, operations: Callable[[Any], Operations], is_async: bool, result: Any = int) -> Any:
@@ -213,4 +213,4 @@ def _async_engine(bank: Bank, name: str) -> Any:
 
 async def _close(session: Any) -> None:
     with suppress(Exception, Crash):
-        await finished(session.close())
+        await maybe_await(session.close())

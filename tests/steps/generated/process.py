@@ -52,7 +52,7 @@ class Process(Hook):
         try:
             self.in_job(point)
         except Crash:
-            branch = point.kind in ("prepare", "commit") and coordinator.branch_named(point.name)
+            branch = point.kind in ("prepare", "commit") and coordinator.find_branch(point.name)
             if branch and not branch.ended and isinstance(coordinator._io, ThreadIO):
                 branch.session.close()
             raise

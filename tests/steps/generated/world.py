@@ -103,7 +103,7 @@ class World(ExitStack):
         process.restart()
         self.resolve()
         self.store.delete_all()
-        execute(self.outbox, f"DELETE FROM {messages.table_in(self.outbox)}")
+        execute(self.outbox, f"DELETE FROM {messages.find_outbox_table(self.outbox)}")
         for service in self.services.values():
             service.confirmed.clear()
         for bank in self.banks.values():

@@ -39,7 +39,7 @@ from raftcoord.node.transactions import RunningTransaction
 from raftcoord.storage import files
 from raftcoord.storage.journal import JournalDisk
 from raftcoord.storage.node_db import NodeDb
-from raftcoord.storage.watermark import NOTHING
+from raftcoord.storage.watermark import INITIAL_POSITION
 from raftcoord.types import State, TxId, Verdict
 
 EXIT_DELAY_S = 1.0
@@ -126,7 +126,7 @@ def disable_pre_vote() -> None:
     """Disable pre-vote, so that a returning node deposes the leader (hazard H12)."""
 
     def stand(self: PatchedRaft, now: float) -> None:
-        if self.admitted and self.may_stand and self._is_overdue(now):
+        if self.admitted and self.may_campaign and self._is_overdue(now):
             self._start_election()
 
     PatchedRaft._elect = stand  # type: ignore[method-assign]
@@ -187,7 +187,7 @@ def wipe_on_corruption() -> None:
 
 def ignore_sync_mark() -> None:
     """Ignore the stored mark of the journal's last synced position."""
-    files.read_mark = lambda directory: NOTHING
+    files.read_mark = lambda directory: INITIAL_POSITION
 
 
 def elect_once() -> None:

@@ -12,12 +12,12 @@ from typing import Any
 
 from raftcoord import Client, Refused, limits
 from raftcoord.steps.states import JobState
-from raftcoord.steps.tries import Tries
+from raftcoord.steps.tries import JobRunner
 from raftcoord.steps.undo import Undoer
 from raftcoord.tools.drills import programs
 
 MODULE = "tests.tools.drills.broken_shop"
-_run, _call_task, _refuse = Client.run, Tries.call_task, Refused.__init__
+_run, _call_task, _refuse = Client.run, JobRunner.call_task, Refused.__init__
 
 
 def forget_undo(undoer: Undoer, job: Any, *_: Any, **__: Any) -> None:
@@ -28,11 +28,11 @@ def ignore_key(client: Client, work: Any, **options: Any) -> Any:
     return _run(client, work, **options | {"key": None})
 
 
-def new_task_key(tries: Tries, jobs: Any, job: Any) -> JobState:
+def new_task_key(tries: JobRunner, jobs: Any, job: Any) -> JobState:
     return _call_task(tries, jobs, job._replace(id=secrets.token_hex(16)))
 
 
-def die_three_times(tries: Tries, jobs: Any, job: Any) -> JobState:
+def die_three_times(tries: JobRunner, jobs: Any, job: Any) -> JobState:
     """Simulate repeated worker deaths with exec, which keeps the PID and so goes unnoticed by the drill."""
     if job.request_key == "order-2" and job.failures < limits.JOB_DEATHS_MAX:
         os.execv(sys.executable, sys.orig_argv)
@@ -50,8 +50,8 @@ BUGS = {
     "lose-refusal": (Refused, "__init__", lose_refusal),
     "forget-undo": (Undoer, "_call_undo", forget_undo),
     "ignore-key": (Client, "run", ignore_key),
-    "new-task-key": (Tries, "call_task", new_task_key),
-    "die-three-times": (Tries, "call_task", die_three_times),
+    "new-task-key": (JobRunner, "call_task", new_task_key),
+    "die-three-times": (JobRunner, "call_task", die_three_times),
 }
 
 if __name__ == "__main__":

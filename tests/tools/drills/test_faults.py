@@ -24,7 +24,7 @@ from raftcoord.tools.drills.faults.nodes import (
     pause_participant,
     wipe_node,
 )
-from raftcoord.tools.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, Leader, PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
 
 
@@ -67,7 +67,7 @@ class FakeCluster:
     async def wait_for_refusal(self, name: str) -> str:
         return self.refusing
 
-    async def takes_part(self, name: str) -> bool:
+    async def wait_until_active(self, name: str) -> bool:
         return self.partakes
 
     async def change_members(self, step: str, name: str) -> bool:
@@ -75,7 +75,7 @@ class FakeCluster:
         return True
 
 
-def run_fault(fault: Act) -> tuple[FaultStep, str, list[str]]:
+def run_fault(fault: FaultAction) -> tuple[FaultStep, str, list[str]]:
     async def scenario() -> tuple[FaultStep, str, list[str]]:
         target = FakeCluster()
         steps = fault(target)  # type: ignore[arg-type]
@@ -106,7 +106,7 @@ def at_once(monkeypatch: pytest.MonkeyPatch) -> None:
         (partial(kill, name="bank-home"), ["kill bank-home", "start bank-home"]),
     ],
 )
-def test_fault_heals_only_its_target(fault: Act, done: list[str]) -> None:
+def test_fault_heals_only_its_target(fault: FaultAction, done: list[str]) -> None:
     injected, healed, recorded = run_fault(fault)
     assert recorded == done
     assert injected.what
@@ -124,7 +124,7 @@ def test_fault_targets_only_running_nodes() -> None:
     assert asyncio.run(scenario()) == ["kill n1", "start n1", "kill n1", "kill n2", "start n1", "start n2"]
 
 
-def violation_on_heal(fault: Act, **meanwhile: object) -> PromiseBroken:
+def violation_on_heal(fault: FaultAction, **meanwhile: object) -> PromiseBroken:
     """Inject a fault, change the fake cluster's attributes, and return the violation raised by healing."""
 
     async def scenario() -> PromiseBroken:

@@ -21,7 +21,7 @@ from raftcoord.tools.drills.faults.links import (
     slow_follower,
     slow_links,
 )
-from raftcoord.tools.drills.faults.record import Act, FaultStep, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, Leader, PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS as TABLE
 from raftcoord.tools.drills.network import BreakableNetwork
 
@@ -75,7 +75,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeCluster:
     return FakeCluster(tmp_path)
 
 
-def run_fault(cluster: FakeCluster, fault: Act) -> tuple[FaultStep, set[tuple[str, str]]]:
+def run_fault(cluster: FakeCluster, fault: FaultAction) -> tuple[FaultStep, set[tuple[str, str]]]:
     """Inject and heal a fault. Return its first step and the links that it affected."""
 
     async def scenario() -> tuple[FaultStep, set[tuple[str, str]]]:
@@ -107,7 +107,7 @@ def test_partition_halves_isolates_largest_minority(cluster: FakeCluster) -> Non
 
 
 @pytest.mark.parametrize("fault", FAULTS)
-def test_cancelled_fault_heals_network(cluster: FakeCluster, fault: Act) -> None:
+def test_cancelled_fault_heals_network(cluster: FakeCluster, fault: FaultAction) -> None:
     async def scenario() -> None:
         steps = fault(cluster)  # type: ignore[arg-type]
         await anext(steps)
@@ -119,7 +119,7 @@ def test_cancelled_fault_heals_network(cluster: FakeCluster, fault: Act) -> None
 
 
 @pytest.mark.parametrize("fault", [partition_leader, deafen_leader])
-def test_commit_by_isolated_leader_is_violation(cluster: FakeCluster, fault: Act) -> None:
+def test_commit_by_isolated_leader_is_violation(cluster: FakeCluster, fault: FaultAction) -> None:
     cluster.liars = ["n2"]
     with pytest.raises(PromiseBroken, match=r"n2, .* has acknowledged a COMMIT that no majority can have") as caught:
         run_fault(cluster, fault)
@@ -128,7 +128,7 @@ def test_commit_by_isolated_leader_is_violation(cluster: FakeCluster, fault: Act
 
 
 @pytest.mark.parametrize("fault", [partition_leader, partition_halves, deafen_leader])
-def test_stalled_majority_is_violation(cluster: FakeCluster, fault: Act) -> None:
+def test_stalled_majority_is_violation(cluster: FakeCluster, fault: FaultAction) -> None:
     cluster.is_stuck = True
     with pytest.raises(PromiseBroken) as caught:
         run_fault(cluster, fault)

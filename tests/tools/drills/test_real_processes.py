@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.local_process import look_at
+from raftcoord.processes.local_process import inspect_process
 from raftcoord.tools.bench import cluster as bench
 from raftcoord.tools.bench.measurement import BenchOptions, Measurement
 from raftcoord.tools.demos.demo import DemoOptions, run_demo
@@ -37,7 +37,7 @@ def pids(directory: Path) -> list[int]:
 
 
 def running(directory_pids: list[int]) -> list[int]:
-    return [pid for pid in directory_pids if look_at(pid) is not None]
+    return [pid for pid in directory_pids if inspect_process(pid) is not None]
 
 
 @pytest.mark.cluster

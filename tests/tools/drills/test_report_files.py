@@ -16,7 +16,7 @@ from raftcoord.tools.drills import report_text
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
 from raftcoord.tools.drills.html_report import render_page
-from raftcoord.tools.drills.markup import linear, logarithmic
+from raftcoord.tools.drills.markup import linear_scale, logarithmic_scale
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent, RunDetails
 from raftcoord.tools.drills.report_files import render_junit as document
@@ -84,10 +84,10 @@ def test_plots_show_fault_bands_within_bounds() -> None:
 
 
 def test_scale_ends_at_round_number() -> None:
-    assert [text for _, text in linear([3.0, 187.0]).ticks] == ["0", "100", "200"]
-    assert [text for _, text in linear([math.nan]).ticks] == ["0", "0.5", "1"]
-    assert [text for _, text in logarithmic([4.0, 1500.0]).ticks] == ["1 ms", "10 ms", "100 ms", "1 s", "10 s"]
-    for scale in (linear([0.0, 7.3]), logarithmic([0.3, 7.3])):
+    assert [text for _, text in linear_scale([3.0, 187.0]).ticks] == ["0", "100", "200"]
+    assert [text for _, text in linear_scale([math.nan]).ticks] == ["0", "0.5", "1"]
+    assert [text for _, text in logarithmic_scale([4.0, 1500.0]).ticks] == ["1 ms", "10 ms", "100 ms", "1 s", "10 s"]
+    for scale in (linear_scale([0.0, 7.3]), logarithmic_scale([0.3, 7.3])):
         assert 0 <= scale.place(7.3) <= 1
 
 

@@ -16,7 +16,7 @@ from raftcoord.api.explain import Why
 from raftcoord.errors import RaftcoordError, Unavailable
 from raftcoord.tools.drills import trial as trials
 from raftcoord.tools.drills.audit import Books, LedgerRow
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, Leader
 from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, Event
 from raftcoord.tools.drills.trial import Trial
@@ -75,7 +75,7 @@ class FakeCluster:
         return {bank: Books(balances, self.finished) for bank, balances in self.balances.items()}
 
 
-def make_fake_fault(world: FakeCluster, error: RaftcoordError | None = None) -> Act:
+def make_fake_fault(world: FakeCluster, error: RaftcoordError | None = None) -> FaultAction:
     """Return a fake fault that only advances the term. If ``error`` is given, healing raises it."""
 
     async def fault(cluster: Any) -> FaultSteps:
@@ -154,7 +154,7 @@ def test_unreachable_node_fails_audit(world: FakeCluster) -> None:
     assert run_fake_trial(world, pay_and_audit)[0] == ["unreachable"]
 
 
-def run_fault(world: FakeCluster, fault: Act) -> tuple[list[str], Trial]:
+def run_fault(world: FakeCluster, fault: FaultAction) -> tuple[list[str], Trial]:
     async def work(trial: Trial) -> list[str]:
         async with asyncio.TaskGroup() as group:
             group.create_task(trial.load.run_at_rate(SOURCE.orders(), 500.0, 8))

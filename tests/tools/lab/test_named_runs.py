@@ -13,7 +13,7 @@ from raftcoord.tools.lab.diagram import SequenceDiagram
 from raftcoord.tools.lab.page import LabFindings, cost_rows
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.scenario import FAULTS, draw
-from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, judge
+from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, evaluate_run
 from tests.support.paths import ROOT
 
 DOCS = ROOT / "docs"
@@ -56,7 +56,7 @@ def test_commit_costs_match_docs() -> None:
 def fate_of(name: str, run: NamedRun) -> tuple[TransactionResult, int]:
     """Return the transaction's result and the number of messages."""
     course = play(PROTOCOLS[name], draw(run.seed, run.kinds), letters=True)
-    (fate,) = (each for each in judge(course).fates if each.transaction == run.transaction)
+    (fate,) = (each for each in evaluate_run(course).fates if each.transaction == run.transaction)
     return fate, sum(letter.transaction == run.transaction for letter in course.letters)
 
 

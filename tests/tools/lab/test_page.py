@@ -10,14 +10,14 @@ import pytest
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.page import LabFindings, page
 from raftcoord.tools.lab.scenario import FAULTS
-from raftcoord.tools.lab.study import Record
+from raftcoord.tools.lab.study import ProtocolStats
 from tests.support.browser import CHROMIUM, browser  # tests/support/browser.py
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
 def test_report_tables_are_not_clipped(tmp_path: Path) -> None:
     held_up_s = [2.5] * 1_000 + [math.inf] * 50
-    records = {name: Record(name, held_up_s=held_up_s) for name in PROTOCOLS}
+    records = {name: ProtocolStats(name, held_up_s=held_up_s) for name in PROTOCOLS}
     file = tmp_path / "lab.html"
     file.write_text(page(LabFindings(list(PROTOCOLS.values()), range(1), tuple(FAULTS), records)), encoding="utf-8")
     with browser() as started:

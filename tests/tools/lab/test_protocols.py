@@ -14,7 +14,7 @@ from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites,
 from raftcoord.tools.lab.play import play
 from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
 from raftcoord.tools.lab.scenario import Scenario, alone, draw
-from raftcoord.tools.lab.study import RunResult, count_costs, judge
+from raftcoord.tools.lab.study import RunResult, count_costs, evaluate_run
 from raftcoord.tools.sim.fault import Fault
 from tests.support.sources import SIDE_EFFECTS, imports, tree_of
 from tests.tools.lab.injected_bugs import ALL, CONTRADICTING, CRASHES, UNFORCED_COMMIT, UNFORCED_VOTE, Mistake
@@ -25,7 +25,7 @@ every_table = pytest.mark.parametrize("protocol", TABLES, ids=lambda protocol: p
 
 
 def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> RunResult:
-    return judge(play(protocol, draw(seed, faults)))
+    return evaluate_run(play(protocol, draw(seed, faults)))
 
 
 # -- what the papers say
@@ -77,21 +77,21 @@ def with_faults(*faults: Fault) -> Scenario:
 def test_unforced_commit_record_causes_contradiction() -> None:
     """p2 misses the commit, and the coordinator loses power after p1 has received it."""
     scenario = with_faults(Fault(0.025, 1.0, "kill", ("p2",)), Fault(0.033, 0.8, "power", ("c",)))
-    assert judge(play(PROTOCOLS["2pc"], scenario, steady=True)).worst.word == COMMITTED
-    assert judge(play(UNFORCED_COMMIT, scenario, steady=True)).worst.contradicted
+    assert evaluate_run(play(PROTOCOLS["2pc"], scenario, steady=True)).worst.word == COMMITTED
+    assert evaluate_run(play(UNFORCED_COMMIT, scenario, steady=True)).worst.contradicted
 
 
 def test_unforced_vote_is_lost_and_never_committed() -> None:
     scenario = with_faults(Fault(0.015, 1.0, "power", ("p1",)))
-    assert judge(play(PROTOCOLS["d2cp"], scenario, steady=True)).worst.outcomes["p1"] == COMMITTED
-    assert "p1" not in judge(play(UNFORCED_VOTE, scenario, steady=True)).worst.outcomes
+    assert evaluate_run(play(PROTOCOLS["d2cp"], scenario, steady=True)).worst.outcomes["p1"] == COMMITTED
+    assert "p1" not in evaluate_run(play(UNFORCED_VOTE, scenario, steady=True)).worst.outcomes
 
 
 def test_two_phase_commit_blocks_while_coordinator_is_down() -> None:
     back_s = 7.0
     scenario = with_faults(Fault(0.015, back_s, "kill", ("c",)))
     for name in ("2pc", "2pc-pa"):
-        (held_up_s, _) = judge(play(PROTOCOLS[name], scenario, steady=True)).worst.held_up_s
+        (held_up_s, _) = evaluate_run(play(PROTOCOLS[name], scenario, steady=True)).worst.held_up_s
         assert back_s - 0.1 < held_up_s < back_s + 0.6
 
 

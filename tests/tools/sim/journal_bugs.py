@@ -8,7 +8,7 @@ from raftcoord.storage import files
 from raftcoord.storage.journal import RaftJournal
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.segment import Segment
-from raftcoord.storage.watermark import NOTHING
+from raftcoord.storage.watermark import INITIAL_POSITION
 from tests.consensus.injected_bugs import Plant, both, replacing
 
 JOURNALING: Final[dict[str, Plant]] = {}
@@ -70,7 +70,7 @@ def _read_up_to_the_damage(self: Any, written: bytes, head: Any) -> bytes | None
 _body = Segment._body
 JOURNALING["damage is taken for a torn end"] = both(
     replacing((Segment, "_body", _read_up_to_the_damage), (Segment, "_must_be_the_end", lambda *_: None)),
-    replacing((files, "_mark_of", lambda directory: NOTHING)),
+    replacing((files, "_mark_of", lambda directory: INITIAL_POSITION)),
 )
 
 

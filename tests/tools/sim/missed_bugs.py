@@ -24,7 +24,7 @@ from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.table import TableChange
 from raftcoord.errors import Unavailable
-from raftcoord.node.delivery import _Route
+from raftcoord.node.delivery import _DeliveryQueue
 from raftcoord.node.sessions import Sessions
 from raftcoord.participants.locks import Locks
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -234,8 +234,8 @@ def _leak_in_flight_count(self: Any, outcome: Any) -> None:
     _overdue(self, outcome)
 
 
-_overdue = _Route._overdue
-plant("an overdue delivery keeps its place", (_Route, "_overdue", _leak_in_flight_count))
+_overdue = _DeliveryQueue._overdue
+plant("an overdue delivery keeps its place", (_DeliveryQueue, "_overdue", _leak_in_flight_count))
 
 
 def _any_session(self: Any, name: str, *, but: Any = None) -> Any:

@@ -119,7 +119,7 @@ together("together: not known is taken for a commit", _assumed)
 together("together: results in reverse", lambda _, found: found if isinstance(found, RaftcoordError) else found[::-1])
 together(
     "together: not known is told as unavailable",
-    lambda _, found: Unavailable(proposals.NEVER_HANDED_OVER) if isinstance(found, NotKnown) else found,
+    lambda _, found: Unavailable(proposals.NO_LEADER_MESSAGE) if isinstance(found, NotKnown) else found,
 )
 
 
@@ -174,7 +174,7 @@ def _treat_unknown_as_abort(self: Any, proposal: ProposeDecide, result: Any) -> 
 
 _decided = RunningTransaction._decided
 plant("not known is taken for an abort", (RunningTransaction, "_decided", _treat_unknown_as_abort))
-plant("not known is told as unavailable", (proposals, "NotKnown", lambda: Unavailable(proposals.NEVER_HANDED_OVER)))
+plant("not known is told as unavailable", (proposals, "NotKnown", lambda: Unavailable(proposals.NO_LEADER_MESSAGE)))
 
 
 def _skip_recording_if(which: Callable[[ProposeDecide], bool]) -> Callable[[Any, ProposeDecide], None]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftcoord.core.participant import BranchState
-from raftcoord.core.protocols.results import filled
+from raftcoord.core.protocols.results import resolve_references
 from raftcoord.core.protocols.saga import Saga
 from raftcoord.core.protocols.two_phase import Ballot, BallotEvent, SendPrepare
 from raftcoord.node.transactions import RunningTransaction
@@ -21,7 +21,7 @@ def _prepare_all_steps(self: Any) -> Any:
 
 
 def _continue_after_abort(self: Any, step: str) -> Any:
-    return filled(self._request.payloads[step], self._results)
+    return resolve_references(self._request.payloads[step], self._results)
 
 
 def _abort_without_undo(self: Any, txid: Any) -> None:

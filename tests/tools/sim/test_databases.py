@@ -9,7 +9,7 @@ import pytest
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import BranchEnded, BranchStatus, Holders, SqlProgram, Statement
+from raftcoord.databases.programs import BranchEnded, BranchStatus, HoldingSessions, SqlProgram, Statement
 from raftcoord.databases.registry import named
 from raftcoord.tools.sim.database import READ, UPDATE, SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
@@ -105,18 +105,18 @@ def test_snapshot_ignores_later_commits(kind: type[SimServer]) -> None:
         return amount, len((yield from dialect.seen([bench.gid])))
 
     bench.run(reader, dialect.add_owner(Owner(CLUSTER, "ledger")))
-    bench.run(reader, dialect.see(bench.gid))
+    bench.run(reader, dialect.begin_snapshot(bench.gid))
     writer = bench.session()
     bench.run(writer, dialect.begin(bench.gid, checked=True))
     bench.run(writer, said(f"{UPDATE}5"))
     bench.run(writer, dialect.prepare(bench.gid, marks=True))
     bench.run(writer, dialect.commit_prepared_here(bench.gid))
     assert bench.run(reader, read()) == (0, 0)
-    bench.run(reader, dialect.still_seen())
+    bench.run(reader, dialect.check_snapshot())
     bench.run(reader, said("ROLLBACK"))
     with pytest.raises(BranchEnded):
-        bench.run(reader, dialect.still_seen())
-    bench.run(reader, dialect.see(bench.gid))
+        bench.run(reader, dialect.check_snapshot())
+    bench.run(reader, dialect.begin_snapshot(bench.gid))
     assert bench.run(reader, read()) == (5, 1)
 
 
@@ -125,7 +125,7 @@ def test_mariadb_branch_is_exclusive_to_its_open_session() -> None:
     program = bench.prepared()
     other = bench.session("resolver")
     holders = bench.run(other, other.dialect.holders([bench.gid]))
-    assert isinstance(holders, Holders)
+    assert isinstance(holders, HoldingSessions)
     assert holders.locking == {bench.gid: program.connection.id}
     other.connection.process.spawn(other.run(other.dialect.commit_prepared(bench.gid)), "commit")
     bench.pass_s(5.0)

@@ -21,7 +21,7 @@ from raftcoord.tools.sim.events import (
     OutcomeMade,
 )
 from raftcoord.tools.sim.simulation import Report, Settings, Simulation
-from raftcoord.tools.sim.timeline import Traced
+from raftcoord.tools.sim.timeline import TracedRun
 
 PROGRAM = """
 import sys
@@ -84,7 +84,7 @@ def test_different_seeds_give_different_digests() -> None:
 @pytest.mark.nightly
 def test_tracing_does_not_change_run() -> None:
     settings = Settings(duration_s=2.0)
-    assert told(Traced(9, settings).report) == told(Simulation(9, settings).run())
+    assert told(TracedRun(9, settings).report) == told(Simulation(9, settings).run())
 
 
 @pytest.mark.nightly

@@ -17,7 +17,7 @@ import pytest
 
 import raftcoord.tools.sim
 from raftcoord.client.transport.side_channel import SideChannel
-from raftcoord.client.txn.calls import Calls
+from raftcoord.client.txn.calls import ParticipantCalls
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.tools.sim import sagas
@@ -138,7 +138,7 @@ BUGS: dict[str, InjectedBug] = {
         BLOCKS,
         121,
     ),
-    "released": InjectedBug(replacing((Calls, "_release_later", lambda self, names: None)), settings=BLOCKS),
+    "released": InjectedBug(replacing((ParticipantCalls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(
         replacing(
             (LockTable, "_is_free", lambda self, ticket: True),

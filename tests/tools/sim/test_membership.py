@@ -9,7 +9,7 @@ import pytest
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.operators import UNKNOWN_NODE_NAME, draw_wrong_node_names
 from raftcoord.tools.sim.simulation import Settings
-from raftcoord.tools.sim.timeline import Traced
+from raftcoord.tools.sim.timeline import TracedRun
 
 SETTINGS = Settings(duration_s=2.0)
 
@@ -17,7 +17,7 @@ SETTINGS = Settings(duration_s=2.0)
 @pytest.mark.parametrize("value", [0.1, 0.2, 0.5, 0.7, 0.9])
 def test_removed_node_rejoins_as_new_voter(value: float) -> None:
     plan = [Fault(1.2, 1.5, "node-remove", ("n2",), value)]
-    report = Traced(3, SETTINGS, plan).report
+    report = TracedRun(3, SETTINGS, plan).report
     assert report.held, report.violation
     told = [line.split(maxsplit=1)[1] for line in report.timeline]
     order = [told.index(f"n2        {what}") for what in ("is removed", "is emptied", "votes again")]
@@ -27,7 +27,7 @@ def test_removed_node_rejoins_as_new_voter(value: float) -> None:
 @pytest.mark.nightly
 def test_node_rejects_wrong_config_then_recovers() -> None:
     for seed in range(4):
-        report = Traced(seed, SETTINGS, [Fault(1.2, 1.5, "other-file", ("n2",))]).report
+        report = TracedRun(seed, SETTINGS, [Fault(1.2, 1.5, "other-file", ("n2",))]).report
         assert report.held, report.violation
         if any("n2        refuses to start: cluster.yaml names" in line for line in report.timeline):
             return

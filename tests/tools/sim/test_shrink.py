@@ -11,20 +11,20 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.tools.sim.case import Case, explain, shrink
+from raftcoord.tools.sim.case import FailureCase, explain, shrink
 from raftcoord.tools.sim.fault import RESOLVERS, Fault
 from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
 from raftcoord.tools.sim.recipe import Recipe, check_plan, read_plan
 from raftcoord.tools.sim.seed_runner import run_one
 from raftcoord.tools.sim.simulation import BANKS, Settings, Simulation
-from raftcoord.tools.sim.timeline import Traced
+from raftcoord.tools.sim.timeline import TracedRun
 from tests.tools.sim import seed_runner_hooks
 
 PLANTED = Recipe(around="tests.tools.sim.seed_runner_hooks:overwriting", duration_s=3.0)
 
 
 @pytest.fixture(scope="module")
-def case() -> Case:
+def case() -> FailureCase:
     """Return a case caused by the injected bug. The lowest seeds are avoided because they are slow to shrink."""
     with seed_runner_hooks.overwriting():
         broken = (seed for seed in range(10, 40) if run_one(seed, PLANTED.made()).invariant)
@@ -33,14 +33,14 @@ def case() -> Case:
 
 
 @pytest.mark.nightly
-def test_planted_bug_shrinks_to_few_faults(case: Case) -> None:
+def test_planted_bug_shrinks_to_few_faults(case: FailureCase) -> None:
     assert case.invariant
     assert case.drawn > 4
     assert len(case.plan) <= 4
 
 
 @pytest.mark.nightly
-def test_timeline_shows_transaction_and_both_decisions(case: Case) -> None:
+def test_timeline_shows_transaction_and_both_decisions(case: FailureCase) -> None:
     assert case.txid
     assert case.timeline[-1].partition("BROKEN")[2].strip().startswith(f"{case.invariant}: ")
     told = "\n".join(case.timeline)
@@ -51,7 +51,7 @@ def test_timeline_shows_transaction_and_both_decisions(case: Case) -> None:
 
 
 @pytest.mark.nightly
-def test_saved_plan_reproduces_violation_and_digest(case: Case, tmp_path: Path) -> None:
+def test_saved_plan_reproduces_violation_and_digest(case: FailureCase, tmp_path: Path) -> None:
     file = tmp_path / "plan.json"
     file.write_text(json.dumps(case.to_json()["plan"]))
     found = read_plan(file)
@@ -67,13 +67,13 @@ def test_saved_plan_reproduces_violation_and_digest(case: Case, tmp_path: Path) 
 
 
 @pytest.mark.nightly
-def test_shrinking_is_deterministic(case: Case) -> None:
+def test_shrinking_is_deterministic(case: FailureCase) -> None:
     again = explain(case.seed, PLANTED)
     assert again == case
 
 
 @pytest.mark.nightly
-def test_shrink_returns_failing_plan_at_run_limit(case: Case) -> None:
+def test_shrink_returns_failing_plan_at_run_limit(case: FailureCase) -> None:
     with seed_runner_hooks.overwriting():
         shrunk = shrink(case.seed, PLANTED.made(), runs_max=1)
     assert shrunk is not None
@@ -90,14 +90,14 @@ def test_passing_seed_cannot_be_shrunk() -> None:
 @pytest.mark.nightly
 def test_timeline_is_complete_and_filters_by_txid() -> None:
     settings = replace(seed_runner_hooks.SHORT, duration_s=2.0)
-    traced, plain = Traced(3, settings), Simulation(3, settings).run()
+    traced, plain = TracedRun(3, settings), Simulation(3, settings).run()
     assert traced.report.digest == plain.digest
     assert [line.at for line in traced.lines] == sorted(line.at for line in traced.lines)
-    told = "\n".join(traced.everything())
+    told = "\n".join(traced.format_all())
     assert all(str(fault) in told for fault in plain.plan if fault.at < settings.duration_s)
     for what in ("asks: submit", "receives: COMMITTED", "is prepared and votes yes", "has committed", "leads in term"):
         assert what in told, what
-    assert Traced(3, settings).everything() == traced.everything()
+    assert TracedRun(3, settings).format_all() == traced.format_all()
     assert "/raftcoord-sim-" not in told
     txid = next(line.txid for line in traced.lines if line.txid is not None)
     about = traced.about(txid)

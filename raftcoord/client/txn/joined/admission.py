@@ -111,9 +111,9 @@ class Admission:
         return found.copy()
 
     def _refresh_identity(self) -> None:
-        from raftcoord.steps.setup import connected
+        from raftcoord.steps.setup import open_session
 
-        with connected(self._resource) as session:
+        with open_session(self._resource) as session:
             dialect = session.dialect
             named_ms = session.run(dialect.named_ms(self._owner))
             if named_ms is None and session.database.server is None and session.run(dialect.owners()) is None:

@@ -118,7 +118,7 @@ class ServiceCalls:
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
             self._succeed(call, receipt.state)
-            raise declined(call.ticket.resource, response, self._txid)
+            raise make_declined_error(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
             get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
             raise self._fail(
@@ -133,7 +133,7 @@ class ServiceCalls:
             raise self._fail(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
         self._succeed(call, receipt.state)
 
-    def end_with(self, call: ServiceCall, error: Exception) -> RaftcoordError:
+    def end_with_error(self, call: ServiceCall, error: Exception) -> RaftcoordError:
         """Return the exception to raise when the HTTP client raised ``error``, for example in ``raise_for_status``."""
         if (response := getattr(error, "response", None)) is not None:
             try:
@@ -213,7 +213,7 @@ class ServiceCalls:
             self._services.side_channel.send(finish)
 
 
-def declined(service: str, response: Any, txid: TxId) -> Declined:
+def make_declined_error(service: str, response: Any, txid: TxId) -> Declined:
     error = Declined(service, f"status {response.status_code}", txid)
     error.response, error.args = response, (f"service {service!r} declined with status {response.status_code}",)
     return error

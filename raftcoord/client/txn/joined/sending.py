@@ -13,7 +13,7 @@ _REDIRECT_OPTIONS: Final = {"requests": "allow_redirects", "httpx": "follow_redi
 """Each HTTP library's redirect option. Following a redirect would hide the receipt and leak the ticket."""
 
 
-class Sending:
+class OutgoingRequest:
     """A deferred call of ``send(*args, **options)``. Raises LocalProtocolError if ``send`` is not callable."""
 
     def __init__(self, send: Callable[..., Any], args: tuple[Any, ...], options: Mapping[str, Any]) -> None:

@@ -14,7 +14,7 @@ from django.core.management import BaseCommand, CommandError
 from raftcoord.api import environment
 from raftcoord.django import conf
 from raftcoord.errors import RaftcoordError, Unavailable
-from raftcoord.tls.keyring import VARIABLE
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -44,5 +44,5 @@ def _cli_environment(options: conf.AppSettings) -> dict[str, str]:
         environment.URL: options.cluster_url,
         environment.CONFIG: "" if options.cluster_url else str(options.config or options.directory),
         environment.RESOURCES: " ".join(f"{name}={url}" for name, url in urls.items()),
-        **({VARIABLE: str(options.credentials)} if options.credentials else {}),
+        **({CREDENTIALS_ENV_VAR: str(options.credentials)} if options.credentials else {}),
     }

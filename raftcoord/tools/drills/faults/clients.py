@@ -18,7 +18,7 @@ from raftcoord.errors import Aborted, InDoubt, Overloaded, RaftcoordError, Unava
 from raftcoord.tools.drills import programs
 from raftcoord.tools.drills.banks import list_prepared_txids
 from raftcoord.tools.drills.faults.nodes import kill_follower, kill_leader, pause_follower, pause_leader
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.locking_program import FENCED, LOCKS, TTL_S, UNFENCED, LockingJob, count_under_locks
 from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.programs import Begun, Journal, JournalReader
@@ -148,7 +148,7 @@ _TABLES: Final = (
     "CREATE TABLE counters (lock TEXT, kind TEXT, amount INTEGER NOT NULL, PRIMARY KEY (lock, kind))",
     "CREATE TABLE counts (number INTEGER PRIMARY KEY, lock TEXT, kind TEXT, program TEXT)",
 )
-_NODE_FAULTS: Final[tuple[Act, ...]] = (kill_leader, pause_follower, pause_leader, kill_follower)
+_NODE_FAULTS: Final[tuple[FaultAction, ...]] = (kill_leader, pause_follower, pause_leader, kill_follower)
 """Node faults to inject, in order. Before each fault, some lock holders are paused and one is killed."""
 
 _RECOVERY_S: Final = 0.4

@@ -23,7 +23,7 @@ from raftcoord.tools.drills.failpoints import (
     write_failpoints,
 )
 from raftcoord.tools.drills.faults.nodes import check_leader_unchanged, find_follower
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
 
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
@@ -41,7 +41,7 @@ SYNC_DELAY_MS: Final = 100
 """Extra fsync latency of a slow disk. It is about 100 times a good disk's, but too short to trigger an election."""
 
 
-def kill_at(point: NodePoint) -> Act:
+def kill_at(point: NodePoint) -> FaultAction:
     """Return a fault that kills a coordinator at ``point`` and checks the transaction's outcome."""
 
     async def kill(cluster: DrillCluster) -> FaultSteps:
@@ -101,7 +101,7 @@ async def set_leader_clock_ahead(cluster: DrillCluster) -> FaultSteps:
         yield FaultStep(
             f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_JUMP_HOURS} hours ahead"
         )
-        for name, node in (await cluster.shown()).items():
+        for name, node in (await cluster.node_statuses()).items():
             early_ms = node["horizon_ms"] - (wall_ms() - node["retention_ms"])
             if early_ms > ClockBounds().spread_ms_max:
                 early = f"{name} forgets {early_ms / _HOUR_MS:.1f} hours too early"

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
 from raftcoord.tools.drills.faults.nodes import LEADER_STABLE_S, check_leader_unchanged
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, Leader, PromiseBroken
 from raftcoord.tools.drills.network import BreakableNetwork
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ def _heal_on_exit(cluster: DrillCluster) -> Iterator[BreakableNetwork]:
         cluster.network.heal()
 
 
-def _make_partition_fault(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> Act:
+def _make_partition_fault(choose: Callable[[DrillCluster, Leader], Sequence[str]]) -> FaultAction:
     """Return a fault that partitions the minority selected by ``choose`` from the other nodes."""
 
     async def partition(cluster: DrillCluster) -> FaultSteps:

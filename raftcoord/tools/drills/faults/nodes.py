@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import TYPE_CHECKING, Final, Literal
 
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, Leader, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, Leader, PromiseBroken
 
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
@@ -30,7 +30,7 @@ async def find_follower(cluster: DrillCluster) -> str:
     return choose_follower(cluster, await cluster.leader())
 
 
-def _make_kill_fault(which: Literal["node", "leader", "follower", "coordinator"]) -> Act:
+def _make_kill_fault(which: Literal["node", "leader", "follower", "coordinator"]) -> FaultAction:
     async def kill_one(cluster: DrillCluster) -> FaultSteps:
         leader = await cluster.leader()
         match which:
@@ -167,7 +167,7 @@ async def _stop(cluster: DrillCluster, name: str) -> None:
 
 
 async def _check_rejoined(cluster: DrillCluster, name: str, after: str) -> None:
-    if not await cluster.takes_part(name):
+    if not await cluster.wait_until_active(name):
         raise PromiseBroken("not back", f"{name} was {after}, and does not take part")
 
 

@@ -41,7 +41,7 @@ class FaultStep(NamedTuple):
 
 
 FaultSteps = AsyncGenerator[FaultStep, None]
-Act = Callable[["DrillCluster"], FaultSteps]
+FaultAction = Callable[["DrillCluster"], FaultSteps]
 """An async generator function that injects a fault and yields, then heals the fault and yields again.
 
 It may check cluster-level guarantees and raise ``PromiseBroken``, but leaves transaction outcomes to the audit. It must
@@ -67,7 +67,7 @@ class DrillFault:
 
     name: str
     what: str
-    act: Act
+    act: FaultAction
     hooks: tuple[str, ...] | None = None
     alone: bool = False
     breaks_links: bool = False

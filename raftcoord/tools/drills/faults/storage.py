@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 from raftcoord.storage.segment import SECTOR, batch_starts
 from raftcoord.tools.drills.faults.nodes import find_follower, replace_wiped_node
-from raftcoord.tools.drills.faults.record import Act, FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
 
 if TYPE_CHECKING:
     from raftcoord.tools.drills.cluster import DrillCluster
@@ -54,7 +54,7 @@ async def fill_disk(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"there is room again, and {name} was started again")
 
 
-def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> Act:
+def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> FaultAction:
     """Return a fault that calls ``harm``, which corrupts a follower's directory and returns a description."""
 
     async def damage(cluster: DrillCluster) -> FaultSteps:
