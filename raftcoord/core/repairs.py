@@ -287,7 +287,7 @@ def lower_horizon(
 
 
 def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
-    """Return the largest offset of a peer's clock from the leader's (ms)."""
+    """Return how far the latest clock, which may be the leader's own, is ahead of the leader's (ms)."""
     known = {name: offset for name, offset in offsets.items() if offset is not None}
     for name in sorted(offsets.keys() - known):
         raise NotYet(
@@ -300,4 +300,4 @@ def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: 
                 f"the clock of node {name} is more than {spread_ms_max // 1000} s from the leader's; set the clocks "
                 "right first (raftcoord doctor shows which one is wrong)"
             )
-    return max(known.values(), default=0)
+    return max([0, *known.values()])

@@ -27,15 +27,16 @@ def offsets(served: Served, *ms: int | None) -> None:
     served.consensus.offsets = {NodeName(f"n{at}"): value for at, value in enumerate(ms, 2)}
 
 
-async def test_lowered_horizon_accepts_new_txids() -> None:
+@pytest.mark.parametrize(("peer_ms", "ahead_ms"), [(3_000, 3_000), (-3_000, 0)])
+async def test_lowered_horizon_accepts_new_txids(peer_ms: int, ahead_ms: int) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         client, before = await Caller.of(served), new_txid()
         await client.decide(before, Verdict.COMMIT)
         served.consensus.log.append(AdvanceHorizon(MOVED_MS))
-        offsets(served, 3_000, -7_000)
+        offsets(served, peer_ms, -7_000)
         found = await ask(served, client)
-        lowest_ms = NOW_MS + 3_000 + BEYOND_MS
+        lowest_ms = NOW_MS + ahead_ms + BEYOND_MS
         assert found == {"was_ms": MOVED_MS, "horizon_ms": lowest_ms, "who": "anna", "at_ms": NOW_MS}
         assert served.consensus.ledger.horizon_ms == lowest_ms
         for forgotten in (before, new_txid(), new_txid(lowest_ms - 1)):
