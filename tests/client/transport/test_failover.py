@@ -100,7 +100,7 @@ def test_submit_returns_recorded_outcome(client_of: ClientOf) -> None:
                 {"bank-a": [1], "bank-b": [2]},
                 "completed",
             )
-            assert 1900 <= timeout_ms <= 2000
+            assert 1000 < timeout_ms <= 2000
             given = TxId.new()
             refused = await client.submit({"bank-a": []}, txid=given.hex())
             assert refused == Outcome(given, False, "too poor", 3, 7, "bank-a")

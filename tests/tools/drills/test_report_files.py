@@ -106,7 +106,7 @@ def test_text_report_shows_transaction_history(monkeypatch: pytest.MonkeyPatch) 
     code, output = cli()
     assert code == BROKEN
     assert f"History of transaction {TXID}\n  Committed by n1.\n\n  2025-06-15 15:06:40.000Z  n1  <script>" in output
-    assert "\x1b" not in output.partition("What is known of")[2].partition("Figures")[0]
+    assert "\x1b" not in output.partition("History of transaction")[2].partition("Figures")[0]
 
 
 def test_report_starts_with_summary_and_ends_with_figures() -> None:
