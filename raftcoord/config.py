@@ -113,7 +113,7 @@ class Address:
 
 
 def parse_url(url: str) -> list[Address]:
-    """Return the client addresses in ``raftcoord://host1,host2:port``. Raises ConfigError."""
+    """Return the distinct client addresses in ``raftcoord://host1,host2:port``. Raises ConfigError if it is invalid."""
     scheme, _, hosts = url.strip().removesuffix("/").partition("://")
     form = "write raftcoord://host1,host2:7501"
     if scheme.lower() != "raftcoord" or set(hosts) & set("@/?#"):  # not shown, because it may contain a password
@@ -132,10 +132,10 @@ def parse_url(url: str) -> list[Address]:
 
 
 def _is_host(text: str) -> bool:
-    """Return whether ``text`` is an IP address or a valid host name. Resolvers raise unexpected exceptions for anything
-    else.
+    """Return whether ``text`` is an IP address or a valid host name.
 
-    A mistyped IP address, such as 127.0.0.1x, is not a host name.
+    A DNS lookup of any other text can raise unexpected exceptions. A mistyped IP address, such as 127.0.0.1x, is not a
+    host name.
     """
     try:
         ipaddress.ip_address(text)

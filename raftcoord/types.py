@@ -447,7 +447,7 @@ class TicketState(enum.IntEnum):
 
 
 class Cause(enum.Enum):
-    """The labels of the metric raftcoord_aborts_total that exist from the start of a node. Programs use AbortCause."""
+    """Label values of the raftcoord_aborts_total metric that a node exports from startup. Programs use AbortCause."""
 
     VOTED_NO = "voted_no"
     NO_VOTE = VOTED_NO

@@ -32,7 +32,7 @@ FORMAT: Final = 1
 KINDS: Final[dict[int, type[Command]]] = {
     number: kind.type for number, kind in sorted(pair for table in TABLES for pair in table.commands.items())
 }
-"""The number 8 was never used."""
+"""Command classes, keyed by their type code in log entries. Code 8 was never used."""
 check(len(KINDS) == sum(len(table.commands) for table in TABLES), "two commands have one number")
 _TYPE_CODES: Final[dict[type[Command], int]] = {kind: number for number, kind in KINDS.items()}
 
@@ -50,7 +50,7 @@ check(
 
 
 def check_version(command: Command, version: int) -> None:
-    """Raise NotYet if some member of a cluster of this version might not be able to read ``command``."""
+    """Raise NotYet if ``command`` requires a higher cluster version than ``version``."""
     since = MIN_VERSION_BY_COMMAND.get(type(command), 0)
     if since > version:
         raise NotYet(
@@ -104,12 +104,12 @@ class RawEntry(NamedTuple):
     rows: tuple[Any, ...]
 
     def commands(self) -> tuple[Command, ...]:
-        """Decode the commands. Raises Halt for anything that this release would not have written."""
+        """Decode the commands. Raises Halt if one is malformed or of an unknown kind."""
         return tuple([_decode_command(row) for row in self.rows])
 
 
 def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> RawEntry:
-    """Decode an entry's header. Raises Halt for anything that this release would not have written.
+    """Decode an entry's header. Raises Halt if ``data`` is malformed or has an unknown format.
 
     ``items_max`` limits array lengths, because the parser allocates memory for the length that each (possibly nested)
     array header claims.

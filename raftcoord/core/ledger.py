@@ -175,7 +175,7 @@ class Ledger:
 
     @property
     def oldest_open(self) -> Decision | None:
-        """The open decision that was recorded first."""
+        """The earliest recorded decision that has an outstanding branch, or None."""
         return self[Decisions].oldest_open
 
     @property

@@ -82,11 +82,11 @@ _make_status: Final = fast_constructor(TxnStatus)
 
 
 class ReadBarrier(NamedTuple):
-    """Read barrier: apply everything that was committed before now."""
+    """Query step: wait until this node has applied every entry that the cluster has committed so far."""
 
 
 class Propose(NamedTuple):
-    """Propose ``command`` to the ledger, once."""
+    """Query step: propose ``command`` to the ledger and wait for its result."""
 
     command: Command
 
@@ -103,7 +103,7 @@ def status_of_decision(decision: Decision) -> TxnStatus:
 
 
 def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
-    """Return an abort's cause and code. For decisions from before version CAUSES, parse them from the reason."""
+    """Return an abort's cause and code. If the decision stores no cause, both are parsed from its reason."""
     if abort.cause is None:
         return cause_of(abort.reason, abort.branch), code_of(abort.reason)
     return parse_abort_cause(abort.cause), abort.code
@@ -131,7 +131,7 @@ def forgotten_status(txid: TxId, applied: AppliedState) -> TxnStatus:
 
 
 def is_expired(txid: TxId, applied: AppliedState) -> bool:
-    """Return whether an undecided txid is below the horizon or in the lost range, according to this node."""
+    """Return whether ``txid`` is below this node's horizon or in the lost range."""
     return txid.ms < applied.ledger.horizon_ms or applied.ledger.in_gap(txid)
 
 
@@ -351,9 +351,10 @@ def check_new(
 
 
 def check_decidable(txid: TxId, now_ms: int) -> None:
-    """Raise FutureTxid if ``txid`` is so far in the future that its decision would be kept for too long.
+    """Raise FutureTxid if ``txid`` is more than DECIDE_FUTURE_MS_MAX ahead of ``now_ms``.
 
-    This limit is wider than that of ``check_new``, because branches may be prepared already.
+    Its decision would be retained for too long. This limit is wider than that of ``check_new``, because branches may be
+    prepared already.
     """
     if txid.ms > now_ms + limits.DECIDE_FUTURE_MS_MAX:
         raise FutureTxid(

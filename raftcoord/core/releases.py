@@ -21,7 +21,7 @@ from raftcoord.types import NodeName
 
 
 class NodeRelease(NamedTuple):
-    """The release that a node reports. ``name`` is only for display."""
+    """A node's release ``name`` (for display), the range of cluster versions it supports, and its current version."""
 
     name: str
     oldest: int

@@ -47,7 +47,7 @@ _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confir
 
 
 def listed(applied: AppliedState, txid: TxId | None) -> list[Damage]:
-    """Return this node's damage records, unacknowledged ones first and then newest first."""
+    """Return the damage records of ``txid`` (None: all), unacknowledged ones first and then newest first."""
     found = [damage for damage in applied.ledger.damages() if txid is None or damage.txid == txid]
     found.sort(key=lambda damage: (bool(damage.acknowledged_by), -damage.at_ms, damage.txid, damage.branch))
     return found
@@ -102,7 +102,7 @@ def record_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, wh
 
 
 def require_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, why: str) -> Query[None]:
-    """Record an action that must not continue without its entry in the audit log. Raises Unavailable."""
+    """Record an operator's action in the audit log. Raises Unavailable if the entry is not confirmed in time."""
     try:
         yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
     except NotKnown:
@@ -165,9 +165,10 @@ def close(
     now_ms: int,
     is_connected: Callable[[str], bool],
 ) -> Query[int]:
-    """Close permanently lost branches, all or none, and return how many are closed.
+    """Stop waiting for permanently lost branches, and return how many of them are closed.
 
-    Branches that acknowledge in the meantime stay as they are.
+    If any branch must not be closed, LocalProtocolError is raised and nothing changes. Branches that acknowledge in the
+    meantime stay as they are.
     """
     yield from read_barrier("nothing was closed: this node could not confirm the decisions in time; retry")
     committed, aborted = _select_branches_to_close(applied, branches, is_connected)
@@ -287,7 +288,10 @@ def lower_horizon(
 
 
 def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
-    """Return how far the latest clock, which may be the leader's own, is ahead of the leader's (ms)."""
+    """Return the largest lead of any node's clock over the leader's (ms), or 0 if none is ahead.
+
+    Raises NotYet if an offset is unknown, or exceeds ``spread_ms_max`` in either direction.
+    """
     known = {name: offset for name, offset in offsets.items() if offset is not None}
     for name in sorted(offsets.keys() - known):
         raise NotYet(

@@ -34,7 +34,7 @@ class BranchTally:
         self._wall_ms = wall_ms
 
     def failed(self, kind: str) -> None:
-        """Record a failure of this kind."""
+        """Store the current time as the latest failure of the given ``kind``."""
         self.failed_at[kind] = self._wall_ms()
 
     def ages_s(self) -> list[float]:

@@ -100,7 +100,7 @@ class AbortReported(NamedTuple):
 
 
 class Delivering(NamedTuple):
-    """The node sends the outcome to a branch, possibly again."""
+    """The node is about to send or resend the outcome to a branch."""
 
     txid: TxId
     branch: str
@@ -182,18 +182,18 @@ class Turned(NamedTuple):
 
 
 class Syncing(NamedTuple):
-    """The node writes and syncs entries."""
+    """The node is about to write log entries and sync them to disk."""
 
 
 class Synced(NamedTuple):
-    """One sync has stored this many entries, up to ``last_index``."""
+    """A disk sync has stored ``entries`` log entries, up to ``last_index``."""
 
     entries: int
     last_index: int
 
 
 class Applying(NamedTuple):
-    """The node applies committed entries."""
+    """The node is about to apply committed log entries to its ledger."""
 
 
 class Applied(NamedTuple):
@@ -224,7 +224,7 @@ class Observers:
         Check this before creating one.
         """
         self.transactions_wanted = False
-        """Whether an observer needs transaction events."""
+        """Whether any observer is attached. Every observer receives transaction events."""
         self.decisions_wanted = False
         """Whether an observer needs per-decision events (Proposed, and a program's Decided), up to 10,000 a second."""
         self._clock = clock
@@ -257,7 +257,7 @@ class Observers:
         self.decisions_wanted = any(each.decisions for each in self._observed)
 
     def tell(self, event: object) -> None:
-        """Send ``event`` to the observers. Their exceptions are logged, not raised."""
+        """Send ``event`` to each observer that is not throttled for being slow. Their exceptions do not propagate."""
         for each in self._observed:
             if each.holds:
                 each.tell(event)

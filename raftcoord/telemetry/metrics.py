@@ -146,7 +146,7 @@ class _Server(WSGIServer):
             ending.cancel()
 
     def handle_error(self, request: Any, client_address: Any) -> None:
-        """Log a disconnected or slow client at debug level only."""
+        """Log a failed request, usually from a disconnected or slow client, at debug level."""
         log.debug("a request for metrics was not answered", exc_info=True)
 
 

@@ -44,7 +44,7 @@ def check_references(steps: Mapping[str, Payload]) -> None:
 
 
 def referenced_values(payload: Payload, results: Mapping[str, Payload]) -> Iterator[Payload]:
-    """Return the value of each reference in ``payload``. Raises NoSuchResult."""
+    """Iterate over the values that the references in ``payload`` point to. Raises NoSuchResult if one is missing."""
     return (_look_up_result(reference, results) for reference in _iter_references(payload))
 
 

@@ -80,7 +80,7 @@ class Lost(NamedTuple):
 
 
 class ConnectDeadline(NamedTuple):
-    """Stop waiting for participants that are not connected."""
+    """Event: the wait for disconnected participants to connect has timed out."""
 
 
 class PrepareDeadline(NamedTuple):
@@ -106,7 +106,7 @@ class BranchAcknowledged(NamedTuple):
 
 
 class ReplyDeadline(NamedTuple):
-    """Stop waiting for acknowledgements."""
+    """Event: the wait for the branches to acknowledge the outcome has timed out."""
 
 
 Event = (

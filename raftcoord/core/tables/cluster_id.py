@@ -1,4 +1,4 @@
-"""The table with the cluster's id. It also has the node identities that releases without a member table recorded."""
+"""The ledger table that stores the cluster id, and node identities from releases that had no member table."""
 
 from __future__ import annotations
 
@@ -71,7 +71,7 @@ class ClusterIdTable(Table):
         self.cluster = self.pending.fields["cluster"] = command.cluster
         return CHANGED
 
-    def _enroll(self, command: ReplaceIdentity, term: int, index: int) -> Done:
+    def _replace_identity(self, command: ReplaceIdentity, term: int, index: int) -> Done:
         full = len(self.enrolled) >= max(limits.NODES_ALLOWED) and command.name not in self.enrolled
         if full or self.enrolled.get(command.name) == command.identity:
             return UNCHANGED
@@ -87,5 +87,5 @@ class ClusterIdTable(Table):
 
     commands: ClassVar[dict[int, CommandKind]] = {
         4: CommandKind(SetClusterId, _set_cluster_id),
-        7: CommandKind(ReplaceIdentity, _enroll),
+        7: CommandKind(ReplaceIdentity, _replace_identity),
     }

@@ -135,7 +135,7 @@ def _encode_damage(damage: Damage) -> tuple[tuple[bytes, bytes], tuple[Any, ...]
 
 
 class Damages(Table):
-    """Damaged branches, acknowledged or not."""
+    """The ledger table of damage records, both acknowledged and unacknowledged, keyed by (txid, branch)."""
 
     name = "damages"
     rows: ClassVar[Rows] = keyed_records(
@@ -198,7 +198,7 @@ class Damages(Table):
                     self.put(known._replace(acknowledged_by=command.who, settled_ms=max(1, command.at_ms)))
                     changed = True
                 changed |= decisions.close(txid, (branch,), command.who, SETTLED_REASON, command.at_ms)
-                changed |= decisions.complete(txid, branch)  # for an ABORT, whose branches need not come back
+                changed |= decisions.complete(txid, branch)  # ``close`` ignores an ABORT's branches
         return CHANGED if changed else UNCHANGED
 
     commands: ClassVar[dict[int, CommandKind]] = {

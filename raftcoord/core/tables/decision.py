@@ -91,7 +91,7 @@ class Decision(NamedTuple):
 
     @property
     def state(self) -> State:
-        """COMMITTED or ABORTED."""
+        """The transaction state that the verdict implies: COMMITTED or ABORTED."""
         return STATES[self.verdict]
 
     @property

@@ -5,7 +5,7 @@ clocks, memory limits or files. So all nodes give the same result for a proposed
 
     the txid has a decision        that decision, whatever is proposed
     older than the horizon         FORGOTTEN: it was finished, or never committed; nothing is recorded
-    in the gap (lost_range.py)            FORGOTTEN: its decision may be lost, so nothing is recorded
+    in the gap (lost_range.py)     FORGOTTEN: its decision may be lost, so nothing is recorded
     otherwise                      the proposed decision is recorded
 
 A decision is forgotten when it is older than the horizon and also retirable: an ABORT, or a COMMIT that every branch
@@ -98,7 +98,7 @@ class Decide(NamedTuple):
     code: str | None = None
 
     def for_version(self, version: int) -> Self:
-        """Return the command without the fields that members of a cluster of this version may be unable to read."""
+        """Return the command, without ``cause`` and ``code`` if cluster ``version`` is too old to store them."""
         return self if self.cause is None or version >= CAUSES else self._replace(cause=None, code=None)
 
     def bounds_error(self, horizon_ms_max: int) -> str:
@@ -306,7 +306,7 @@ class Decisions(Table):
 
     @property
     def oldest_open(self) -> Decision | None:
-        """The open decision that was recorded first."""
+        """The earliest recorded decision that has an outstanding branch, or None."""
         return next(iter(self._open.values()), None)
 
     @property
@@ -322,7 +322,7 @@ class Decisions(Table):
 
     @property
     def _cached_from(self) -> bytes:
-        """The lowest txid from which all decisions are in memory."""
+        """The lowest txid from which a cache miss proves that a transaction is undecided."""
         return max(self.floor, self.bound, self.gap[1])
 
     def decide_all(self, commands: Sequence[Decide], term: int, index: int) -> list[DecideResult]:
@@ -358,7 +358,10 @@ class Decisions(Table):
         return self._record(command, term, index)
 
     def record_lost_outcome(self, command: Decide, term: int, index: int) -> DecideResult:
-        """Record the outcome of a transaction in the lost range, or return its existing decision."""
+        """Record the outcome of a transaction in the lost range, or return its existing decision.
+
+        Returns FORGOTTEN, recording nothing, if an undecided txid is below the horizon or outside the lost range.
+        """
         known = self.decision(command.txid)
         if known is not None:
             return DecideResult(known.state, known, False)
@@ -473,9 +476,10 @@ class Decisions(Table):
             self.keep_newest(rows_max // 2, stored_index)
 
     def keep_newest(self, keep: int, stored_index: int) -> None:
-        """Keep only the newest ``keep`` decisions in memory. Every change up to log index ``stored_index`` is on disk.
+        """Evict all but the newest ``keep`` decisions from the cache. Open decisions stay in memory.
 
-        Does nothing if some change is not taken yet, or if a decision above ``stored_index`` would be dropped.
+        All changes up to log index ``stored_index`` must be on disk. Does nothing while changes are pending, or if a
+        decision recorded after ``stored_index`` would be evicted.
         """
         if len(self._decisions) <= keep or self.pending.count:
             return

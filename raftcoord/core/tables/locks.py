@@ -270,7 +270,10 @@ def _are_numbers(values: Any) -> bool:
 
 
 class _Queue:
-    """The holders and waiters of one lock, as sorted lists of their tickets' ``since`` values."""
+    """The holders and waiters of one lock, as sorted lists of their tickets' ``since`` values.
+
+    The methods take and return tickets as ``since`` values.
+    """
 
     __slots__ = ("exclusive", "shared")
 
@@ -290,13 +293,13 @@ class _Queue:
         del tickets[bisect_left(tickets, since)]
 
     def is_free_for(self, since: int, shared: bool) -> bool:
-        """Return whether no earlier ticket conflicts with this one."""
+        """Return whether no earlier ticket in the queue conflicts with ticket ``since``."""
         if self.exclusive and self.exclusive[0] < since:
             return False
         return shared or not self.shared or self.shared[0] > since
 
     def has_later_conflict(self, since: int, shared: bool) -> bool:
-        """Return whether a later ticket conflicts with this one."""
+        """Return whether a later ticket in the queue conflicts with ticket ``since``."""
         return self.exclusive[-1:] > [since] or (not shared and self.shared[-1:] > [since])
 
     def unblocked(self) -> list[int]:
@@ -306,7 +309,7 @@ class _Queue:
         return self.shared[: bisect_left(self.shared, self.exclusive[0])] or self.exclusive[:1]
 
     def direct_blockers(self, since: int, shared: bool) -> list[int]:
-        """Return the tickets that this one waits for directly."""
+        """Return the nearest earlier tickets that conflict with ticket ``since``."""
         at = bisect_left(self.exclusive, since)
         last = self.exclusive[at - 1 : at] if at else []
         if shared:
@@ -382,7 +385,7 @@ class LockTable(Table):
         return len(self._tickets)
 
     def __iter__(self) -> Iterator[Ticket]:
-        """Return all tickets, in order."""
+        """Iterate over all tickets, oldest request first."""
         return iter(self._tickets.values())
 
     def ticket(self, lease: str, number: int) -> Ticket | None:
@@ -487,7 +490,7 @@ class LockTable(Table):
             if ticket.token <= command.newest and ticket.lease not in undecided
         ]
         self._revoke([each for each in held if self._program_lease(each.lease)], TicketState.BROKEN, command.why, index)
-        for ticket in held:  # a decided transaction needs no reason
+        for ticket in held:  # a transaction's ticket is deleted, because no program will read the reason
             if not self._program_lease(ticket.lease):
                 self._end_tickets(ticket.lease, [ticket.number], index)
         return Done(bool(held))
@@ -505,9 +508,10 @@ class LockTable(Table):
     # -- transactions ---------------------------------------------------------------------------------------------
 
     def apply_and_release(self, rule: Callable[[Any, int, int], Any], command: Command, term: int, index: int) -> Any:
-        """Apply ``command`` with its rule, then release the locks of transactions that it has finished.
+        """Apply ``command`` with its rule, then release the locks of the transactions that the command finished.
 
-        The ledger calls this only while transactions have tickets; see the module.
+        An ABORT of a lock-holding transaction is first extended to every participant that may have prepared. The ledger
+        calls this method only while some transaction has a ticket.
         """
         if (
             isinstance(command, (Decide, RecordLostOutcome))
@@ -524,14 +528,14 @@ class LockTable(Table):
                 continue
             ticket = self._transaction_ticket(txid)
             if ticket.token and decisions.open_decision(txid) is not None:
-                self._detach(ticket)
+                self._detach_from_flow(ticket)
             elif decisions.state(txid) is not State.UNDECIDED and not self.may_be_lost(txid):
                 gone += self._delete_tickets(ticket.lease, [ticket.number])
         self._dequeue(gone, index)
         return result
 
     def may_be_lost(self, txid: TxId) -> bool:
-        """Return whether a transaction that held its locks may have been decided before the cluster was recovered."""
+        """Return whether the transaction holds its locks and its decision may have been lost in a cluster recovery."""
         decisions = self.ledger[Decisions]
         is_lost = decisions.in_gap(txid) and not decisions.is_old(txid) and decisions.decision(txid) is None
         return is_lost and self._transaction_ticket(txid).token > 0
@@ -544,7 +548,7 @@ class LockTable(Table):
         """Return the participants that may have received a prepare, which is sent only once the locks are held."""
         return (self.transactions[txid].branches or ()) if self._transaction_ticket(txid).token else ()
 
-    def _detach(self, ticket: Ticket) -> None:
+    def _detach_from_flow(self, ticket: Ticket) -> None:
         """Remove the decided transaction from the flow of its program, which may want the same locks again."""
         if ticket.flow:
             self._leave_flow(ticket)
@@ -665,7 +669,7 @@ class LockTable(Table):
     # -- deadlock -------------------------------------------------------------------------------------------------
 
     def _find_deadlock(self, flow: int) -> set[int]:
-        """Return the flows in a deadlock with this one, or an empty set."""
+        """Return the flows on a wait-for cycle through ``flow`` (including ``flow``), or an empty set."""
         if not any(self._blocks_others(self._tickets[since]) for since in self._by_flow.get(flow, ())):
             return set()  # no flow waits for this one; without this test, long queues would make the search expensive
         waiting_for: dict[int, set[int]] = {flow: set()}
@@ -689,7 +693,7 @@ class LockTable(Table):
         return any(self._queues[name].has_later_conflict(ticket.since, ticket.shared) for name in ticket.names)
 
     def _blocking_flows(self, flow: int) -> Iterator[int]:
-        """Return the flows that this one waits for directly."""
+        """Yield the flows whose tickets directly block a waiting ticket of ``flow``."""
         for ticket in self._waiting(flow):
             for name in ticket.names:
                 for since in self._queues[name].direct_blockers(ticket.since, ticket.shared):

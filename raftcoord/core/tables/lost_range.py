@@ -55,7 +55,7 @@ class RecordLostOutcome(NamedTuple):
 
     @property
     def decision(self) -> Decide:
-        """This outcome as a Decide."""
+        """The equivalent Decide command, with the operator and the evidence as its reason."""
         reason = f"recorded by {self.who}: {self.why}"[: limits.REASON_LENGTH_MAX]
         return Decide(self.txid, self.verdict, self.branches, reason, "", self.at_ms)
 

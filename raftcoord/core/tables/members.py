@@ -72,19 +72,19 @@ class Members(NamedTuple):
 
     @property
     def learner(self) -> Member | None:
-        """The learner, if there is one. There is at most one."""
+        """The non-voting member, or None. A cluster has at most one."""
         return next((member for member in self.members if not member.voter), None)
 
     def named(self, name: str) -> Member | None:
-        """Return the member with this name."""
+        """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
     def with_id(self, number: int) -> Member | None:
-        """Return the member with this id."""
+        """Return the member with this id, or None."""
         return next((member for member in self.members if member.id == number), None)
 
     def with_identity(self, identity: str) -> Member | None:
-        """Return the member whose data has this identity."""
+        """Return the member whose data directory has this identity, or None."""
         return next((member for member in self.members if member.identity == identity), None)
 
     # -- steps ----------------------------------------------------------------------------------------------------
@@ -174,7 +174,11 @@ def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
 
 
 def is_valid_successor(old: Members, new: Members) -> bool:
-    """Return whether ``new`` is one valid step after ``old``."""
+    """Return whether ``new`` may directly follow ``old``: the next epoch, with at most one voter added or removed.
+
+    A new member must be a learner with the next unused id. No member may be renamed or demoted, and a voter must
+    remain.
+    """
     before, after = ({member.id: member for member in each.members} for each in (old, new))
     fresh = [number for number in after if number not in before]
     same = all(
@@ -217,7 +221,7 @@ def to_list(members: Members) -> list[Any]:
 
 
 def decode(data: bytes) -> Members | None:
-    """Decode a membership, or return None if this release would not have written ``data``."""
+    """Decode a membership from MessagePack, or return None if ``data`` is invalid or has an unknown format."""
     try:
         value = msgpack.unpackb(data, use_list=True, strict_map_key=True)
     except Exception:

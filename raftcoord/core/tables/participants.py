@@ -64,7 +64,7 @@ class Bind(NamedTuple):
 
 
 class Participants(Table):
-    """The bindings of all participants."""
+    """The ledger table that binds each participant name to one identity."""
 
     name = "participants"
     rows: ClassVar[Rows] = keyed_records(

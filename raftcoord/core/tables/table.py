@@ -87,7 +87,7 @@ def unreadable_entry_error(what: str) -> Halt:
 
 
 def txid_of(raw: bytes) -> TxId:
-    """Return the txid in a row. Raises Halt if it is invalid."""
+    """Convert raw bytes from a log entry to a TxId. Raises Halt if they are not a valid txid."""
     try:
         return received_txid(raw)
     except LocalProtocolError as error:
@@ -95,7 +95,7 @@ def txid_of(raw: bytes) -> TxId:
 
 
 def are_strings(values: Any) -> bool:
-    """Return whether a field of a row is a list of strings."""
+    """Return whether ``values`` is a tuple of strings."""
     if type(values) is not tuple:
         return False
     for value in values:  # noqa: SIM110  # faster than a generator, because most are empty
@@ -105,7 +105,7 @@ def are_strings(values: Any) -> bool:
 
 
 def are_pairs_within_limits(pairs: BranchesByTxid) -> bool:
-    """Return whether the numbers and names of the branches are within their limits."""
+    """Return whether every (txid, branches) pair is within the limits on branch count and name length."""
     return all(
         len(branches) <= limits.BRANCHES_MAX and all(len(branch) <= limits.NAME_LENGTH_MAX for branch in branches)
         for _, branches in pairs
@@ -270,7 +270,7 @@ class TableChange:
 
     @property
     def count(self) -> int:
-        """The number of changes."""
+        """The number of puts, deletes and field updates, plus one each for ``forget_below`` and ``before`` if set."""
         others = (self.forget_below is not None) + (self.before is not None)
         return len(self.puts) + len(self.deletes) + len(self.fields) + others
 

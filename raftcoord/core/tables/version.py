@@ -41,11 +41,13 @@ NEWEST: Final = 6
 """The highest version that this release can write. No ``since`` may be above it."""
 
 DIGESTS_VERSION: Final = 4
-"""From this version on, decisions and submits may have a digest. Before, it is omitted."""
+"""The first cluster version in which decisions and submit requests may carry a payload digest."""
 
 CAUSES: Final = 6
-"""From this version on, an ABORT may have a cause and a code. Before, they are omitted. Nodes, clients and participants
-that report this version in their hello also exchange these fields, whatever the version of the cluster is.
+"""The first cluster version in which an ABORT may store a cause and a code.
+
+Nodes, clients and participants that announce this version in their hello exchange these fields regardless of the
+cluster version.
 """
 
 _DEFAULT_VERSION: Final = 3

@@ -124,10 +124,12 @@ _RETURN: Final = 1
 """Sort keys. At equal times, calls sort before returns, so that the operations count as concurrent."""
 
 Bound = tuple[float, int, int, int, RecordedCall, RecordedCall, Evidence]
-"""(time, _CALL or _RETURN, a number to sort by, index, call, the call that returned the index, evidence).
+"""A bound on the commit index: (time, _CALL or _RETURN, tie-breaker, index, call, call that reported the index,
+evidence).
 
-The log reached ``index`` after that call, or before that return. Index 0 stands for an index that no call returned: it
-is inferred at a return. At a call, it marks the last one that returned UNDECIDED.
+With _CALL, the log reached ``index`` after the call began; with _RETURN, before it returned. Index 0 means that no call
+reported an index. With _RETURN, the index is then inferred. With _CALL, the bound marks the last call that returned
+UNDECIDED.
 """
 
 

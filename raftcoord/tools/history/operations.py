@@ -51,11 +51,11 @@ class Ending(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class RecordedCall:
-    """One call. It is open until ``complete`` or ``not_attempted`` is called, once.
+    """A client call in a history. It stays open until either ``complete`` or ``not_attempted`` ends it.
 
     ``called`` and ``returned`` are times in any unit, on one clock for the whole history. ``proposed`` is the verdict
-    of a decide, and None for other calls. ``state`` is the answer. ``term`` and ``index`` say which log entry it is
-    based on, or are 0.
+    of a decide, and None for other calls. ``state`` is the response. ``term`` and ``index`` identify the log entry that
+    the response is based on, or are 0.
     """
 
     client: int | str

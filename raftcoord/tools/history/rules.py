@@ -55,7 +55,10 @@ def _append_call(calls: list[RecordedCall], o: RecordedCall) -> list[RecordedCal
 
 
 class Evidence:
-    """The calls of one transaction with the strictest bounds. A field is None or empty if there is no such call."""
+    """The calls of one transaction that most tightly constrain when it was decided or forgotten.
+
+    A field is None or empty if the history has no such call.
+    """
 
     __slots__ = (
         "abort_by",
@@ -86,7 +89,7 @@ class Evidence:
         self.other_entry: RecordedCall | None = None
         """A call that returned an outcome with a different log position than ``entry``."""
         self.undecided: RecordedCall | None = None
-        """The last call that returned UNDECIDED."""
+        """The latest-starting call that returned UNDECIDED."""
         self.undecided_high: RecordedCall | None = None
         """The call that returned UNDECIDED with the highest index."""
         self.undecided_all = _NO_CALLS
@@ -112,7 +115,7 @@ class Evidence:
         return self.committed or self.aborted
 
     def add(self, o: RecordedCall) -> None:
-        """Add a call of this transaction."""
+        """Update the evidence with call ``o``, which replaces any stored call whose bound is weaker."""
         if describe_inconsistency(o):
             self.flawed = o
             return

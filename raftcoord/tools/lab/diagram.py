@@ -100,7 +100,7 @@ class SequenceDiagram:
         return [head, *shown[:ROWS_MAX], *self.footnotes(len(shown))]
 
     def footnotes(self, moments: int) -> list[str]:
-        """Return footnotes that count the omitted lines and messages."""
+        """Return footnotes that count the omitted lines and messages. ``moments`` is the untruncated line count."""
         found = []
         if moments > ROWS_MAX:
             found.append(f"later moments that are left out: {moments - ROWS_MAX}")

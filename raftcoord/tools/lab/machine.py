@@ -196,9 +196,9 @@ class TableMachine:
         return (*(["my turn"] if mine else []), f"timeout {self._timeouts}", "timeout")
 
     def happens(self, *names: str, sender: str = "") -> list[SiteEffect]:
-        """Apply the transition for the first event in ``names`` that has one in the current state.
+        """Apply the first of the events ``names`` that has a transition in the current state, and return the effects.
 
-        Then check whether all expected messages have arrived.
+        If every awaited reply has now arrived, the "all <reply>" transition is applied too.
         """
         row = next((self._table[self.state, name] for name in names if (self.state, name) in self._table), None)
         effects = [] if row is None else self._apply_transition(row, sender)

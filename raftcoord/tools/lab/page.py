@@ -59,7 +59,7 @@ class LabFindings:
 
     @property
     def seeds_run(self) -> int:
-        """The number of seeds that each protocol has run."""
+        """The number of seeds that every protocol has finished."""
         return min((record.seeds for record in self.records.values()), default=0)
 
     def to_json(self) -> dict[str, Any]:
@@ -90,7 +90,7 @@ class LabFindings:
 
 
 def find_cost_mismatches(findings: LabFindings) -> list[str]:
-    """Return the costs that differ from the protocol's paper."""
+    """Return one message for each measured cost that differs from the protocol's published cost."""
     return [
         f"{protocol.name}: {what} are {measured}, and the paper says {formula}, which is {paper}"
         for protocol in findings.protocols

@@ -139,13 +139,13 @@ class LabWorld:
 
 
 class LabSite:
-    """A site with its process and its log."""
+    """A coordinator, participant or helper in a lab run: a killable process and a log that outlives it."""
 
     def __init__(self, premises: LabWorld, name: str) -> None:
         self.name = name
         self.premises = premises
         self.log: list[tuple[str, Any]] = []
-        """The log records, each with its transaction."""
+        """The site's log, as (transaction name, record) pairs."""
         self.synced = 0
         """The number of records that survive a power cut."""
         self._lives = 0

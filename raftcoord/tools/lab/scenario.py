@@ -37,7 +37,7 @@ REFUSAL_RATE: Final = 0.15
 RECOVERY_WINDOW_S: Final = 15.0
 """The time from the last fault to the end of a run (s).
 
-A participant that is in doubt then counts as in doubt indefinitely.
+A participant that is still in doubt at the end counts as permanently blocked.
 """
 
 
@@ -71,7 +71,7 @@ class Scenario(NamedTuple):
 
     @property
     def last_event_s(self) -> float:
-        """The time when the last transaction has begun and the last temporary fault has ended."""
+        """The later of the last transaction's start time and the last temporary fault's end time (s)."""
         ends = [fault.until for fault in self.faults if fault.until < math.inf]
         return max([*ends, self.transactions[-1].at_s])
 
@@ -120,7 +120,7 @@ def check_faults(kinds: Sequence[str]) -> None:
 
 
 def draw(seed: int, kinds: Sequence[str]) -> Scenario:
-    """Generate the scenario for ``seed``, with one or two faults of the given kinds."""
+    """Generate the scenario for ``seed``, with one or two faults of the given kinds (none if ``kinds`` is empty)."""
     rng = random.Random(f"{seed}/lab")
     sites = make_sites(rng.randint(*PARTICIPANTS))
     transactions = tuple(
@@ -195,7 +195,7 @@ class Downtime:
 
 @dataclass(frozen=True, slots=True)
 class TimelineNote:
-    """An event that affects the whole run: a fault, or its end."""
+    """A note in the run's timeline that marks the start or end of a fault."""
 
     at_s: float
     text: str
@@ -288,7 +288,7 @@ class FaultInjector:
             self._add_note("messages are as quick as usual")
             self._place.network.latency_s = self._usual_s
         else:
-            self._continue(fault.who[0], fault.kind)
+            self._resume_site(fault.who[0], fault.kind)
 
     def _stop(self, site: str, kind: str) -> None:
         severity, remark = _STOPPING_FAULTS[kind]
@@ -305,7 +305,7 @@ class FaultInjector:
         else:
             self._place.kill(self._machines[site][0], power_cut=kind == "power")
 
-    def _continue(self, site: str, kind: str) -> None:
+    def _resume_site(self, site: str, kind: str) -> None:
         """Resume or restart a site, unless it is already running or a more severe fault has stopped it."""
         severity, absence = self._stopped.get(site, (0, None))
         if absence is None or severity != _STOPPING_FAULTS[kind][0]:

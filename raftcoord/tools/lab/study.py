@@ -49,7 +49,7 @@ class TransactionResult(NamedTuple):
 
     @property
     def word(self) -> str:
-        """The result in one word."""
+        """The overall result: "committed", "aborted", "undecided" or "contradicted"."""
         if self.contradicted:
             return "contradicted"
         return next(iter(self.outcomes.values()), "undecided")
@@ -61,7 +61,7 @@ class TransactionResult(NamedTuple):
 
 
 class RunResult(NamedTuple):
-    """The evaluated result of one run."""
+    """The result of running one protocol on one seed. ``fates`` holds one result per transaction."""
 
     protocol: str
     seed: int
@@ -86,7 +86,7 @@ class RunResult(NamedTuple):
 
 
 def evaluate_run(course: RunTrace) -> RunResult:
-    """Evaluate each transaction of a run."""
+    """Derive each transaction's outcomes and in-doubt times from a run's trace."""
     fates = []
     for transaction in course.scenario.transactions:
         reached = [each for each in course.reached if each.transaction == transaction.name]
@@ -106,7 +106,10 @@ def _first_outcomes(reached: Iterable[StateChange]) -> dict[str, str]:
 
 
 def _in_doubt_s(course: RunTrace, site: str, reached: Iterable[StateChange]) -> float:
-    """Return the seconds between a site's vote and its outcome, excluding the site's own downtime."""
+    """Return the seconds between a site's vote and its outcome, excluding the site's own downtime.
+
+    The result is infinite if the site survives but never receives the outcome.
+    """
     since_s, until_s = math.inf, math.inf
     for each in reached:
         if each.site != site or each.state in (INITIAL, FORGOTTEN):
@@ -246,7 +249,7 @@ LATENCY_PARTICIPANT_COUNTS: Final = (2, 4, 8, 16, 32)
 """The numbers of participants for which latency is measured."""
 _SAMPLES: Final = 15
 _RAFTCOORD_SAMPLES: Final = 5
-"""Fewer samples, because raftcoord's own code takes longer."""
+"""Latency samples per measurement of raftcoord itself, which is slower to simulate than the table protocols."""
 
 
 class MeasuredCosts(NamedTuple):
@@ -310,7 +313,10 @@ class ProtocolMeasurements(NamedTuple):
 
 
 def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, ProtocolMeasurements]:
-    """Measure each protocol, on all cores. A measurement that takes too long gives None."""
+    """Measure each protocol's fault-free costs and latencies in ``workers`` processes (default: one per core).
+
+    The results are keyed by protocol name. A measurement that times out is None.
+    """
     job = SeedJob(partial(_run_measurement, protocols), "the lab")
     found = {
         run: result

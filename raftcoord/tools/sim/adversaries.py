@@ -56,7 +56,7 @@ class Adversary:
     # -- the nodes -----------------------------------------------------------------------------------------------------
 
     def replica(self, name: str) -> Group | None:
-        """Return the node's replicated state, or None if the node is down."""
+        """Return the node's consensus group (its Raft state and log), or None if the node is down."""
         machine = self.world.machines[name]
         return machine.consensus.group if machine.consensus is not None and machine.is_running else None
 
@@ -71,7 +71,7 @@ class Adversary:
         return [name for name in self.world.nodes if name not in names]
 
     def decide(self, name: str, count: int, gap_s: float) -> None:
-        """Start a client that sends ``count`` decisions to node ``name``, one every ``gap_s`` seconds."""
+        """Start a client that sends ``count`` ABORT decisions to node ``name``, one every ``gap_s`` seconds."""
         process, client = self.world.client(f"adversary at {name}", at=name)
         process.spawn(self._send_decisions(client, count, gap_s), "decide")
 
@@ -103,10 +103,10 @@ class Adversary:
 
 
 class LaggingVoterAdversary(Adversary):
-    """Isolates a voter while a learner catches up slowly under load.
+    """Cuts the leader's links to the other voters while a learner catches up slowly under load.
 
-    The learner's entries must not count towards the quorum in place of the voter's. A learner becomes a voter as soon
-    as it has caught up, so the adversary first delays the learner and then isolates the voter during catch-up.
+    The learner's acknowledgements must not count towards the quorum. A learner becomes a voter as soon as it has caught
+    up, so the adversary first delays the learner and then isolates the voters during catch-up.
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -114,7 +114,7 @@ class LaggingVoterAdversary(Adversary):
         super().__init__(world, rng, until, done)
 
     def _wait_for_learner(self) -> None:
-        """Once a learner exists, delay its messages and schedule the isolation of the voters."""
+        """Once a learner exists, delay the leader's messages to it and schedule the isolation of the voters."""
         leader = self.leader
         replica = self.replica(leader) if leader else None
         learner = None if replica is None or replica.members is None else replica.members.learner

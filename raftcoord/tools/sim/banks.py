@@ -40,7 +40,7 @@ def conserved(participants: Mapping[str, Participant]) -> str:
 
 
 def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
-    """Generate the payloads of a zero-sum transfer between banks. Some are deliberately invalid."""
+    """Generate random payloads for a zero-sum transfer, keyed by bank. A few are invalid or read-only."""
     chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 2, 3))))
     amount = rng.randrange(1, 60) * (len(chosen) - 1)
     least = {"min": 0} if rng.random() < 0.8 else {}

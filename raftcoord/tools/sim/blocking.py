@@ -131,7 +131,7 @@ class BlockingRunner:
 
 
 class BlockingClient(Client):
-    """The synchronous client. Its calls run in the virtual loop."""
+    """A synchronous ``Client`` that runs each request on an ``AsyncClient`` in the virtual event loop."""
 
     def __init__(self, asynchronous: AsyncClient, blocking: BlockingRunner) -> None:
         self._client = asynchronous

@@ -55,7 +55,7 @@ class BranchChecker(DurabilityChecker):
         self.forgotten: set[TxId] = set()
         """Transactions that a node has reported as FORGOTTEN. They must never be decided again."""
         self.reused: set[TxId] = set()
-        """Txids that were submitted twice with different payloads. Their latest vote may not be the deciding one."""
+        """Txids that a second program has also submitted. Their latest vote may not be the deciding one."""
         self.on_decided: Callable[[TxId, ModelDecision], None] = lambda txid, decided: None
         self.on_command: Callable[[Command], None] = lambda command: None
         """Called with each committed command."""
@@ -97,7 +97,7 @@ class BranchChecker(DurabilityChecker):
         )
 
     def check_complete(self, command: Command) -> None:
-        """Check that a Complete command lists only branches that have actually committed."""
+        """Check that a Complete command acknowledges a branch of a COMMIT only after the branch has committed."""
         if not isinstance(command, Complete):
             return
         for txid, branches in command.acks:
@@ -155,7 +155,7 @@ class BranchChecker(DurabilityChecker):
     # -- participants ------------------------------------------------------------------------------------------------
 
     def on_requests_received(self, name: str, batch: Sequence[Request]) -> None:
-        """Record the prepare requests that participant ``name`` has received."""
+        """Record the prepare requests that participant ``name`` has received, and check the order of saga steps."""
         for request in batch:
             if isinstance(request, Prepare):
                 self._asked.setdefault(request.txid, set()).add(name)
@@ -163,7 +163,10 @@ class BranchChecker(DurabilityChecker):
                     self._check_saga_order(name, request.txid)
 
     def on_prepare_sent(self, node: str, txid: TxId, step: str, known: bool) -> None:
-        """Check a node's outgoing prepare request. ``known`` is true if the node has already applied a decision."""
+        """Check that only one node coordinates the transaction, and that no saga step starts after the decision.
+
+        ``step`` is the receiving participant. ``known`` is true if ``node`` has already applied a decision.
+        """
         first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
         self.must(
             first == node or txid in self.reused,
@@ -183,7 +186,7 @@ class BranchChecker(DurabilityChecker):
             self.must(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
-        """Record that a participant failed during ``batch``, so each request may or may not have taken effect."""
+        """Mark a failed batch's commit and abort requests as unconfirmed: each may or may not have taken effect."""
         self._unconfirmed[name].update({request.txid: request for request in batch if not isinstance(request, Prepare)})
 
     def on_replies(self, name: str, replies: Sequence[tuple[Request, Reply]], prepared: Collection[TxId]) -> None:
@@ -234,7 +237,7 @@ class BranchChecker(DurabilityChecker):
             self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
 
     def _was_committed_and_forgotten(self, txid: TxId, name: str) -> bool:
-        """Return whether the branch was committed and forgotten before another program reused its txid."""
+        """Return whether the branch has committed and the ledger has since forgotten its transaction."""
         return self.model.state(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
 
     def _check_account_locks(self, name: str, txid: TxId, payload: Any) -> None:

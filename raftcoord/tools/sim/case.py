@@ -180,14 +180,14 @@ class _PlanShrinker:
             if len(smaller) < len(best) and self._reproduces_violation(smaller):
                 best = smaller
                 break
-        best = self._minimize(best)
+        best = self._minimize_plan(best)
         if self._other is not None and len(best) == len(drawn) > len(self._other[0]):
             best, self._violation = self._other
             self._invariant = self._violation.invariant
         self._shorten_duration(best, first.virtual_s)
         return ShrinkResult(self._seed, self._settings, best, self._violation, len(drawn), self._runs)
 
-    def _minimize(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
+    def _minimize_plan(self, plan: tuple[Fault, ...]) -> tuple[Fault, ...]:
         parts = 2
         while len(plan) > 1 and self._runs_left > 0:
             size = -(-len(plan) // parts)

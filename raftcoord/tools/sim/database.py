@@ -58,7 +58,7 @@ class SimBranch:
 
 
 class SimSnapshot(NamedTuple):
-    """The data that a transaction with a snapshot sees."""
+    """The balance and marker rows that are visible in a database snapshot."""
 
     amount: int
     marks: frozenset[str]
@@ -83,7 +83,7 @@ class SimConnection:
         process.on_kill.append(self._notify_disconnect)
 
     async def ask(self, statement: Statement) -> Result:
-        """Send a statement to the server. Raises SqlError or ConnectionLost."""
+        """Send a statement to the server and return its result. Raises SqlError or ConnectionLost."""
         if not self.open or not self.server.is_running:
             self.mark_closed()
             raise ConnectionLost("the connection to the simulated database is closed")
@@ -136,7 +136,7 @@ class SimServer:
         self.prepared: dict[str, SimBranch] = {}
         self.process = Process(loop, name)
         self.on_unlisted: Callable[[SimServer, str], None] = lambda server, gid: None
-        """Called when MariaDB has confirmed a statement that had no effect."""
+        """Called with the server and gid when MariaDB acknowledges an XA COMMIT but loses track of the branch."""
         self.rng = rng
         self.ids = itertools.count(1)
         self._epoch_ms = epoch_ms
@@ -172,14 +172,14 @@ class SimServer:
         self._connections.clear()
 
     def start(self) -> None:
-        """Restart the server, which makes all prepared branches visible again."""
+        """Start the server if it is down. Starting makes all prepared branches visible again."""
         if not self.is_running:
             self.process = Process(self.loop, self.name)
             for branch in self.prepared.values():
                 branch.listed, branch.gone_at = True, float("-inf")
 
     def arm(self, passes: int, ends: Callable[[], None]) -> None:
-        """Schedule the fault ``ends`` to fire just before or after the statement that follows the next ``passes``."""
+        """Let ``passes`` statements run, then call the fault callback ``ends`` just before or after the next one."""
         self._armed = (passes, ends)
 
     def disarm(self) -> None:
@@ -265,7 +265,7 @@ class SimServer:
         return query_result([(self.amount + self.ensure_transaction(connection).amount,)])
 
     def take_snapshot(self, connection: SimConnection) -> Result:
-        """Create a snapshot of the data that is committed now."""
+        """Give the connection a snapshot of the committed data, unless it already has one."""
         connection.view = connection.view or SimSnapshot(self.amount, frozenset(self.marks))
         return command_result(0)
 
@@ -273,7 +273,7 @@ class SimServer:
         return query_result(self.owner_rows())
 
     def _select_owner_in_snapshot(self, connection: SimConnection) -> Result:
-        """Create the snapshot at the first read of a table."""
+        """Return the cluster's owner rows. Like any first read of a table, this takes the connection's snapshot."""
         self.take_snapshot(connection)
         return query_result([(gid, 0) for (gid,) in self.owner_rows()])
 
@@ -283,7 +283,7 @@ class SimServer:
         return command_result(0)
 
     def release_snapshot(self, connection: SimConnection) -> Result:
-        """Release the snapshot."""
+        """Discard the connection's snapshot, so that later reads see current data."""
         connection.view = None
         return command_result(0)
 
@@ -318,7 +318,7 @@ class SimServer:
         return command_result(0)
 
     def prepare(self, branch: SimBranch) -> Result:
-        """Prepare the branch."""
+        """Add the branch to the server's prepared transactions and record the prepare time."""
         branch.prepared_at = self.loop.now
         self.prepared[branch.gid] = branch
         return command_result(0, "PREPARE TRANSACTION")

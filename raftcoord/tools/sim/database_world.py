@@ -43,7 +43,7 @@ from raftcoord.tools.sim.world import EPOCH_MS, World
 from raftcoord.types import Branch, Payload, State, TxId, Verdict
 
 FOREIGN_CLUSTER_IDS: Final = ("f00df00df00df00d", "00000000deadbeef")
-"""The ids of other clusters."""
+"""Ids of other raftcoord clusters. Each has a prepared branch on every server, which must stay untouched."""
 
 _RESTART_DELAY_S: Final = 2.0
 """How soon an operator restarts a server that has lost a branch (s)."""
@@ -106,7 +106,7 @@ class DatabaseWorld:
             self.start_process(name)
 
     def start_process(self, name: str) -> None:
-        """Start a server, a program or a resolver that is down."""
+        """Start the named server, program, snapshot reader or resolver, unless it is already running."""
         if name in self.servers:
             if not self.servers[name].is_running:
                 self._world.log(name, "starts")
@@ -225,7 +225,7 @@ class DatabaseWorld:
         self.suspend_for(process.name, seconds)
 
     def heal(self) -> None:
-        """Stop all faults and all new transactions."""
+        """Stop new transactions, cancel armed faults, and bring all servers, programs and resolvers back up."""
         self.stopped = True
         self._pauses.clear()
         for server in self.servers.values():
@@ -248,7 +248,7 @@ class DatabaseWorld:
     # -- final checks ---------------------------------------------------------------------------------------------
 
     def describe_pending_work(self) -> str:
-        """Describe the first stopped server or still-prepared branch, or return "" if there is none."""
+        """Describe the first stopped server or prepared branch of this cluster, or return "" if there is none."""
         for server in self.servers.values():
             if not server.is_running:
                 return f"{server.name} does not run"
@@ -258,7 +258,7 @@ class DatabaseWorld:
         return ""
 
     def audit(self) -> None:
-        """Check the totals and the outcomes."""
+        """Check that foreign branches are still prepared, balances sum to zero, and reported commits took effect."""
         for server in self.servers.values():
             left = [gid for gid in server.prepared if not self.effects.is_ours(gid)]
             self._invariants.must(

@@ -65,8 +65,7 @@ def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]
 
 
 def _count_checkpointed_frames(directory: Path) -> int:
-    """Return the number of frames that a checkpoint has copied to node.db. The checkpoint syncs them before it copies
-    them.
+    """Return how many WAL frames a checkpoint has copied to node.db. These frames are always synced.
 
     Source: nBackfill in the "WAL-index File Format", https://sqlite.org/walformat.html.
     """
@@ -131,8 +130,8 @@ def _list_journal_files(directory: Path) -> list[Path]:
 class SimDisk:
     """A node's disk state between two restarts.
 
-    ``fault`` is called before each write and can make it fail. ``before`` is the disk from before the restart, if its
-    files survived.
+    ``fault`` is called at the start of ``SimNodeDb.write`` and can make that call fail. ``before`` is the disk from
+    before the restart, if its files survived.
     """
 
     def __init__(self, directory: Path, before: SimDisk | None = None) -> None:
@@ -140,7 +139,7 @@ class SimDisk:
         self.journal: SimJournalDisk = SimJournalDisk(directory, None if before is None else before.journal)
         self.wal: Final = directory / "node.db-wal"
         self.synced: tuple[bytes, int] = (b"", 0)
-        """The part of node.db-wal that survives a power cut."""
+        """The salts and end offset of the part of node.db-wal that survives a power cut."""
         self.all_synced = True
         self.fault: Callable[[SimNodeDb, Write], None] = lambda db, write: None
         self.on_synced: Callable[[Write], None] = lambda write: None
@@ -201,7 +200,7 @@ def write_participant_crash_image(
 
 
 class _FailingConnection:
-    """An SQLite connection on which one statement fails, as with a disk error."""
+    """An SQLite connection wrapper that raises a disk error after ``at`` statements, or at an earlier COMMIT."""
 
     def __init__(self, connection: sqlite3.Connection, at: int, code: int, *, stored: bool) -> None:
         self.connection = connection
@@ -228,7 +227,7 @@ class _FailingConnection:
 
 
 class _FailingCommitConnection:
-    """An SQLite connection of a participant whose commits fail while its disk is full."""
+    """A participant's SQLite connection whose commits fail while ``code()`` returns an error code."""
 
     def __init__(self, connection: sqlite3.Connection, code: Callable[[], int], rng: random.Random) -> None:
         self._connection = connection

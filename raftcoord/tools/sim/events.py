@@ -49,7 +49,7 @@ class Logged:
 
 @dataclass(frozen=True, slots=True)
 class Born:
-    """A node was opened from its disk, with the entries up to ``applied_index`` applied."""
+    """Emitted when a node starts from its disk, with the log entries up to ``applied_index`` applied."""
 
     node: str
     applied_index: int
@@ -74,7 +74,7 @@ class EntryCommitted:
 
 @dataclass(frozen=True, slots=True)
 class OutcomeMade:
-    """A committed entry has made this outcome final."""
+    """Emitted when a committed log entry decides a transaction."""
 
     txid: TxId
     verdict: Verdict

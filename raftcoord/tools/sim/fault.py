@@ -79,12 +79,12 @@ CLUSTER, SERVICES, DATABASES = "cluster", "services", "databases"
 """The setup that a fault kind requires: only a cluster, HTTP participants, or databases with client programs."""
 
 NODES, PARTICIPANTS = "nodes", "participants"
-"""Groups of machines."""
+"""Group names that stand for all nodes or all participants in ``TargetSelector.names``."""
 _MACHINES: Final = (NODES, PARTICIPANTS)
 
 
 def _pick_machine(draw: DrawContext) -> str:
-    """Choose a machine; nodes are twice as likely."""
+    """Choose a random node or participant. Each node is twice as likely as each participant."""
     return draw.rng.choice([*draw.nodes, *draw.nodes, *draw.participants])
 
 

@@ -68,7 +68,7 @@ _REPLACE_AFTER_S: Final = 0.3
 """How soon an operator replaces a node that has lost its disk (s)."""
 
 _DISK_ERRORS: Final = (sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR | (4 << 8), sqlite3.SQLITE_IOERR | (3 << 8))
-"""No space; a failed fsync (SQLITE_IOERR_FSYNC); a failed write (SQLITE_IOERR_WRITE)."""
+"""The injected SQLite error codes: disk full, SQLITE_IOERR_FSYNC and SQLITE_IOERR_WRITE."""
 
 KINDS: Final[dict[str, FaultKind]] = {}
 """All fault kinds, keyed by name."""
@@ -204,7 +204,7 @@ def _cut_power_to_all(run: Nemesis, fault: Fault) -> None:
 
 
 @_fault_kind("late-start", 1, lambda draw: (0.0, draw.rng.uniform(0.2, 2.0)), NODE)
-def _late_start(run: Nemesis, fault: Fault) -> None:
+def _delay_first_start(run: Nemesis, fault: Fault) -> None:
     """A node is started for the first time after the others."""
     name = fault.who[0]
 
@@ -276,7 +276,7 @@ def _slow_disk(run: Nemesis, fault: Fault) -> None:
 
 
 @_fault_kind("disk-error", 2, 1.0, NODE, RANDOM_FRACTION)
-def _disk_error(run: Nemesis, fault: Fault) -> None:
+def _inject_disk_error(run: Nemesis, fault: Fault) -> None:
     """A node's disk is full, or a write or fsync fails. The power often fails right after the next start."""
     machine = run.world.machines[fault.who[0]]
     if machine.disk is None or not machine.is_running:
@@ -356,7 +356,7 @@ def _wipe(run: Nemesis, fault: Fault) -> None:
 
 
 def _wipe_and_replace(run: Nemesis, name: str) -> None:
-    """Start the node with an empty disk, and replace it."""
+    """Restart a stopped node with an empty disk, and schedule its replacement by an operator."""
     world = run.world
     if world.machines[name].is_running:  # it was started in the meantime
         return
@@ -489,7 +489,7 @@ def _suspend_instance(run: Nemesis, fault: Fault) -> None:
 
 
 @_fault_kind("lagging-voter", 1, lambda draw: (0.6, draw.end), needs_several=True)
-def _lagging_voter(run: Nemesis, fault: Fault) -> None:
+def _delay_voter_behind_learner(run: Nemesis, fault: Fault) -> None:
     """A voter receives nothing while a new node learns."""
     done = run.make_counter_callback("a voter lagged behind a learner")
     run.adversaries.append(LaggingVoterAdversary(run.world, run.rng, fault.until, done))
@@ -564,7 +564,7 @@ def _suspend_database(run: Nemesis, fault: Fault) -> None:
 # -- the plan of a seed -------------------------------------------------------------------------------------------
 
 SWARM_RATE: Final = 0.3
-"""The probability that a kind is part of a plan."""
+"""The probability that a given cluster fault kind is included in a seed's plan."""
 
 DATABASE_FAULT_RATE: Final = 0.5
 """The probability that a database fault kind is part of a plan, in seeds with databases."""

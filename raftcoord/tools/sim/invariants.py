@@ -72,7 +72,9 @@ class Invariants(BranchChecker):
         self.decisions_committed = 0
         self.retention_ms = limits.RETENTION_MS_DEFAULT
         self.clocks: Callable[[str], list[int]] = lambda reader: []
-        """The latest time that the given node may assume for the clock of each node (ms). See ``World.clocks``."""
+        """Callback that returns the latest time that the given node may assume for each node's clock (ms). See
+        ``World.clocks``.
+        """
         self._majority = len(nodes) // 2 + 1
         self._replicas: dict[str, Group] = {}
         self._ids: dict[int, str] = {}
@@ -153,7 +155,7 @@ class Invariants(BranchChecker):
             self.node_checks.on_copy_installed(name, replica)
 
     def on_proposed(self, name: str, command: Command) -> None:
-        """Check a command that the node itself proposes.
+        """Check an ABORT decision or a horizon advance that node ``name`` proposes.
 
         Horizon moves are compared with the machines' actual clocks, because the node's view of them may be stale.
         """
@@ -228,7 +230,7 @@ class Invariants(BranchChecker):
         self._apply(data, term, index)
 
     def _check_leader_completeness(self, name: str, replica: Group) -> None:
-        # Elected late, by delayed votes: it cannot commit anything.
+        # A stale leader, elected by delayed votes, cannot commit anything and may lack newer entries.
         if replica.raft.term < max(self.leaders):
             return
         last = len(self.log) - 1
@@ -302,7 +304,7 @@ class Invariants(BranchChecker):
 
 
 def _affects_quorum(message: dict[str, Any]) -> bool:
-    """Return whether the sender of this message votes, stands for election or counts for a majority."""
+    """Return whether the message is a vote, a vote request, a granted pre-vote or a successful append response."""
     match message["type"]:
         case "response_vote" | "request_vote":
             return True

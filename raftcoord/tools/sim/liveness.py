@@ -48,7 +48,7 @@ _PROBES: Final = 5
 
 
 class LivenessCheck:
-    """Checks a cluster whose faults stopped at ``since`` (virtual s)."""
+    """Checks that a cluster recovers in time after its faults stop at the virtual time ``since`` (s)."""
 
     def __init__(self, cast: SimComponents, since: float) -> None:
         self._world = cast.world
@@ -59,7 +59,10 @@ class LivenessCheck:
         self._since = since
 
     def settle(self) -> float:
-        """Wait until all work is finished, and return the time (virtual s). More than LIVENESS_S is a violation."""
+        """Run until all work is finished, and return the virtual seconds since the faults stopped.
+
+        Taking longer than LIVENESS_S is a violation. After any violation, the result is not meaningful.
+        """
         world, invariants = self._world, self._invariants
         why, linked = "", False
         while world.loop.now < self._since + LIVENESS_S:

@@ -3,8 +3,8 @@
     kept        no resolver or participant aborts the transaction of a living program before its timeout
     released    a called participant carries out its abort soon after the program has given the call up
 
-The other faults can stop a program or cut it off, so both are checked only as long as all faults were of the
-HARMLESS kinds.
+Some faults can stop a program or cut it off, so both are checked only as long as all faults were of the
+kinds in PROGRAM_SAFE_FAULTS.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import TxId
 
 _INTERRUPTING_FAULTS: Final = ("kill", "kill-all", "break")
-"""Restarts of nodes and participants, and lost connections. They may delay a release."""
+"""Fault kinds that restart processes or break connections, and so may delay the release of an abandoned call."""
 PROGRAM_SAFE_FAULTS: Final = (*_INTERRUPTING_FAULTS, "database-silent", "database-kill", "resolver-kill")
 
 _RELEASE_DEADLINE_S: Final = 1.5

@@ -48,14 +48,14 @@ class LockPrograms:
         self._programs = [f"k{number}" for number in range(1, count + 1)]
         self._holding: list[_HeldLock] = []
         self._newest = dict.fromkeys(NAMES, 0)
-        """The largest token with which each lock was released."""
+        """The highest fencing token of a successfully finished exclusive hold, keyed by lock name."""
         self._stopped = False
         self._unfinished: set[str] = set(self._programs)
         self.outcomes: dict[str, int] = {}
         invariants.program_with = self._describe_holder
 
     def start(self) -> None:
-        """Start the programs."""
+        """Start each lock-taking program in its own simulated process."""
         for name in self._programs:
             self._start(name)
 
@@ -99,7 +99,10 @@ class LockPrograms:
         self._unfinished.discard(name)
 
     async def _try_nested_locks(self, name: str, client: AsyncClient, wanted: list[str], rng: random.Random) -> bool:
-        """Take both locks with long timeouts, so that a lost notification is not hidden by a retry."""
+        """Acquire the two ``wanted`` locks, one inside the other, and return whether that succeeded.
+
+        The timeouts are long, so that a retry cannot hide a lost notification.
+        """
         try:
             async with client.lock(wanted[0], timeout=60.0, ttl=2.0):
                 await asyncio.sleep(0.01)
@@ -160,7 +163,7 @@ class LockPrograms:
         self._check_mutual_exclusion(now)
 
     def _check_mutual_exclusion(self, now: _HeldLock) -> None:
-        """Check that no other program holds a conflicting lock."""
+        """Check that any other holder of a conflicting lock has a smaller token, and has lost it or uses wound-wait."""
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
                 continue

@@ -78,7 +78,7 @@ class Process:
         self.paused = False
         self.ready: deque[Callback] = deque()
         self.due = False
-        """Whether a pass of this process is scheduled."""
+        """Whether the loop has already scheduled a pass over this process's ready queue."""
         self.on_kill: list[Callable[[], None]] = []
         """Callbacks to run when the process is killed."""
         self._loop = loop
@@ -105,7 +105,7 @@ class Process:
         return task
 
     def call(self, callback: Callable[..., Any], *args: Any) -> None:
-        """Call ``callback`` in the next pass of this process."""
+        """Add ``callback`` to this process's ready queue, unless the process is dead."""
         if self.alive:
             self._loop.enqueue(self, Callback(callback, args))
 
@@ -223,7 +223,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.call_exception_handler({"message": f"Exception in callback {called}", "exception": error})
 
     def wake(self, process: Process) -> None:
-        """Schedule a pass of this process if it has work."""
+        """Schedule ``process`` to run its ready callbacks, unless it is idle, suspended, dead or already scheduled."""
         if not process.due and process.ready and not process.paused and process.alive:
             process.due = True
             self._order += 1
@@ -358,7 +358,7 @@ class SimLoop(asyncio.AbstractEventLoop):
         self.call_exception_handler(context)
 
     def stop(self) -> None:
-        """End ``run_until`` after this pass."""
+        """Make ``run_until`` return once the current process has run its ready callbacks."""
         self._stopping = True
 
     def is_running(self) -> bool:

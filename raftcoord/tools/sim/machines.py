@@ -39,7 +39,7 @@ class Machine:
     participant: Participant | None = None
     worker: Worker | None = None
     damaged: bool = False
-    """Whether a fault has damaged its disk, so that the node may refuse to start."""
+    """Whether a fault has corrupted the machine's disk, so that the node may refuse to start."""
     names: tuple[str, ...] | None = None
     """The node names in a deliberately wrong cluster.yaml, or None if the file is correct."""
     faulty: bool = False
@@ -47,7 +47,7 @@ class Machine:
 
     @property
     def is_running(self) -> bool:
-        """Whether its process is running."""
+        """Whether the machine has a live process. A suspended process counts as running."""
         return self.process is not None and self.process.alive
 
     def ahead_ms(self, since: float) -> int:
@@ -88,7 +88,7 @@ class MessageFaults:
     flipped: int = 0
 
     def maybe_corrupt_chunk(self, params: list[Any]) -> list[Any]:
-        """Return the parameters of a chunk, possibly with a flipped bit."""
+        """Return a ``copy_chunk`` request's parameters, flipping one data bit with probability ``flip_rate``."""
         if not self.flip_rate or self.rng.random() >= self.flip_rate or len(params) != 2 or not params[1]:
             return params
         self.flipped += 1

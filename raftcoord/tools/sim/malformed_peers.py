@@ -80,7 +80,7 @@ _OUT_OF_BOUNDS_ENTRIES: Final = (
     _encode_entry([11, 1, 2, "ops", 0]),
     _encode_entry([12, [], "ops", -1]),
 )
-"""Commands that differ from valid ones in one field only."""
+"""Encoded log entries whose command is valid except for one out-of-range field."""
 
 
 def _make_impossible_message(rng: random.Random, term: int, last: int, last_term: int) -> Any:

@@ -73,7 +73,7 @@ class TableModel(abc.ABC):
 
 
 class FoundingModel(TableModel):
-    """The id of the cluster, and the enrolled nodes with their identities."""
+    """Models the cluster id and the identities of the enrolled nodes."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -112,7 +112,7 @@ class MembersModel(TableModel):
 
 
 class VersionModel(TableModel):
-    """The highest announced version, and the first command that needed a higher one."""
+    """Models the cluster version, and records the first command that was committed before the version allowed it."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -229,7 +229,7 @@ class HorizonModel(TableModel):
         self.retirements = 0
 
     def apply(self, command: Command, term: int, index: int) -> None:
-        """Move the horizon, here and in the other tables."""
+        """Apply AdvanceHorizon or LowerHorizon, and update the decision and damage models to match."""
         match command:
             case AdvanceHorizon() if command.before_ms > self.ms:
                 self.retirements += 1
@@ -273,7 +273,7 @@ class ModelDecision(NamedTuple):
 
 
 class DecisionsModel(TableModel):
-    """All decisions that were ever made."""
+    """Models the decision table. Unlike the real table, it also keeps decisions that are behind the horizon."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -286,7 +286,7 @@ class DecisionsModel(TableModel):
         self.closed: dict[TxId, dict[str, int]] = {}
 
     def apply(self, command: Command, term: int, index: int) -> ModelDecision | None:
-        """Apply a command. Returns the decision, if it made one."""
+        """Apply a Decide, Complete, Close or Settle command. Return the new decision if one was made, else None."""
         match command:
             case Decide(txid, verdict, branches):
                 forgets_ms = self.models[HorizonModel].ms
@@ -313,7 +313,10 @@ class DecisionsModel(TableModel):
         return None
 
     def lower(self, low_ms: int, high_ms: int, index: int) -> bool:
-        """Lower the horizon at entry ``index``. Return False if a COMMIT in the affected range is incomplete."""
+        """Mark the decisions in [``low_ms``, ``high_ms``) as lost, because entry ``index`` lowers the horizon.
+
+        Decisions with closed branches are kept. Return False and change nothing if a COMMIT in the range is incomplete.
+        """
         within = [txid for txid in self.decided if low_ms <= txid.ms < high_ms]
         if any(self.state(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
             return False
@@ -382,7 +385,7 @@ class DecisionsModel(TableModel):
         return (min(missing), "does not list as open what the log leaves open") if missing else None
 
     def expected(self) -> Any:
-        """Return the open transactions."""
+        """Return the txids that have outstanding branches and are not forgotten."""
         return {txid for txid, left in self.outstanding.items() if left and self.state(txid) is not State.FORGOTTEN}
 
     def found(self, ledger: Ledger) -> Any:
@@ -549,7 +552,7 @@ class LocksModel(TableModel):
 
 
 class LedgerModel:
-    """The models of all tables."""
+    """The reference model of a whole ledger, with one ``TableModel`` per table."""
 
     def __init__(self) -> None:
         models = {model.__name__: model for model in TableModel.__subclasses__()}
@@ -570,12 +573,12 @@ class LedgerModel:
                 self.apply(command, term, index)
 
     def apply(self, command: Command, term: int, index: int) -> Any:
-        """Apply the next command. Returns the result, if a model has one."""
+        """Apply the command to every table model, and return the first result that is not None, if any."""
         made = [model.apply(command, term, index) for model in self._models.values()]
         return next((one for one in made if one is not None), None)
 
     def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
-        """Return the difference between a node's ledger and the replay of its log, or None."""
+        """Return the first difference between a node's ledger and this model, or None if they agree."""
         found = (model.difference(ledger, txids) for model in self._models.values())
         return next((one for one in found if one is not None), None)
 

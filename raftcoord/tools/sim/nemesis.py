@@ -30,12 +30,12 @@ class Nemesis:
         self.adversaries: list[Adversary] = []
         self._latency_s = (world.network.latency_s, world.network.jitter_s)
         for fault in plan:
-            if fault.at == 0.0:  # a property of the machines, set before the start
-                self._inject(fault)
+            if fault.at == 0.0:  # applied before any process starts, for example clock drift
+                self._inject_fault(fault)
             else:
-                self.at(fault.at, self._inject, fault)
+                self.at(fault.at, self._inject_fault, fault)
 
-    def _inject(self, fault: Fault) -> None:
+    def _inject_fault(self, fault: Fault) -> None:
         kind = KINDS[fault.kind]
         if self.is_healed or (kind.scene == DATABASES and self._databases is None):
             return
@@ -94,7 +94,7 @@ class Nemesis:
             self.at(until, self.world.start, name)
 
     def set_clock_ahead(self, name: str, ms: int, until: float) -> None:
-        """Change the wall clock of a machine, and correct it at ``until``.
+        """Move a machine's wall clock ahead by ``ms`` (back if negative) until the virtual time ``until``.
 
         Does nothing if the machine does not exist.
         """

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 LATENCY_S_MIN: Final = 0.0001
 KEEPALIVE_S: Final = 25.0
-"""The time until the kernel notices that the other machine has silently gone (s)."""
+"""TCP keepalive timeout: how long the kernel takes to detect an unresponsive peer (s)."""
 _LATE_THRESHOLD_S: Final = 0.01
 """Data counts as late if it is read this long after it was sent (s)."""
 
@@ -56,7 +56,7 @@ class SimTransport(asyncio.Transport):
         super().__init__()
         self.process = process
         self.role = role
-        """"dialed" or "accepted", with the port number."""
+        """Which side of the connection this is: "dialed PORT" or "accepted PORT"."""
         self.other: SimTransport
         self.out: Pipe
         self.protocol: asyncio.Protocol | None = None
@@ -193,7 +193,7 @@ class Network:
         self.services: dict[str, WebService] = {}
         """HTTP services, keyed by participant name."""
         self.latency_s = 0.0005
-        """The normal delay of a link (s)."""
+        """Upper bound of the uniformly distributed part of a packet's delay (s)."""
         self.jitter_s = 0.001
         """Maximum random jitter added to the delay (s)."""
         self._loop = loop
@@ -227,7 +227,7 @@ class Network:
         return await future
 
     def machine_of(self, host: str, port: int) -> str:
-        """Return the machine that listens at an address, or was the last to do so."""
+        """Return the name of the machine whose listener is registered at this address, or "host:port" if none is."""
         listener = self.listeners.get((host, port))
         return listener.process.name if listener is not None else f"{host}:{port}"
 

@@ -113,7 +113,7 @@ class NodeChecks:
         self._place.pop(name, None)
 
     def on_receive(self, name: str, sender: int, message: dict[str, Any]) -> None:
-        """Record a Raft message that node ``name`` has received."""
+        """Update the tracked terms, votes and contact times from a Raft message that node ``name`` has received."""
         if name in self._unadmitted:
             return
         if message["type"] in _TERM_UPDATING_MESSAGES:
@@ -145,7 +145,7 @@ class NodeChecks:
                     self._sent.pop((name, sender), None)
 
     def on_send(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
-        """Check a Raft message that node ``name`` is sending."""
+        """Check an outgoing Raft message for needlessly resent entries, premature votes and unjustified elections."""
         match message["type"]:
             case "append_entries" if message["entries"]:
                 self._check_no_resend(name, to, message)
@@ -190,7 +190,7 @@ class NodeChecks:
         )
 
     def check_step(self, name: str, replica: Group, local: float) -> None:
-        """Run the checks after a node's step. ``local`` is the time on the node's clock (s)."""
+        """Check a node's proposals, leadership and memory use after a step. ``local`` is the node's clock time (s)."""
         if name in self._to_resend:
             self._check_proposals_resent(name, replica)
         self._check_proposals_answered(name, replica)

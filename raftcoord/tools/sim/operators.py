@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _RETRY_INTERVAL_S: Final = 0.2
 _TIMEOUT_S: Final = 2.0
 _REFUSAL_SLACK_S: Final = 1.0
-"""The time that a node may take beyond ``NodeBounds.ask_members_ms``, by its own clock (s)."""
+"""Extra time beyond ``NodeBounds.ask_members_ms`` that a node may take to reject a wrong cluster.yaml (s)."""
 
 _TICK_S: Final = 0.1
 
@@ -42,7 +42,7 @@ UNKNOWN_NODE_NAME: Final = "n9"
 
 
 def replace(world: World, name: str) -> None:
-    """Start an operator that replaces node ``name``, retrying until the command succeeds."""
+    """Start an operator that replaces node ``name``, retrying until the node is a voter."""
     process, client = world.client("operator")
     process.spawn(_replace(world, name, client), "replace")
 
@@ -130,7 +130,10 @@ def config_with_nodes(config: Config, names: Sequence[str]) -> Config:
 
 
 async def start(world: World, machine: Machine) -> None:
-    """Start the machine's node, and check that it refuses to start if and only if its cluster.yaml is wrong."""
+    """Start the machine's node, and check that it accepts a correct cluster.yaml and promptly rejects a wrong one.
+
+    A wrong file may be accepted if the node has no stored members or recognises the file as outdated.
+    """
     node, db, consensus = machine.node, machine.db, machine.consensus
     if node is None or db is None or consensus is None:
         return
@@ -140,7 +143,7 @@ async def start(world: World, machine: Machine) -> None:
     late: asyncio.TimerHandle | None = None
 
     def wait(ticks: int) -> None:
-        """Wait in small steps, so that at most one step passes while the process is suspended."""
+        """Count down the refusal deadline in short ticks, so that a process suspension uses up at most one tick."""
         nonlocal late
         if ticks == 0:
             world.broken(f"{machine.name} does not refuse a cluster.yaml of {machine.names}")
@@ -193,7 +196,7 @@ def lower_horizon(world: World) -> None:
 
 
 def isolate_follower(world: World) -> None:
-    """Isolate a follower temporarily, so that it keeps serving requests with a stale horizon."""
+    """With probability 0.7, hold back peer messages to a random follower for a while, so that its horizon is stale."""
     rng = world.rng(f"left behind {world.loop.now}")
     followers = [name for name in world.nodes if (node := world.machines[name].consensus) and not node.is_leader]
     if not followers or rng.random() < 0.3:
@@ -219,7 +222,7 @@ async def _retry_lower_horizon(world: World, client: AsyncClient) -> None:
 
 
 def close_branches(world: World, bank: str, value: float) -> None:
-    """Start an operator that closes outstanding branches of ``bank``, as listed by a random node.
+    """Start an operator that closes up to three outstanding COMMIT branches of ``bank``.
 
     The participant is presumed lost but returns later. No outcome may change as a result.
     """

@@ -36,7 +36,7 @@ def over_http(directory: Path, env: Env) -> Participant:
 
 
 def audit(participants: Mapping[str, Participant]) -> str:
-    """Check that the accounts hold the original total."""
+    """Check that the total balance of the bank and services is unchanged. Return an error message, or ""."""
     return conserved(
         {name: made.state if isinstance(made, SimHttpParticipant) else made for name, made in participants.items()}
     )

@@ -45,7 +45,7 @@ class _SimSession(BaseSession):
         self.at_once = self.database.drivers[0].session_class().at_once
 
     def is_closed(self) -> bool:
-        """Return whether the client has seen the connection close."""
+        """Return whether the connection has been marked as closed on the client side."""
         return not self.connection.open
 
     def is_autocommit(self) -> bool:
@@ -204,7 +204,10 @@ class Program:
         return True
 
     async def _call_services(self, txid: TxId) -> None:
-        """Act as a caller and its services, without the HTTP between them. Some COMMITs omit a prepared branch."""
+        """Prepare two branches as joined services would, usually propose COMMIT, and then send ``finish``.
+
+        No HTTP is involved. Some COMMITs deliberately omit a prepared branch.
+        """
         rng, effects, cluster = self._rng, self._databases.effects, await self._client.cluster_id()
         names = rng.sample(list(self._databases.servers), 2)
         named = names[: rng.choice((1, 2, 2))]
@@ -257,7 +260,7 @@ async def _cancel_repeatedly() -> None:
 
 
 class _OutOfStock(Exception):
-    """An error that the program itself raises."""
+    """An application error that a simulated program raises to roll back its transaction block."""
 
 
 # -- readers --------------------------------------------------------------------------------------------------------

@@ -60,7 +60,7 @@ class Recipe:
         return made
 
     def build_context(self) -> AbstractContextManager[Any]:
-        """Return the context manager for the simulations. Raises ConfigError."""
+        """Return the context manager that ``around`` creates, or a no-op if unset. Raises ConfigError if invalid."""
         if not self.around:
             return nullcontext()
         made = import_object(self.around)
@@ -85,7 +85,7 @@ def check_kinds(kinds: Sequence[str]) -> None:
 
 
 def import_object(name: str) -> Any:
-    """Import the object ``module:attribute``. Raises ConfigError."""
+    """Import and return the object named ``module:attribute``. Raises ConfigError if that fails."""
     module_name, colon, path = name.partition(":")
     if not (module_name and colon and path) or module_name.startswith("."):
         raise ConfigError(f"{name!r} must have the form module:attribute")
@@ -108,12 +108,12 @@ def _call(name: str, made: Any) -> Any:
 
 
 # -- plans in files ----------------------------------------------------------------------------------------------------
-# Stores a plan of faults in a file, to run the case again, to send it to someone, or to keep it as a test.
+# A fault plan can be saved as JSON, so that it can be replayed, shared or kept as a test.
 #
 #     {"seed": 7, "nodes": 3, "duration_s": 4.5,
 #      "faults": [{"at": 0.7, "until": 1.2, "kind": "kill", "who": ["n1"], ...}]}
 #
-# A file gives back exactly the plan that was written, including every digit of its numbers. For an invalid file, a
+# Reading a file returns exactly the plan that was written, with no loss of precision. For an invalid file, a
 # ConfigError names the file and the fault before anything runs.
 
 
@@ -138,7 +138,7 @@ def plan_to_json(seed: int, settings: Settings, faults: Sequence[Fault]) -> dict
 
 
 def read_plan(path: Path) -> Plan:
-    """Read the plan from a file. Raises ConfigError."""
+    """Read a fault plan from a JSON file. Raises ConfigError if the file is unreadable or malformed."""
     try:
         found = json.loads(decode_text(path.read_bytes(), path))
     except OSError as error:

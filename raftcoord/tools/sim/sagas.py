@@ -60,7 +60,7 @@ class SteppingBank(Participant):
         self._set_default("cluster", cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        """Apply the step to the account immediately, and vote."""
+        """Apply a new step to the account immediately and vote yes. Vote no if it is invalid or would overdraw."""
         state, before = self._load_branch(txid)
         match TABLE[state, Ask.PREPARE].action:
             case Action.REFUSE:
@@ -87,7 +87,7 @@ class SteppingBank(Participant):
         self._store_branch(txid, BranchState.COMMITTED)
 
     def abort(self, txid: TxId) -> None:
-        """Compensate the step by reversing its balance change."""
+        """Mark the step as aborted, and reverse its balance change if it was applied."""
         state, payload = self._load_branch(txid)
         action = TABLE[state, Ask.ABORT].action
         if action is Action.ALREADY_COMMITTED:
@@ -98,11 +98,11 @@ class SteppingBank(Participant):
             self._store_branch(txid, BranchState.ABORTED)
 
     def prepared(self) -> Collection[TxId]:
-        """Return the steps that may still be undone."""
+        """Return the txids of the steps that were applied but are not yet committed or aborted."""
         return [TxId.parse(txid) for (txid,) in self._db.execute("SELECT txid FROM branches WHERE state = 'prepared'")]
 
     def close(self) -> None:
-        """Close the file."""
+        """Close the SQLite connection."""
         self._db.close()
 
     @contextmanager
@@ -147,7 +147,7 @@ def steps(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
 
 
 def audit(participants: Mapping[str, Participant]) -> str:
-    """Check that the banks hold the original total."""
+    """Check that the banks' total balance is unchanged. Return an error message, or "" on success."""
     banks = [made for made in participants.values() if isinstance(made, SteppingBank)]
     total, expected = sum(bank.total() for bank in banks), len(banks) * len(_ACCOUNTS) * _OPENING_BALANCE
     return "" if total == expected else f"the banks hold {total}, and had {expected}"

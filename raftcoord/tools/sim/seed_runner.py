@@ -152,7 +152,7 @@ class Summary:
 
     @property
     def verdict(self) -> str:
-        """The result in one line."""
+        """A one-line summary of all seeds: HELD, BROKEN or FAILED, with details."""
         seeds = "1 seed" if self.seeds == 1 else f"{self.seeds:,} seeds"
         failed = "; ".join(f"seed {each.seed} {each.failure}" for each in _sort_by_seed(self.failed)[:3])
         if self.broken:

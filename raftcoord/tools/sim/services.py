@@ -46,9 +46,9 @@ class WebResponse(NamedTuple):
 
 
 class WebService:
-    """A simulated HTTP service. ``trouble`` maps each failure mode to its probability per request.
+    """A simulated HTTP service. ``failure_rates`` maps each failure mode to its probability per request.
 
-    ``_response_lost`` holds prepared txids whose response was lost. The worker finds them in its next sweep (SWEEP_S).
+    ``_response_lost`` holds prepared txids whose response was lost. The worker finds them in its next sweep.
     """
 
     def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
@@ -60,7 +60,7 @@ class WebService:
         self._response_lost: set[TxId] = set()
 
     def describe_pending_work(self) -> str:
-        """Describe any in-flight request or prepared transaction, or return "" if there is none."""
+        """Describe an in-flight request or a prepared transaction whose vote was not lost, or return ""."""
         if self._in_flight:
             return "has requests on the way"
         left = set(self.state.prepared()) - self._response_lost
@@ -135,7 +135,7 @@ class WebService:
 
 
 _CURRENT_CALL: Final[ContextVar[BlockingRunner]] = ContextVar("call")
-"""The ``BlockingRunner`` runner of the current HTTP call."""
+"""The ``BlockingRunner`` of the current HTTP call."""
 
 
 class _SimExecutor(Executor):
@@ -145,7 +145,7 @@ class _SimExecutor(Executor):
         self._process = process
 
     def submit(self, fn: Callable[..., Any], /, *args: Any, **_: Any) -> Future[Any]:
-        """Start the call. The caller ignores the future."""
+        """Run ``fn(*args)`` in a new task. The returned future never completes; the caller ignores it."""
 
         def work(blocking: BlockingRunner) -> None:
             _CURRENT_CALL.set(blocking)

@@ -18,9 +18,7 @@ from raftcoord.types import Payload, TxId, Vote
 
 
 class _SharedDatabase:
-    """One database, which stays open until an instance closes it. It uses the clock and random generator of the current
-    instance.
-    """
+    """The SQLite database behind all instances. It opens on demand and uses the calling instance's ``Env``."""
 
     def __init__(self, path: Path, env: Env) -> None:
         self._path = path

@@ -41,7 +41,7 @@ class SmallLimits:
     rush_s: float
 
     def busy_s(self, now: float) -> float:
-        """Return the CPU time that a node has used by ``now``."""
+        """Return the simulated CPU time (s) that a node has used by the virtual time ``now``."""
         if not self.rush_s:
             return 0.0
         rushes, since_s = divmod(now, self.rush_s)

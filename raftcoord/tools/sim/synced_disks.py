@@ -70,7 +70,7 @@ class DurabilityChecker:
         """Optional timing checks. The simulation sets them, because they need its clock."""
         self.copies_installed = self.disks_lost = 0
         self.wiped: set[str] = set()
-        """Nodes that have lost their disk and were not accepted again yet."""
+        """Nodes that have lost their disk and whose new identity is not yet in a committed membership."""
         self.admitted_identities: set[str] = set()
         """Every node identity that has appeared in a logged membership."""
         self._on_violation = on_violation
@@ -87,7 +87,7 @@ class DurabilityChecker:
         self._failed: dict[str, Write] = {}
         """Each node's last failed write, which may or may not be on disk."""
         self._seen: dict[str, tuple[int, str, int, int]] = {}
-        # By (index, term): (checksum, previous term).
+        # Maps each stored entry's (index, term) to its (checksum, previous entry's term).
         self._known: dict[tuple[int, int], tuple[int, int]] = {(1, _ANCHOR_TERM): (0, 0)}
 
     def violate(self, invariant: str, what: str, txid: TxId | None = None) -> None:

@@ -90,7 +90,7 @@ class NodeObserver:
         }
 
     def __call__(self, event: object) -> None:
-        """Handle one node event."""
+        """Pass a node event to the invariant checker and the observers, then hit its crash point, if it has one."""
         kind = type(event)
         show = self._handlers.get(kind)
         if show is not None:

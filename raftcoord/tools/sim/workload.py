@@ -36,7 +36,7 @@ _RESPONSE_SLACK_S: Final = 2.0
 """Extra time, beyond timeout and grace period, that a client may wait for a suspended node or its identity (s)."""
 
 _OWN_BRANCHES: Final = ("pg", "my")
-"""The branches of a client that runs the first phase itself."""
+"""Names of the branches used by a client that runs the prepare phase itself."""
 
 
 class Workload:
@@ -77,7 +77,7 @@ class Workload:
         self._stopped = True
 
     def finish(self) -> None:
-        """Complete the decisions that callers left unfinished, as a restarted program must."""
+        """Once the clients are idle, complete their own outstanding branches, as a restarted program must."""
         if not self.idle or self._finishing:
             return
         left = [txid for txid in self._invariants.model.outstanding if self._has_outstanding_own_branch(txid)]
@@ -96,7 +96,7 @@ class Workload:
 
     @property
     def idle(self) -> bool:
-        """Whether all requests have ended."""
+        """Whether the workload has been stopped and no request is in flight."""
         return self._stopped and not self._open
 
     async def _run_client(self, name: str, process: Process, client: AsyncClient, rng: random.Random) -> None:
@@ -231,7 +231,7 @@ class Workload:
     async def complete(
         self, client: AsyncClient, txid: TxId, timeout: float, branches: Sequence[str] | None = _OWN_BRANCHES
     ) -> None:
-        """Mark the caller's own branches as complete, or all branches if ``branches`` is None."""
+        """Send ``complete`` for ``branches`` (default: the caller's own; None: all), ignoring RaftcoordError."""
         self._invariants.completed_by_caller.update((txid, branch) for branch in branches or _OWN_BRANCHES)
         with suppress(RaftcoordError):
             await client.complete(txid, branches, timeout=timeout)
@@ -267,7 +267,7 @@ class Workload:
             await self._request(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
 
     async def _reuse_txid(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Reuse a txid at another node with a different payload. The transaction must not run twice."""
+        """Submit a recent or concurrently used txid from a second client, usually with different payloads."""
         submitted = [txid for txid in self._recent if txid in self._invariants.submitted]
         if not submitted or rng.random() < 0.5:
             await self._submit_same_txid_concurrently(name, client, rng)

@@ -91,7 +91,7 @@ class World:
         self.network.on_write = lambda end, data: self._hit_send_crash_point("before-send", end) if armed else None
         self.network.after_write = lambda end, data: self._hit_send_crash_point("after-send", end) if armed else None
         self.waiting: set[str] = set()
-        """Machines that are not switched on yet."""
+        """Machines whose first start is being delayed by a "late-start" fault."""
         self.changing: set[str] = set()
         """Nodes that an operator is removing, and has not added again yet."""
         self.removed: set[str] = set()

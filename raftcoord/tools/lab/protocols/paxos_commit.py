@@ -124,7 +124,7 @@ class PaxosSite:
 
     @property
     def state(self) -> str:
-        """The state of the leader."""
+        """The current state of this site's leader role."""
         return self._leader.state
 
     def handle(self, event: SiteEvent) -> list[SiteEffect]:
@@ -154,7 +154,10 @@ class PaxosSite:
     # -- the acceptor -------------------------------------------------------------------------------------------------
 
     def _handle_vote(self, participant: str, vote: str) -> list[SiteEffect]:
-        """Handle a vote (message 2a of ballot 0). Reply once all votes have arrived, or on a no vote."""
+        """Accept a participant's vote (message 2a of ballot 0), unless a later ballot has been promised.
+
+        The 2b reply goes to the coordinator on a no vote, or once all participants have voted yes.
+        """
         if self._disk.promised > 0:
             return []
         accepted = {**self._disk.accepted, participant: AcceptedVote(0, vote)}
