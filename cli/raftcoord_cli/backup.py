@@ -302,7 +302,7 @@ def _is_empty_node(directory: Path) -> bool:
 
 
 def _archive_path(config: Config, name: str) -> Path | None:
-    """Return the path to which a node's existing data is moved, or None if it has no data."""
+    """Return the path to which a node's data directory will be moved, or None if the directory does not exist."""
     target = config.node(name).data_dir
     return target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
 

@@ -202,9 +202,9 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
 
 
 async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
-    """Exchange revocations with the nodes, and return an error for each node that did not confirm them.
+    """Exchange certificate revocations with the nodes. Return errors keyed by the nodes that did not confirm.
 
-    Nodes that run from this directory read its files directly, so their errors are omitted.
+    Nodes whose data is next to the certificate directory read its files directly, so their errors are omitted.
     """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError
@@ -306,7 +306,7 @@ _ROTATION_STEPS: Final = (
 
 
 def _reload_local_nodes(config: Config) -> str:
-    """Make the local nodes reload their certificates, and return a message that lists them."""
+    """Make the local nodes reload their certificates. Return a line that names them, or "" if none is running."""
     from raftcoord.processes.local_cluster import LocalCluster
 
     names = LocalCluster(config).reload()

@@ -1,4 +1,4 @@
-"""raftcoord init, up, down, status and top: the whole cluster."""
+"""The commands that act on a whole cluster: init, up, down, status and top."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
         logs.append(_LogTail(_RESOLVER, cluster.resolver.log_path))
     output.progress(f"starting the nodes of {config.path}: {', '.join(names)}")
     assert config.path is not None
-    with locked_directory(config.path.parent) if restart else nullcontext():  # at boot, programs start them too
+    with locked_directory(config.path.parent) if restart else nullcontext():  # programs may race to start the nodes
         started = cluster.start_all(on_reading=make_loading_reporter(output))
         try:
             resolver_started = cluster.start_resolver()
@@ -111,7 +111,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
                 error.add_note(_format_stopped(stopped))
             raise
     if restart:
-        _supervise(config.path, logs, output)
+        _supervise_processes(config.path, logs, output)
         return 0
     if detach:
         try:
@@ -206,8 +206,11 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     asyncio.run(show_live(config, every, count) if is_live else print_views(config, every, count or 1, output))
 
 
-def _supervise(path: Path, logs: list[_LogTail], output: Output) -> None:
-    """Show the logs and restart dead processes until Ctrl-C or SIGTERM, whichever program has started them."""
+def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> None:
+    """Print the logs and restart dead cluster processes until Ctrl-C or SIGTERM, then stop them all.
+
+    This includes processes that another program started from the same cluster.yaml.
+    """
     from raftcoord._internal.env import monotonic
     from raftcoord.config import Config
     from raftcoord.processes import daemon
@@ -226,7 +229,7 @@ def _supervise(path: Path, logs: list[_LogTail], output: Output) -> None:
 
 
 def _enable_tls(config: Config, output: Output) -> Config:
-    """Enable TLS, issue any missing certificates, and return the updated configuration."""
+    """Enable TLS and return the updated configuration. If the CA is on this machine, issue missing certificates."""
     from raftcoord.processes.certificates import enable_tls, is_authority_elsewhere, prepare
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.tls.listing import list_credentials
@@ -286,7 +289,7 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
 
 
 class _LogTail:
-    """Tails a node's log file."""
+    """Follows the log file of a node or the resolver."""
 
     def __init__(self, node: str, path: Path) -> None:
         from raftcoord._internal.logs import LogFollower

@@ -1,4 +1,4 @@
-"""raftcoord doctor, audit-log and horizon: checks, the audit log, and the correction of the horizon."""
+"""raftcoord doctor, audit-log and horizon: run health checks, show the audit log, and lower the retention horizon."""
 
 from __future__ import annotations
 
@@ -164,7 +164,7 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
 
 
 def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
-    """Run the audit, print its findings and a summary, and return the exit code."""
+    """Compare databases and participant ``files`` with the ledger, print the findings, and return the exit code."""
     from raftcoord.admin.doctor import audit
 
     def print_line(found: audit.AuditFinding) -> None:

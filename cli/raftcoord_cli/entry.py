@@ -8,7 +8,7 @@ from pathlib import Path
 
 
 def main(arguments: list[str] | None = None, program: str | None = None) -> None:
-    """Run the command line. The imports are in here, so that Ctrl-C prints one line instead of a traceback."""
+    """Import and run the command line. Ctrl-C during the import prints one line instead of a traceback."""
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:  # the caller has closed it (`>&-`)
             setattr(sys, name, Path(os.devnull).open("w", encoding="utf-8"))  # noqa: SIM115 - open until the process ends

@@ -45,9 +45,9 @@ _DISK_FULL_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def wants_json(arguments: Sequence[str]) -> bool:
-    """Return whether the arguments contain ``-o json``, even if they are otherwise invalid.
+    """Return whether the arguments request JSON output, even if they are otherwise invalid.
 
-    Arguments after ``--`` belong to the command that `raftcoord lock` runs.
+    Arguments after ``--`` are ignored, because they belong to the command that `raftcoord lock` runs.
     """
     ours = list(itertools.takewhile(lambda each: each != "--", arguments))
     return any(each in ("-ojson", "--output=json") for each in ours) or any(

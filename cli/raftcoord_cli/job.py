@@ -1,4 +1,4 @@
-"""raftcoord job: the undos and tasks that workers run, and the text of ``txn why --key``."""
+"""raftcoord job: inspects and manages undos and tasks. This module also implements ``txn why --key``."""
 
 from __future__ import annotations
 
@@ -112,7 +112,7 @@ def ls(every: bool, limit: int, filters: dict[str, Any], config: Config, output:
     filters = filters or {"only_problems": not every}
     with _open_home_databases(config) as homes:
         rows, totals = homes.unfinished(limit + 1, **filters), homes.totals(**filters)
-    lines, total = [_job_line(row) for row in rows[:limit]], sum(each.total for each in totals)
+    lines, total = [_format_job_line(row) for row in rows[:limit]], sum(each.total for each in totals)
     if has_more := len(rows) > limit:
         lines.append(f"{limit} of {total} jobs are listed; increase --limit, or add a filter such as --function")
     lines += [
@@ -139,7 +139,7 @@ def show(selection: Selection, config: Config, output: Output) -> None:
         found = sorted(details(homes.select(selection, allows_finished=True)), key=lambda each: each[0].at_ms)
     lines = []
     for row, values in found:
-        lines += [_job_line(row), f"  transaction: {row.txid}"]
+        lines += [_format_job_line(row), f"  transaction: {row.txid}"]
         lines += [f"  {name.replace('_', ' ')}: {json.dumps(value)}" for name, value in values.items()]
         if "arguments" not in values and "result" not in values:
             lines.append("  its stored values were erased")
@@ -247,7 +247,7 @@ def give_up(selection: Selection, who: str, why: str, yes: bool, config: Config,
         row = homes.give_up(pages[0].ids[0], who, why)
     if row.running:
         _warn_job_running(row.id, _CHECK_PROVIDER_HINT)
-    output.result(row._asdict(), f"{row.id}  {_job_text(row)}")
+    output.result(row._asdict(), f"{row.id}  {_describe_job(row)}")
 
 
 def _summarize_jobs(pages: list[Page]) -> str:
@@ -295,12 +295,12 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
     """Print the attempts, steps, undos and tasks of the requests with ``key``."""
     with _open_home_databases(config) as homes:
         found = homes.history(key, scope)
-    found = [each._replace(attempts=[_with_outcome(row, each, config) for row in each.attempts]) for each in found]
+    found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
         "its commit"
     )
-    text = "\n".join(line for each in found for line in _history_lines(key, each))
+    text = "\n".join(line for each in found for line in _format_history(key, each))
     output.result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
 
 
@@ -314,8 +314,11 @@ def _open_home_databases(config: Config) -> Iterator[Homes]:
         yield homes
 
 
-def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) -> AttemptRow:
-    """Query the nodes for an outcome that the home database lacks, since the branch may still be prepared."""
+def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) -> AttemptRow:
+    """Return ``attempt`` with its state looked up in the cluster, if the home database does not show an outcome.
+
+    The database shows no outcome while the attempt's branch is still prepared.
+    """
     from raftcoord.errors import Overloaded, Unavailable
     from raftcoord.types import State
 
@@ -335,7 +338,7 @@ def _with_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) 
     )
 
 
-def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
+def _format_history(key: str, history: RequestHistory) -> Iterator[str]:
     scope = f", scope {sanitize_line(history.scope)}" * bool(history.scope)
     yield (
         f"key {sanitize_line(key)}{scope} in {history.resource}: "
@@ -344,16 +347,17 @@ def _history_lines(key: str, history: RequestHistory) -> Iterator[str]:
     for attempt in history.attempts:
         reason = f": {sanitize_line(attempt.reason)}" * bool(attempt.reason)
         yield f"  {format_time(attempt.at_ms)}  attempt {attempt.txid}  {attempt.state}{reason}"
-        yield from (f"      job {row.id}  {_job_text(row)}" for row in history.jobs if row.txid == attempt.txid)
+        yield from (f"      job {row.id}  {_describe_job(row)}" for row in history.jobs if row.txid == attempt.txid)
 
 
-def _job_line(row: JobRow) -> str:
+def _format_job_line(row: JobRow) -> str:
     return (
-        f"job {row.id}  {format_time(row.at_ms)}  {f'key {sanitize_line(row.key)}  ' * bool(row.key)}{_job_text(row)}"
+        f"job {row.id}  {format_time(row.at_ms)}  "
+        f"{f'key {sanitize_line(row.key)}  ' * bool(row.key)}{_describe_job(row)}"
     )
 
 
-def _job_text(row: JobRow) -> str:
+def _describe_job(row: JobRow) -> str:
     from raftcoord import limits
     from raftcoord._internal.env import wall_ms
 

@@ -38,7 +38,7 @@ _DROP_PRIORITIES: Final = {
     "without need": 6,
     "undecided": 7,
 }
-"""Drop priorities for columns on a narrow screen."""
+"""The order in which a narrow screen omits columns, keyed by column heading. Higher values go first."""
 
 
 def _complete_protocol(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -238,7 +238,10 @@ def _parse_faults(faults: str) -> tuple[str, ...]:
 
 @contextlib.contextmanager
 def _open_svg(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
-    """Open the SVG file before the run starts, and yield a function that writes a diagram to it."""
+    """Open ``path`` and yield a function that writes a diagram to it as SVG, or does nothing if ``path`` is None.
+
+    The file is opened first, so that an unwritable path fails before the run starts.
+    """
     from raftcoord.tools.drills.report_files import ReportFile
 
     if path is None:
@@ -254,7 +257,7 @@ def _results_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> Print
 
 
 def _print_details(findings: LabFindings, output: Output) -> None:
-    """Print details that are not in the table: the worst runs, and runs that ended early."""
+    """Print each protocol's worst transaction, any incomplete runs, and how the costs compare to published figures."""
     from raftcoord.tools.lab.page import describe_result, find_cost_mismatches, replay_command
 
     lines: list[str] = []

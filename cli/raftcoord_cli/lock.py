@@ -135,10 +135,10 @@ def run(
 
 
 def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
-    """Run ``command`` and return its exit code as a shell does. With -o json its output goes to stderr.
+    """Run ``command`` while checking that the lock is still held, and return its exit code as a shell would.
 
-    Signals that ask this process to stop are passed on to the command, so that it can clean up. The lock is released
-    when it has ended.
+    With -o json, the command's stdout goes to stderr. The first termination signal is forwarded, so that the command
+    can clean up. A second signal, or the loss of the lock, kills the command.
     """
     from raftcoord.errors import ConfigError
 
@@ -151,8 +151,8 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
     for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
         if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, record_signal)
-    # At a terminal the command stays in our process group. In its own group it could not read, and Ctrl-Z would
-    # not stop it.
+    # On a terminal, the command stays in this process group. In a separate group it could not read from the terminal,
+    # and Ctrl-Z would not suspend it.
     group = None if os.isatty(0) or os.isatty(1) or _is_in_foreground() else 0
     environment = {**os.environ, TOKEN_ENV_VAR: str(held.token)}
     try:
@@ -187,7 +187,7 @@ def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
 def _is_in_foreground() -> bool:
     """Return whether this process is in its terminal's foreground process group.
 
-    ssh, sudo and psql ask for a password there even if stdin and stdout are redirected.
+    ssh, sudo and psql prompt for passwords on that terminal even if stdin and stdout are redirected.
     """
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)
@@ -200,9 +200,9 @@ def _is_in_foreground() -> bool:
 
 
 def _send_signal(process: subprocess.Popen[bytes], group: int | None, number: int) -> None:
-    """Signal the command, or its process group if it has its own.
+    """Send signal ``number`` to the command, or to its process group if it has its own.
 
-    A process of another user, started by sudo, cannot be signalled.
+    PermissionError is ignored. It occurs if the command runs as another user, for example through sudo.
     """
     with contextlib.suppress(PermissionError):
         if group is None or number == signal.SIGKILL:

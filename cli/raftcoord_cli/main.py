@@ -69,7 +69,7 @@ class RootGroup(Commands):
         formatter.write_text(f"Rarely needed: {', '.join(_RARE_COMMANDS)}. Each command has --help.")
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return the command."""
+        """Import and return the named command, resolving aliases. Return None if there is no such command."""
         name = _ALIASES.get(cmd_name, cmd_name)
         if name not in _COMMANDS:
             return None

@@ -1,6 +1,6 @@
 """raftcoord node and upgrade: manage local nodes and cluster membership.
 
-Only the process that was started for a node of this cluster.yaml is ever stopped or killed.
+The commands signal only processes that were started as nodes from the given cluster.yaml.
 """
 
 from __future__ import annotations
@@ -236,7 +236,10 @@ def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
 
 
 def _check_upgraded(client: Client, version: int) -> None:
-    """Raise NotYet if ``version`` is below the newest, because a leader on an old release ignores the upgrade."""
+    """Raise NotYet if the cluster ``version`` is older than this release's, and name the nodes on an older release.
+
+    A leader on an older release reports success without raising the version.
+    """
     from raftcoord.core.tables.version import NEWEST
     from raftcoord.errors import NotYet
 

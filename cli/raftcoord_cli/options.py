@@ -1,4 +1,4 @@
-"""Command groups, shared options, and the output of commands: text for people, JSON for programs."""
+"""Command groups, shared options, and text or JSON output for the commands."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ _COMMAND_HINTS: Final = {"restart": "; use 'node stop', and then 'node start'"}
 
 
 class Number(click.FloatRange):
-    """A number within bounds, without nan (which passes every bound check) and inf."""
+    """A FloatRange that also rejects infinity and NaN. NaN would otherwise pass every bounds check."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         number = super().convert(value, param, ctx)
@@ -95,7 +95,7 @@ class Output:
 
 
 def connect(config: Config, name: str, prefer: str = "leader") -> Client:
-    """Create a client. The import is deferred to here because it dominates startup time."""
+    """Create a client named ``name``. The client package is imported lazily, because it dominates startup time."""
     from raftcoord.client.synchronous import Client
     from raftcoord.tls.keyring import node_credentials
 
@@ -103,7 +103,7 @@ def connect(config: Config, name: str, prefer: str = "leader") -> Client:
 
 
 def connect_async(config: Config, name: str) -> AsyncClient:
-    """Create an async client. On a node's machine, it uses the node's certificate, which grants read access."""
+    """Create an async client. Without client credentials, it uses any local node's certificate for read access."""
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.tls.keyring import node_credentials
 
@@ -111,7 +111,7 @@ def connect_async(config: Config, name: str) -> AsyncClient:
 
 
 def with_options(*options: Callable[[Function], Function]) -> Callable[[Function], Function]:
-    """Add ``options``, which the help shows in this order."""
+    """Return a decorator that adds several click options, which the help lists in the given order."""
 
     def decorate(function: Function) -> Function:
         for option in reversed(options):
@@ -150,7 +150,7 @@ def _print(shown: RenderableType) -> str:
 
 
 def _print_config_hint(text: str) -> None:
-    """If ``text`` suggests commands, remind the user to pass the same ``-c``, so that they target this cluster."""
+    """If ``text`` suggests a raftcoord command and a non-default ``-c`` was given, remind the user to repeat it."""
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_CONFIG_META_KEY)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
@@ -181,7 +181,7 @@ def _needs_file(ctx: click.Context) -> bool:
     return bool(names) and names[0] in _COMMANDS_NEEDING_FILE and names not in (["node", "remove"], ["node", "replace"])
 
 
-def _discover(ctx: click.Context, url: str) -> Config:
+def _discover_cluster(ctx: click.Context, url: str) -> Config:
     import logging
 
     from raftcoord._internal import logs
@@ -211,7 +211,7 @@ def _config_from_environment(ctx: click.Context, path: Path) -> Config:
     from raftcoord.config import Config
 
     url = environment.cluster_source().url
-    config = _discover(ctx, url) if url else Config.load(path)
+    config = _discover_cluster(ctx, url) if url else Config.load(path)
     if urls := environment.resource_urls():
         from raftcoord.client.asynchronous import _merge_resource_urls
 
@@ -331,12 +331,12 @@ def with_output(function: Function) -> Function:
 
 
 def with_cluster(function: Function) -> Function:
-    """Add ``-c`` and ``-o``, as most commands need them."""
+    """Add the ``-c`` and ``-o`` options, which are passed to the command as ``config`` and ``output``."""
     return with_config(with_output(function))
 
 
 def format_time(at_ms: int) -> str:
-    """Format a ledger timestamp."""
+    """Format a Unix time in milliseconds for display."""
     from raftcoord.api.times import format_timestamp
 
     return format_timestamp(at_ms)
@@ -348,7 +348,10 @@ def format_count(number: int, one: str, many: str = "") -> str:
 
 
 def confirm(question: str, yes: bool) -> None:
-    """Prompt for confirmation of a permanent change, unless ``yes`` (-y) is set."""
+    """Ask for confirmation, unless ``yes`` (-y) is set.
+
+    Raises click.Abort if the user declines, and LocalProtocolError if stdin is not a terminal.
+    """
     from raftcoord.errors import LocalProtocolError
 
     if yes:
@@ -422,10 +425,10 @@ class Commands(click.Group):
 
 
 def _check_repeated_options(command: click.Command, name: str, args: list[str], parent: click.Context) -> None:
-    """Report an option that takes one value and was given several. click would use the last one silently.
+    """Warn if a single-value option was given different values, since click would silently use the last.
 
-    Scripts repeat an option to override it, so that is a warning. Two clusters are an error: the command could change
-    the wrong one.
+    This is only a warning because scripts repeat options to override them. Conflicting ``-c`` values raise UsageError,
+    because the command could change the wrong cluster.
     """
     single = [each for each in command.params if isinstance(each, click.Option) and not (each.multiple or each.is_flag)]
     collecting = copy.copy(command)

@@ -81,7 +81,10 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
 
 
 def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
-    """Parse the --header options for each webhook topic. A ConfigError never quotes a header's value."""
+    """Parse the --header options into a dict of headers for each webhook topic.
+
+    Invalid options raise ConfigError. Its message omits the header's value, which may be a secret.
+    """
     from raftcoord._internal.strict_yaml import expand
     from raftcoord.errors import ConfigError
     from raftcoord.outbox.adapters import is_webhook
@@ -105,7 +108,7 @@ def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> di
 
 
 def warn_without_webhook(targets: Mapping[str, str]) -> None:
-    """Warn about webhook-only options if no target is a webhook."""
+    """Warn if --secret-file or --timeout was given although no target is a webhook."""
     from raftcoord.outbox.adapters import is_webhook
 
     if not any(map(is_webhook, targets.values())):

@@ -164,7 +164,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     with ServiceUnderTest(make_trusted_service(url, read_secret(secret_file)), payload, run, watch) as service:
         for each in check_all(service):
             found.append(each)
-            output.progress(_shown(each))
+            output.progress(_format_obligation(each))
     held, broken, left_out = (sum(each.held is how for each in found) for how in (True, False, None))
     verdict = (
         f"BROKEN: {format_count(broken, 'obligation')}; {held} held"
@@ -178,7 +178,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
         sys.exit(BROKEN)
 
 
-def _shown(each: ObligationResult) -> str:
+def _format_obligation(each: ObligationResult) -> str:
     if each.held:
         return f"held    {each.claim}"
     if each.held is None:

@@ -1,6 +1,6 @@
-"""A Python prompt that accepts ``await``, and shows errors of raftcoord as one line instead of a traceback.
+"""A Python prompt that accepts ``await`` and prints raftcoord errors as one line instead of a traceback.
 
-Ctrl-C ends a statement, and Ctrl-D the prompt.
+Ctrl-C interrupts the running statement, and Ctrl-D exits.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class _Prompt(code.InteractiveConsole):
         self._runner = runner
 
     def runcode(self, code: CodeType) -> None:
-        """Run one statement."""
+        """Run a compiled statement, awaiting it if necessary, and print any error other than SystemExit."""
         try:
             made = FunctionType(code, self._names)()
             if inspect.iscoroutine(made):

@@ -224,7 +224,7 @@ def _format_section(title: str, lines: Sequence[str]) -> str:
 
 
 def _crash_matrix_table(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
-    """Build the crash matrix table."""
+    """Build a table with one row per crash case: the process killed, the crash point, and the outcome."""
     table = PrintedTable(
         [
             Column("pair"),
@@ -246,8 +246,8 @@ def _crash_matrix_table(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:
 class ProgressBar:
     """A progress bar that appears only on a terminal, and not in JSON mode.
 
-    ``count`` is the number of steps, if known. The text precedes the bar if there is a ``title``, and otherwise follows
-    it.
+    ``count`` is the number of steps, if known. ``title`` is the initial label, shown to the left of the bar. Without a
+    title, the label passed to ``step`` appears to the right.
     """
 
     def __init__(self, output: Output, count: int | None, title: str = "") -> None:
@@ -270,12 +270,12 @@ class ProgressBar:
             self._progress.stop()
 
     def step(self, text: str) -> None:
-        """Advance by one step, and replace the text."""
+        """Advance the bar by one step and set its label to ``text``."""
         if self._progress is not None:
             self._progress.update(self._task, advance=1, description=text)
 
     def print_line(self, line: str, *, in_pipes: bool = True) -> None:
-        """Print a line above the bar."""
+        """Print a line above the bar. Without a bar, print it only if ``in_pipes`` is set and JSON mode is off."""
         if self._progress is not None:
             self._progress.console.print(line, markup=False)
         elif in_pipes and not self._silent:

@@ -185,7 +185,10 @@ def _build_recipe(
 
 
 def _explain(summary: Summary, recipe: Recipe, cases: list[FailureCase], unexplained: list[str]) -> None:
-    """Shrink the lowest failing seed per invariant, adding results to ``cases`` and errors to ``unexplained``."""
+    """Reduce the lowest failing seed to a minimal case, for up to _EXPLANATIONS_MAX violated invariants.
+
+    The cases are appended to ``cases``, and error messages to ``unexplained``.
+    """
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
 
@@ -223,7 +226,7 @@ def _print_report(
 
 
 def _save_plan(case: FailureCase) -> str:
-    """Write the plan to a file for ``replay --plan``."""
+    """Write the case's fault plan to a temporary file for ``replay --plan``, and return the file's path."""
     handle, name = tempfile.mkstemp(prefix=f"raftcoord-sim-{case.seed}-", suffix=".json")
     with os.fdopen(handle, "w", encoding="utf-8") as file:
         json.dump(case.to_json()["plan"], file, indent=1)
@@ -292,7 +295,7 @@ def parse_fault_kinds(text: str, known: Iterable[str]) -> tuple[str, ...]:
 
 
 def parse_seed(text: str) -> int:
-    """Parse a seed. Raises ConfigError."""
+    """Parse a seed. Raises ConfigError unless it is a non-negative integer of at most _DIGITS_MAX digits."""
     if not (text.isascii() and text.isdigit() and len(text) <= _DIGITS_MAX):
         from raftcoord.errors import ConfigError
 

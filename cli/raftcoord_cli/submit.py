@@ -1,4 +1,4 @@
-"""raftcoord submit: runs one transaction from a JSON file, or many from a file with one in each line."""
+"""raftcoord submit: runs one transaction from a JSON file, or many from a JSON Lines file."""
 
 from __future__ import annotations
 
@@ -206,7 +206,11 @@ class _TransactionReader:
             yield line.txid, line.work, line.locks
 
     def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
-        """Parse the lines. If ``given`` is set, track txids in it and reject duplicates, which would never run."""
+        """Yield the transaction on each non-blank line. Raises ConfigError for an invalid line.
+
+        If ``given`` is passed, the line number of each explicit txid is recorded in it. A repeated txid is then
+        rejected, because its second transaction would never run.
+        """
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId
 
@@ -235,14 +239,14 @@ class _TransactionReader:
 
 
 class _ReasonCounter:
-    """Shows each reason in full once, and counts the lines that have it."""
+    """Counts failed input lines by reason, and abbreviates reasons that have already been printed."""
 
     def __init__(self) -> None:
         self._first: dict[str, int] = {}
         self._counts = Counter[int]()
 
     def shorten(self, line: int, reason: str) -> str:
-        """Return ``reason``, or a reference to the first line with the same reason if that is shorter."""
+        """Count ``reason`` and return it, or "same reason as line N" if it is a repeat and that text is shorter."""
         if reason not in self._first and len(self._first) == _REASONS_MAX:
             return reason
         first = self._first.setdefault(reason, line)
@@ -312,7 +316,7 @@ def _format_totals(ended: Counter[int], count: int | None) -> str:
 def read_transaction(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
     """Read one transaction and return (is_saga, steps or branches, locks).
 
-    Raises ConfigError with line and column.
+    Raises ConfigError for invalid input. For a JSON syntax error, the message includes the line and column.
     """
     name = _display_name(file)
     text = file.read()
@@ -351,7 +355,7 @@ def _display_name(file: IO[str]) -> str:
 
 
 def _check_encoding(text: str, where: str) -> None:
-    """Refuse bytes that are not UTF-8, which were read as lone surrogates."""
+    """Raise ConfigError if ``text`` contains invalid UTF-8 bytes, which ``surrogateescape`` decodes as surrogates."""
     before, found, _ = _SURROGATE_PATTERN.split(text, 1) if _SURROGATE_PATTERN.search(text) else (text, "", "")
     if found:
         more = before.count("\n")

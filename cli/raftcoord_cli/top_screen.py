@@ -167,9 +167,9 @@ def decode_keys(typed: bytes) -> list[str]:
 
 
 class Keyboard:
-    """Calls ``press`` for each key inside the block, and restores the terminal at the end.
+    """A context manager that reads keys from the terminal as they are typed, and passes each to ``press``.
 
-    It does nothing if stdin is not a terminal.
+    It restores the terminal settings on exit, and does nothing if stdin is not a terminal.
     """
 
     def __init__(self, press: Callable[[str], None]) -> None:
@@ -208,7 +208,7 @@ async def print_views(config: Config, every: float, count: int, output: Output) 
 
 
 async def show_live(config: Config, every: float, count: int | None) -> None:
-    """Show a live screen until q, Ctrl-C or ``count`` updates."""
+    """Run the interactive ``top`` screen until the user quits or it has been updated ``count`` times."""
     from rich.live import Live
 
     from raftcoord_cli.top_screen import Keyboard, TopScreen
@@ -249,7 +249,7 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
 
 
 async def _update_list(client: AsyncClient, screen: TopScreen) -> None:
-    """Refresh the list or the detail view, keeping the old content if no node responds."""
+    """Refresh the open detail view, or the transaction list unless it is frozen. On an error, keep the old content."""
     from raftcoord.client.overdue import find_late_decisions
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId

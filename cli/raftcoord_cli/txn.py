@@ -72,7 +72,7 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
         with connect(config, "txn") as client:
             found = client.damages(limit=min(limit, limits.DAMAGES_MAX))
         shown = [_damage_json(damage) for damage in found.shown]
-        output.result({"damages": shown, "pending": found.pending, "total": found.total}, _damages_text(found))
+        output.result({"damages": shown, "pending": found.pending, "total": found.total}, _format_damages(found))
         return
     with connect(config, "txn") as client:
         rows = client.transactions(state, limit=limit, before=before)
@@ -100,7 +100,7 @@ def show(txid: str, config: Config, output: Output) -> int:
     if damages:
         more["damages"] = [_damage_json(damage) for damage in damages]
     below = "".join(f"\n{'vote':>12}  {vote.branch}: {sanitize_line(vote.text())}" for vote in votes)
-    below += "".join(f"\n{'damage':>12}  {_damage_text(damage)}" for damage in damages)
+    below += "".join(f"\n{'damage':>12}  {_format_damage(damage)}" for damage in damages)
     if row is not None:
         shown = "\n".join(f"{name:>12}  {sanitize_line(value)}" for name, value in _display_fields(row).items())
         output.result({**_row_json(row), **more}, shown + below)
@@ -191,7 +191,7 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
             raise click.UsageError("--timeout needs a whole TXID")
         with connect(config, "txn watch", prefer="any") as client:
             for each in client.watch(txid, after=after):
-                output.line(each.to_json(), _outcome_line(each))
+                output.line(each.to_json(), _format_watched_outcome(each))
         return 0
     if after is not None:
         raise click.UsageError("--after cannot be combined with a complete TXID")
@@ -220,7 +220,10 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
 
 
 def _check_resolvable(client: Client, given: str, timeout: float) -> None:
-    """Reject IDs of work committed outside the ledger, for which a resolve would report a misleading abort."""
+    """Raise LocalProtocolError if ``given`` is a job ID, or a transaction committed directly in a single database.
+
+    The ledger has no decision for either, so resolving the ID would report a misleading abort.
+    """
     from raftcoord.api import lookups, operations
     from raftcoord.errors import LocalProtocolError
     from raftcoord.types import State, TxId
@@ -297,7 +300,8 @@ def acknowledge(
         damage = client.acknowledge(txid, branch, who)
     first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
     output.result(
-        _damage_json(damage), f"acknowledged by {sanitize_line(damage.acknowledged_by)}{first}: {_damage_text(damage)}"
+        _damage_json(damage),
+        f"acknowledged by {sanitize_line(damage.acknowledged_by)}{first}: {_format_damage(damage)}",
     )
 
 
@@ -393,16 +397,20 @@ def record(
         raise click.UsageError("--without needs the outcome 'committed', and a name that is not passed to --branch")
     with connect(config, "txn") as client:
         if verdict is Verdict.COMMIT:
-            _check_services(config, client.cluster_id(), txid, branches, without)
+            _check_joined_branches(config, client.cluster_id(), txid, branches, without)
         if verdict is Verdict.ABORT and config.resources:
             _check_no_marker(config, client.cluster_id(), txid)
         return _print_outcome(client.record_outcome(txid, verdict, branches, who, why), output)
 
 
-def _check_services(
+def _check_joined_branches(
     config: Config, cluster: str, given: str, branches: tuple[str, ...], without: tuple[str, ...]
 ) -> None:
-    """Require an explicit choice for each joined branch, because an unnamed branch would be rolled back."""
+    """Validate --branch and --without against the databases before a commit is recorded.
+
+    Each prepared branch of a joined service must appear in one of the two options, because it would otherwise be rolled
+    back silently. No other branch may appear in --without. Databases that cannot be checked cause a warning.
+    """
     from raftcoord.errors import LocalProtocolError
     from raftcoord.resolver.lost import EvidenceCollector
     from raftcoord.types import TxId
@@ -428,7 +436,10 @@ def _check_services(
 
 
 def _check_no_marker(config: Config, cluster: str, given: str) -> None:
-    """Refuse an abort if a commit marker exists. Unreadable databases only warn, as operators may lack access."""
+    """Raise an error if any database has a commit marker for transaction ``given``, which rules out an abort.
+
+    An unreadable database causes only a warning, because the operator may not have access to it.
+    """
     from raftcoord.resolver.lost import EvidenceCollector, refuse_rollback
     from raftcoord.types import TxId
 
@@ -489,7 +500,7 @@ def _damage_json(damage: DamageRow) -> dict[str, Any]:
     return {**damage._asdict(), "txid": str(damage.txid)}
 
 
-def _damage_text(damage: DamageRow) -> str:
+def _format_damage(damage: DamageRow) -> str:
     seen = (
         f"acknowledged by {sanitize_line(damage.acknowledged_by)}" if damage.acknowledged_by else "not acknowledged yet"
     )
@@ -499,7 +510,7 @@ def _damage_text(damage: DamageRow) -> str:
     )
 
 
-def _damages_text(found: DamagePage) -> str:
+def _format_damages(found: DamagePage) -> str:
     """Format damage reports as plain lines, because a table might drop parts of them."""
     if not found.total:
         return "no branch is damaged"
@@ -507,10 +518,10 @@ def _damages_text(found: DamagePage) -> str:
     more = f"; increase --limit to see {left} more" if left else ""
     advice = "; after repairing a branch, run: raftcoord txn acknowledge TXID BRANCH --as NAME" if found.pending else ""
     head = f"{found.pending} of {found.total} damaged branches are not acknowledged{more}{advice}"
-    return "\n".join([head, *map(_damage_text, found.shown)])
+    return "\n".join([head, *map(_format_damage, found.shown)])
 
 
-def _outcome_line(each: WatchedOutcome | OutcomesMissed) -> str:
+def _format_watched_outcome(each: WatchedOutcome | OutcomesMissed) -> str:
     from raftcoord.api.watches import OutcomesMissed
 
     if isinstance(each, OutcomesMissed):

@@ -127,14 +127,14 @@ class ClusterView:
         lines += [Text(sanitize(problem.text, _LINE_LENGTH_MAX), "red") for problem in problems]
         has_none = any(problem.kind is ProblemKind.NO_RESOLVER for problem in problems)
         if self.resolver or (self.resolver is not None and not has_none):
-            lines.append(_resolver_line(self.resolver, self._resolver_report_age_ms()))
+            lines.append(_render_resolver_status(self.resolver, self._resolver_report_age_ms()))
         pace = [] if self.pace is None else [Text(self.pace.text())]
         return Group(
             Text(f"cluster {self.cluster}: {self.describe_leader()}", style="bold"), *pace, self._table(), *lines
         )
 
     def _warnings(self) -> Iterator[Text]:
-        """Yield warnings about damage, old transactions, the horizon, certificates and versions."""
+        """Yield warnings about damage, overdue branches, retention settings, the horizon, certificates and versions."""
         from rich.text import Text
 
         from raftcoord.api.answers import describe_pending_upgrade
@@ -183,7 +183,7 @@ class ClusterView:
             yield Text(f"{what} (raftcoord upgrade)")
 
     def explain_non_voters(self, ended: Collection[str]) -> dict[str, str]:
-        """Return the reason why each non-voting node is not a voter. ``ended`` lists the nodes that have exited."""
+        """Explain why each unreachable or non-voting node cannot vote, keyed by name. ``ended`` lists exited nodes."""
         found = {
             name: f"has exited; check its log: raftcoord node logs {name}"
             if name in ended
@@ -199,7 +199,7 @@ class ClusterView:
         return found
 
     def _peer_refusals(self) -> list[tuple[str, str]]:
-        """Return (reporting node, reason) for each peer that is refused because its data is new."""
+        """Return (reporting node, reason) for each peer that a node refuses, for example because the peer was wiped."""
         links = ((name, peer) for name, status in self._reachable_nodes() for peer in status["peers"].values())
         return [(name, peer["why"]) for name, peer in links if peer.get("refused") and peer["why"]]
 
@@ -298,7 +298,7 @@ def stopped_nodes(config: Config, local: LocalCluster) -> list[str]:
 
 
 async def wait_for_leader(client: AsyncClient, config: Config, local: LocalCluster) -> Leader:
-    """Wait for a leader. Raises Unavailable."""
+    """Poll the nodes until there is a leader, and return it. Raises Unavailable after LEADER_TIMEOUT_S."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + LEADER_TIMEOUT_S
     while True:
@@ -317,7 +317,7 @@ async def wait_for_leader(client: AsyncClient, config: Config, local: LocalClust
         await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _resolver_line(pid: int, reported_ms: int | None) -> Text:
+def _render_resolver_status(pid: int, reported_ms: int | None) -> Text:
     from rich.text import Text
 
     if pid:
@@ -338,7 +338,10 @@ def _format_uptime(seconds: float) -> str:
 
 
 class ClusterThroughput(NamedTuple):
-    """Throughput between two snapshots. Latencies cover node-coordinated transactions, and are None without any."""
+    """Transaction rates and latencies between two status polls.
+
+    The latencies cover only transactions that a node coordinated, and are None if there were no such transactions.
+    """
 
     committed_per_s: float
     aborted_per_s: float
@@ -379,7 +382,7 @@ def throughput_between(before: Mapping[str, Any], now: Mapping[str, Any], second
 
 
 def _are_comparable(before: Mapping[str, Any], now: Mapping[str, Any]) -> bool:
-    """Return whether both statuses come from the same process and include transaction counters."""
+    """Return whether two statuses come from the same node process and have counters that can be subtracted."""
     counts = ("committed", "aborted")
     return (
         all(key in before and key in now for key in (*counts, "durations"))

@@ -1,1 +1,4 @@
-"""Tools that test, benchmark and demonstrate raftcoord. Within the product, only the command line imports them."""
+"""Tools that test, benchmark and demonstrate raftcoord.
+
+They are used by the command line, and by the compatibility modules that keep older import paths working.
+"""

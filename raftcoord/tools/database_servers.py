@@ -1,7 +1,7 @@
 """Real database servers for drills, demos, benchmarks and tests, each with its own directory and port.
 
-``ServerNotInstalled`` is raised for a server that is not installed, and says how to install it. ``missing()`` lists
-all of them.
+Creating a server that is not installed raises ``ServerNotInstalled`` with installation instructions. ``missing()``
+lists the servers that are not installed.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def _fast_temp_directory() -> str:
 
 
 _LIBC = ctypes.CDLL(None)
-"""Loaded at import, because a process with threads must not load anything between fork and exec."""
+"""The C library. It is loaded at import, because a threaded process must not load anything between fork and exec."""
 
 
 def _die_with_parent() -> None:

@@ -142,11 +142,12 @@ def bench_decide(
 def bench_clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Benchmark 1, 2 and 4 throwaway clusters running side by side.
 
-    Each cluster receives ``options.rate_per_s`` transactions per second. If that is 0, the total concurrency is the
-    same in each case.
+    Each cluster receives ``options.rate_per_s`` transactions per second. If the rate is 0, the clusters together handle
+    each concurrency level in ``options.in_flight``.
 
-    Each operation is the cluster's share of a two-database transaction: the decision and the completion of both
-    branches. All clusters stay up and the cases alternate, so that background load affects them equally.
+    One operation is the work that a cluster does for a two-database transaction: it records the decision and the
+    completion of both branches. All clusters stay up and the three cases alternate, so that background load affects
+    them equally.
     """
     plan = ClusterPlan(options.nodes, options.seed, clients=1, prefer=LEADER, tls=options.tls)
 

@@ -163,7 +163,10 @@ class Bank:
         return self._server.pid
 
     def count(self) -> tuple[int, int]:
-        """Return the count and sum of the payments. Raises RaftcoordError if they do not match the balances."""
+        """Return the number of payments and their sum in cents.
+
+        Raises RaftcoordError if the sum does not match the change in balances, or if a branch is still prepared.
+        """
         ((payments, moved),) = self.banks.rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
         gained, prepared = self.banks.balance_cents() - ACCOUNTS * _OPENING_CENTS, self.banks.prepared()
         if moved != gained or prepared:
@@ -323,7 +326,7 @@ def _count_transfers(banks: Sequence[Bank]) -> int:
 
 
 def ratio_without_nodes(plain: Throughput, coordinated: Throughput) -> float:
-    """Return plain divided by coordinated CPU time per transfer, excluding the nodes, or NaN if unknown."""
+    """Return the ratio of plain to coordinated CPU time per transfer, excluding the nodes, or NaN if unknown."""
     plain_us, coordinated_us = (
         sum(us for role, us in rate.cpu_us_per_operation.items() if role != NODES) for rate in (plain, coordinated)
     )

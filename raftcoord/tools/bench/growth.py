@@ -77,7 +77,7 @@ class GrowthOptions:
 
     @property
     def disk_bytes(self) -> int:
-        """The disk space required: one ledger per node, plus a temporary copy at each end of a transfer."""
+        """The disk space required: one ledger per node, two temporary copies for a snapshot transfer, and overhead."""
         ledgers = self.nodes + 2
         return ledgers * self.decisions * DECISION_BYTES + self.nodes * NODE_OVERHEAD_BYTES + COPY_SPARE_BYTES
 
@@ -151,7 +151,7 @@ def check_disk(options: GrowthOptions, directory: Path) -> None:
 
 
 class GrowthBenchmark:
-    """Fills the ledger, then restarts a node, and writes ``report``."""
+    """Fills the ledger, times a follower's restart and replacement, and stores the results in ``report``."""
 
     def __init__(self, cluster: DrillCluster, decisions: int, report: GrowthReport, on_event: OnEvent) -> None:
         self._cluster = cluster
@@ -173,7 +173,7 @@ class GrowthBenchmark:
         self._report.restart = await self._measure_recovery(follower, emptied=False)
         self._report.copy = await self._measure_recovery(follower, emptied=True)
 
-    def _emit(self, kind: EventKind, text: str) -> None:
+    def _emit_event(self, kind: EventKind, text: str) -> None:
         self._on_event(Event(perf_counter() - self._began_s, kind, text))
 
     @contextlib.asynccontextmanager
@@ -183,7 +183,7 @@ class GrowthBenchmark:
         async def emit_progress() -> None:
             while True:
                 await asyncio.sleep(_PROGRESS_INTERVAL_S)
-                self._emit("progress", text())
+                self._emit_event("progress", text())
 
         progress_task = asyncio.create_task(emit_progress())
         try:
@@ -194,7 +194,7 @@ class GrowthBenchmark:
     # -- filling ----------------------------------------------------------------------------------------------------
 
     async def decide(self, made: int, goal: int) -> None:
-        """Raise the decision count from ``made`` to ``goal``, failing over if the leader is lost.
+        """Commit ``goal - made`` more decisions, switching to the new leader after a failover.
 
         Unacknowledged decisions are not counted, so the ledger may end up with a few more.
         """
@@ -236,7 +236,7 @@ class GrowthBenchmark:
             for now, before in zip(sizes, self._empty, strict=True)
         ]
         self._report.steps.append(GrowthStep(decisions, seconds, more / seconds, *sizes, *grown))
-        self._emit("step", f"{decisions:,} decisions, the last {more:,} at {more / seconds:,.0f}/s")
+        self._emit_event("step", f"{decisions:,} decisions, the last {more:,} at {more / seconds:,.0f}/s")
 
     def _measure_sizes(self) -> tuple[dict[str, int], dict[str, int]]:
         """Return the memory and disk usage in bytes, each keyed by node name."""
@@ -245,7 +245,7 @@ class GrowthBenchmark:
         known = {name: size for name, size in resident.items() if size is not None}
         return known, {node.name: disk_bytes(node.data_dir) for node in cluster.config.nodes}
 
-    # -- a node returns ---------------------------------------------------------------------------------------------
+    # -- node recovery ----------------------------------------------------------------------------------------------
 
     async def _measure_recovery(self, name: str, *, emptied: bool) -> NodeRecovery:
         """Kill and restart a follower, and time its recovery.
@@ -254,7 +254,7 @@ class GrowthBenchmark:
         """
         cluster = self._cluster
         then = "its data is deleted, and it gets a copy of the ledger" if emptied else "it starts again"
-        self._emit("fault", f"kill -9 of {name}, a follower; {then}")
+        self._emit_event("fault", f"kill -9 of {name}, a follower; {then}")
         pauses, watch_s = StallMonitor(cluster.clients[0]), perf_counter()
         watching = asyncio.create_task(pauses.run())
         try:
@@ -275,7 +275,9 @@ class GrowthBenchmark:
                 back = NodeRecovery(name, perf_counter() - began_s, pauses.longest_s())
         finally:
             watching.cancel()
-        self._emit("heal", f"{name} was back after {back.seconds:,.1f} s; longest pause {back.longest_pause_s:.2f} s")
+        self._emit_event(
+            "heal", f"{name} was back after {back.seconds:,.1f} s; longest pause {back.longest_pause_s:.2f} s"
+        )
         return back
 
     async def _applied_index(self) -> int:

@@ -121,7 +121,10 @@ def _group_by_event(events: EventTrace) -> Mapping[str, list[float]]:
 def _trace_call(
     called: float, answered: float, leader: Mapping[str, list[float]], follower: Mapping[str, list[float]]
 ) -> list[float] | None:
-    """Return the timestamps of the call, each hop and the response, or None if this follower was not involved."""
+    """Return the timestamps of the call, the end of each hop, and the response.
+
+    Return None if the path through this follower was not complete by the time of the response.
+    """
     trace = [called]
     for step in HOPS:
         times = (leader if step.at_leader else follower)[step.event]

@@ -24,10 +24,10 @@ from raftcoord.tools.drills.report import round_for_json
 from raftcoord.tools.drills.runner import run_on_cluster
 
 IN_FLIGHT_MAX: Final = 4_096
-"""Matches a node's limit on concurrent requests per connection."""
+"""Maximum concurrency of a benchmark. It matches a node's limit on concurrent requests per connection."""
 
 WORKERS_MAX: Final = 60
-"""Each worker needs a connection, and the temporary PostgreSQL server accepts 64."""
+"""Maximum number of workers. Each needs a connection, and the temporary PostgreSQL server accepts 64."""
 
 SECONDS_MAX: Final = 3_600.0
 DELAY_MS_MAX: Final = 1_000.0
@@ -194,7 +194,7 @@ class ClosedLoop:
         self._operation = operation
 
     def start(self, in_flight: int) -> None:
-        """Keep ``in_flight`` operations open."""
+        """Start ``in_flight`` concurrent operations."""
         for _ in range(in_flight):
             self.begin()
 

@@ -1,4 +1,4 @@
-"""``bench outbox``: the relay and a plain loop each empty a backlog in PostgreSQL, in alternating order."""
+"""``bench outbox``: compares how fast the outbox relay and a hand-written loop drain a backlog in PostgreSQL."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _SERVERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class RelayRate:
-    """Median results of the paired runs. ``ratio`` is relay throughput divided by plain-loop throughput."""
+    """Median throughput of the relay and of the hand-written batching loop. ``ratio`` is relay divided by loop."""
 
     broker: str
     messages: int
@@ -67,7 +67,10 @@ def bench_outbox(
     pairs: int = 3,
     on_result: Callable[[RelayRate], None] = lambda rate: None,
 ) -> BenchReport:
-    """Measure each broker with each backlog size. Raises ConfigError or Unavailable."""
+    """Compare the relay with a hand-written loop for each broker URL in ``targets`` and backlog size in ``messages``.
+
+    Without ``targets``, start temporary Redis and NATS servers, if installed. Raises ConfigError or Unavailable.
+    """
     if not all(1 <= count <= MESSAGES_MAX for count in messages):
         raise ConfigError(f"--messages must be from 1 to {MESSAGES_MAX}")
     for target in targets:
@@ -191,7 +194,7 @@ class _Backlog:
 
 @contextmanager
 def _temporary_broker(scheme: str) -> Iterator[str]:
-    """Run a broker, and yield its URL."""
+    """Run a temporary Redis or NATS server on a free loopback port, and yield its URL."""
     (port,) = free_ports(1)
 
     def is_listening() -> bool:

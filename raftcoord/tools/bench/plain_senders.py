@@ -1,6 +1,7 @@
-"""The baseline of ``bench outbox``: each broker's client sends a page, and then waits for all acknowledgements.
+"""Baseline senders for ``bench outbox``, which publish a batch of messages and then wait for all acknowledgements.
 
-They send the same fields as the relay, but handle no failures. Each creates its topic, and deletes it at the end.
+The senders publish the same fields as the relay, but do not handle failures. Each uses a temporary topic and deletes it
+on exit.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from raftcoord.outbox.targets.common import ANSWER_S
 from raftcoord.outbox.targets.urls import BrokerUrl
 
 Page = Sequence[Sequence[Any]]
-"""The number, id, key and body of each message."""
+"""A batch of outbox rows, each with a message's number, ID, key and body."""
 Send = Callable[[Page], None]
 
 

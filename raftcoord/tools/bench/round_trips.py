@@ -76,12 +76,18 @@ class CountingProxy:
 
 
 def delayed_url(stack: ExitStack, url: str, delay_ms: float) -> str:
-    """Return a URL that reaches the database through a delaying proxy, which ``stack`` closes."""
+    """Return a URL that reaches the database through a delaying proxy, or ``url`` itself if ``delay_ms`` is 0.
+
+    The proxy is closed when ``stack`` exits.
+    """
     return stack.enter_context(closing(CountingProxy(url, delay_ms))).url if delay_ms else url
 
 
 def delayed_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
-    """Return the path of a cluster.yaml that routes clients through delaying proxies, which ``stack`` closes."""
+    """Write a cluster.yaml that routes clients through delaying proxies, and return its path.
+
+    The proxies are closed when ``stack`` exits. If ``delay_ms`` is 0, return the original file's path.
+    """
     assert config.path is not None
     if not delay_ms:
         return config.path

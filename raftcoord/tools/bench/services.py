@@ -116,7 +116,8 @@ class _Shop:
         for name, listener in listeners.items():
             url = urlsplit(server.url(name))
             database = {"NAME": name, "HOST": url.hostname, "PORT": url.port, "USER": url.username}
-            # Without threads, the caller would admit two checkouts at a time, and none would wait for a service.
+            # Without threads, the orders service would run only two checkouts at a time, so requests would never queue
+            # at the other services.
             threads = max(2, buyers) if name == ORDERS else 1
             with listener:
                 pids.append(self._start(ServicePlan(name, listener.fileno(), self._ports, threads, nodes, database)))
@@ -153,7 +154,7 @@ class _Shop:
         return process.pid
 
     def warm_up(self, buyers: int, seconds: float) -> None:
-        """Wait until the services have started their resolvers and opened their connections."""
+        """Wait until a joined checkout succeeds, then run each variant for ``seconds`` to open the connections."""
         if not wait(lambda: bool(self.run_round(JOINED, DISTINCT, buyers, 0).took_ms), _START_TIMEOUT_S):
             raise self._error("the services did not start")
         for kind in (SEPARATE, JOINED):
@@ -196,7 +197,10 @@ class _Shop:
         return took_ms
 
     def audit(self) -> None:
-        """Raise RaftcoordError unless each database has exactly the placed orders, and nothing stays prepared."""
+        """Raise RaftcoordError unless all databases hold exactly the placed orders and no branch stays prepared.
+
+        A checkout that ended in doubt may be in all of the databases or in none.
+        """
 
         def column(name: str, query: str) -> list[object]:
             return [row[0] for row in execute(self._sessions[name], query, reads=True).rows]

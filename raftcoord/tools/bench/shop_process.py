@@ -33,7 +33,7 @@ from raftcoord.tools.bench.usage import resident_bytes
 from raftcoord.types import TxId
 
 _THREADS: Final = 8
-"""Matches the default thread count of raftcoord's worker."""
+"""Number of worker threads in the baseline. It matches the default of raftcoord's worker."""
 _BATCH_SIZE: Final = 100
 _FILL_ROWS: Final = 1_000
 _IDLE_DELAY_S: Final = 0.05
@@ -41,7 +41,7 @@ _TIMEOUT_S: Final = 60.0
 
 
 class Shop(abc.ABC):
-    """Measurement code shared by both variants. The payment provider only sleeps, and tasks do no work."""
+    """Base class for the plain and coordinated shops. The payment provider only sleeps, and tasks do no work."""
 
     def __init__(self, url: str) -> None:
         database = registry.database_for_url(url)

@@ -1,4 +1,4 @@
-"""``bench tasks``: the time from a commit to its task, and how fast a worker and a plain loop empty a backlog."""
+"""``bench tasks``: measures task start latency, and compares a worker's throughput with a hand-written SQL loop."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class StartLatency:
 
 @dataclass(frozen=True, slots=True)
 class TaskRates:
-    """Median task throughput over the paired runs.
+    """Median task throughput of raftcoord's worker and of the hand-written baseline, for one backlog size.
 
     ``resident_bytes`` is the worker's largest end-of-round memory use, if known. ``same_process`` and ``other_process``
     are the start latencies for an in-process and a separate worker, measured once per database.

@@ -80,7 +80,7 @@ def per_operation_us(used_s: Mapping[str, float], operations: int) -> dict[str, 
 
 
 def node_pids(cluster: LocalCluster) -> dict[str, int | None]:
-    """Return each node's PID, or None for a node that is not running locally."""
+    """Return PIDs keyed by node name, with None if a node is not running locally or its PID file is unreadable."""
     pids: dict[str, int | None] = {}
     for node in cluster.config.nodes:
         pids[node.name] = None

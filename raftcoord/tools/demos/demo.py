@@ -52,7 +52,10 @@ ORDER_TIMEOUT_S: Final = 60.0
 """How long to keep retrying an order. It outlasts the leader and bank outages."""
 
 FAULT_AT_FRACTION: Final = 0.4
-"""Progress through each half of the orders at which a fault occurs: first a leader kill, then a bank kill."""
+"""Fraction of a batch of orders that is paid before the batch's fault is injected.
+
+The demo pays two batches. It kills the leader during the first and a bank during the second.
+"""
 
 _LEADER_DOWNTIME_S: Final = 2.0
 _BANK_DOWNTIME_S: Final = 0.5
@@ -182,7 +185,7 @@ async def finish_demo(
 
 
 def describe_faults(trial: Trial) -> list[str]:
-    """Return a line that describes each injected fault."""
+    """Return one line per injected fault, with its time and how it was healed."""
     return [f"{fault.at_s:.1f} s: {fault.what}; {fault.healed}" for fault in trial.faults]
 
 

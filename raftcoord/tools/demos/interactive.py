@@ -32,7 +32,7 @@ IN_FLIGHT_MAX: Final = 64
 _BANKS: Final = 2
 _ACCOUNTS_PER_BANK: Final = 200
 _EMPTY_ACCOUNT_INTERVAL: Final = 20
-"""Some orders are refused, so that the dashboard also shows aborts."""
+"""Every nth paying account is empty, so that some orders are refused and the dashboard also shows aborts."""
 
 _CLIENTS: Final = 2
 
@@ -133,7 +133,7 @@ class Controls:
             yield "cut off"
 
     async def act(self, what: str, name: str) -> None:
-        """Run an action. Raises LocalProtocolError if it is not currently available."""
+        """Apply the fault or repair ``what`` to process ``name``. Raises LocalProtocolError if it is not available."""
         async with self._lock:
             offers = self.available_actions()
             if what not in offers.get(name, ()):

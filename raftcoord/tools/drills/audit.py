@@ -2,8 +2,8 @@
 
 It has no I/O. These rules must hold for every transaction that a client has begun:
 
-    history      one write-once ledger in one log can have given all answers, at their times (raftcoord/tools/history)
-    told         every outcome in an answer is the outcome on every node, at the same log entry
+    history      the responses are linearizable with respect to one write-once ledger (raftcoord/tools/history)
+    told         every outcome in a response is the outcome on every node, at the same log entry
     one ledger   all nodes have the same outcome
     certain      a transaction that was "not attempted" is not COMMITTED
     settled      every attempted transaction has an outcome, and no branch is outstanding or prepared
@@ -15,7 +15,7 @@ It has no I/O. These rules must hold for every transaction that a client has beg
     money        each account has its opening balance plus its committed orders, to the cent; the sum of all banks
                  is unchanged
 
-The time is linear in the transactions, the nodes and the accounts.
+The running time is linear in the number of transactions, nodes and accounts.
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class Books:
 class AuditViolation(NamedTuple):
     """A violated guarantee.
 
-    ``txid`` is None if the violation concerns an account. ``why`` is the transaction's history, if it was fetched from
-    the nodes.
+    ``txid`` is None if no particular transaction is involved. ``why`` is the transaction's history, if it was fetched
+    from the nodes.
     """
 
     kind: str
@@ -87,7 +87,7 @@ class AuditViolation(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class AuditResult:
-    """The result of an audit. ``held`` is True if there are no violations. Keys of ``figures`` include their unit."""
+    """The result of an audit. ``held`` is True if there are no violations. ``figures`` holds counts and totals."""
 
     held: bool
     violations: tuple[AuditViolation, ...]
@@ -149,7 +149,10 @@ class _Auditor:
     unattempted: set[TxId] = field(default_factory=set)
 
     def collect_outcomes(self) -> None:
-        """Take each transaction's outcome from the first node that has one. ``check_nodes`` reports differences."""
+        """Record each transaction's outcome, and which transactions were reported as not attempted.
+
+        The outcome is taken from the first node that has one. ``check_nodes`` reports differences between nodes.
+        """
         for txid in self.attempts:
             states = (rows.get(txid, UNDECIDED).state for rows in self.ledgers.values())
             self.outcome[txid] = next((state for state in states if state in _FINAL_STATES), None)

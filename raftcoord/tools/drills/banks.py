@@ -2,7 +2,7 @@
 
     python -m raftcoord.tools.drills.banks --config cluster.yaml --name banks-1 bank-aa=aa.db bank-bb=bb.db
 
-A process for each of many banks would keep a small machine busy with switching between them. Each bank is a separate
+Running one process per bank would overload a small machine with context switches. Each bank is a separate
 participant, with its own worker, thread and database; kill -9 of the process kills them all. The process prints
 ``raftcoord participant NAME ready`` when a node has admitted every bank, and ends on SIGTERM or SIGINT. Exit codes: 0
 stopped, 1 failed with one sentence on stderr, 2 usage.
@@ -63,7 +63,7 @@ def read_books(path: Path) -> Books:
 
 
 def list_prepared_txids(paths: Mapping[Branch, Path]) -> list[TxId]:
-    """Return the txids of all prepared branches in the given databases."""
+    """Return the txids of all prepared branches in the given SQLite databases."""
     found = []
     for path in paths.values():
         with closing(_connect(path)) as db:

@@ -1,7 +1,7 @@
-"""Records the responses that clients receive during a trial.
+"""Records the responses that clients receive during a trial, and builds a timeline from them.
 
-Each call is recorded with its start and end time on a single clock (``loop.time()``, in seconds). The audit holds the
-cluster only to these responses. Nothing in the history is read directly from a node.
+Each call is recorded with its start and end time on a single clock (``loop.time()``, in seconds). The audit checks the
+cluster against these responses. Nothing in the history is read directly from a node.
 """
 
 from __future__ import annotations
@@ -134,7 +134,10 @@ class History:
         return [(told.returned_s - told.called_s) * 1000 for told in self.commits() if told.op == "submit"]
 
     def first_commit_after(self, answers: int, term: int) -> float | None:
-        """Return the arrival time of the first commit in a term after ``term``, skipping ``answers`` responses."""
+        """Return the arrival time of the first commit in a term later than ``term``, or None if there is none.
+
+        ``answers`` is the number of responses to skip at the start of the history.
+        """
         later = itertools.islice(self.responses, answers, None)
         return next((told.returned_s for told in later if told.state is State.COMMITTED and told.term > term), None)
 
@@ -256,7 +259,7 @@ def build_timeline(
 
 
 def normalize_abort_reason(reason: str) -> str:
-    """Strip parentheses, quoted names and numbers from an abort reason, so that similar aborts can be grouped."""
+    """Remove parenthesized text from an abort reason and mask quoted names and numbers, to group similar aborts."""
     return (
         _NAME_OR_NUMBER_PATTERN.sub("…", _PARENTHESES_PATTERN.sub("", reason)).strip()[:CAUSE_LENGTH_MAX]
         or "no reason was given"
@@ -268,7 +271,10 @@ def _latency_ms(told: Told) -> float:
 
 
 def latency_during_faults(made: Timeline | None) -> dict[str, float]:
-    """Return the p99 commit latency during faults and before the first fault, as report figures."""
+    """Return the p99 commit latency during faults and before the first fault, as report figures.
+
+    The result is empty if nothing committed during a fault.
+    """
     phases = () if made is None else made.phases
     found = {phase.phase: phase.p99_ms for phase in phases if phase.commits}
     if DURING_FAULTS not in found:
@@ -278,7 +284,7 @@ def latency_during_faults(made: Timeline | None) -> dict[str, float]:
 
 
 def _leader_change_times(commits: Iterable[Told]) -> list[float]:
-    """Return the time of the first commit in each new term, even if the same node was re-elected."""
+    """Return the time of the first commit after each term change, even if the same node was re-elected."""
     found: list[float] = []
     last = 0
     for each in commits:

@@ -1,9 +1,9 @@
 """Manages the nodes, banks, databases, resolver and clients of a drill, demo or benchmark.
 
 The nodes are either a throwaway local cluster or a user's running cluster (user_nodes.py). Faults address processes by
-name: ``kill``, ``start``, ``pause`` and ``resume`` accept a node, a participant process, a program, a kind of database
-server, or RESOLVER. Processes and directories that the drill did not create are touched only through the user's hook
-commands.
+name. ``kill``, ``start``, ``pause`` and ``resume`` accept a node, a participant process or a program. ``kill`` and
+``start`` also accept a kind of database server, or RESOLVER. Processes that the drill did not start are controlled only
+through the user's hook commands.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class ClusterPlan:
 
     @property
     def accounts(self) -> OpeningBalances:
-        """The accounts of all participants and databases."""
+        """The opening balances of all banks, whether they are participants or stored in a database."""
         in_databases = (database.opening for database in self.databases.values())
         return {bank: accounts for opening in (self.opening, *in_databases) for bank, accounts in opening.items()}
 
@@ -145,7 +145,7 @@ class DrillCluster:
             self._processes = self._local_cluster(config)
         self.nodes: Sequence[str] = tuple(node.name for node in self.config.nodes)
         self.links = create_links(self.config, plan.seed)
-        self.participants = {name: self._bank_process(name, banks) for name, banks in plan.participants.items()}
+        self.participants = {name: self._make_bank_process(name, banks) for name, banks in plan.participants.items()}
         """The processes of the SQLite participants."""
         self._running: set[str] = set()
         self._paused: set[str] = set()
@@ -179,7 +179,7 @@ class DrillCluster:
                 files[node.name].write_text(self._network.config_for(node.name).to_yaml(), encoding="utf-8")
         return LocalCluster(config, throwaway=True, node_module=self.plan.node_module, files=files)
 
-    def _bank_process(self, name: str, banks: Iterable[Branch]) -> LocalProcess:
+    def _make_bank_process(self, name: str, banks: Iterable[Branch]) -> LocalProcess:
         files = (f"{bank}={self.files[bank]}" for bank in banks)
         command = python("raftcoord.tools.drills.banks", "--config", str(self.config_path), "--name", name, *files)
         return self._make_process(f"participant {name}", name, command)
@@ -201,7 +201,7 @@ class DrillCluster:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
-        """Start and connect all processes. On exit, close the connections and stop the database servers."""
+        """Start all processes and connect the clients. On exit, disconnect and stop the database servers."""
         async with contextlib.AsyncExitStack() as stack:
             if self.plan.databases:
                 # Use the loop's thread pool, because a server dies with the thread that started it.
@@ -225,7 +225,7 @@ class DrillCluster:
             yield self
 
     def _start_databases(self) -> None:
-        """Start the servers, and write the resources into cluster.yaml."""
+        """Start the database servers, and add their databases to cluster.yaml as resources."""
         self.databases.start()
         resources = tuple(ResourceConfig(Branch(name), bank.url) for name, bank in self.databases.banks.items())
         path = self.config_path
@@ -277,7 +277,10 @@ class DrillCluster:
             await asyncio.to_thread((self.local.resolver if name == RESOLVER else self._find_process(name)).kill)
 
     async def start(self, name: str, *, wait_ready: bool = True) -> None:
-        """Restart a killed process with its existing data, and wait until it is ready if ``wait_ready`` is set."""
+        """Start or restart the named process, keeping its data.
+
+        With ``wait_ready=False``, do not wait for a node, participant or program to become ready.
+        """
 
         def start() -> None:
             if name in self.nodes:
@@ -346,7 +349,10 @@ class DrillCluster:
         aside.rename(self.data_dir(other))
 
     async def change_members(self, step: str, name: str) -> bool:
-        """Add, remove or replace a node. Return whether a leader confirmed the change within READY_TIMEOUT_S."""
+        """Apply ``step`` ("add", "remove" or "replace") to node ``name``.
+
+        Return whether a leader confirmed the change within READY_TIMEOUT_S.
+        """
 
         async def try_change() -> bool:
             for node, link in self.links.items():
@@ -462,7 +468,10 @@ class DrillCluster:
             return None
 
     async def wait_until_unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
-        """Wait until no database has any of ``txids`` prepared. Return the seconds since loop time ``since_s``."""
+        """Wait until no database has any of ``txids`` prepared, and return the seconds since loop time ``since_s``.
+
+        The result is also appended to ``locks_held_s``. Raises RaftcoordError after LOCKS_TIMEOUT_S.
+        """
         waiting = set(txids)
 
         async def is_free() -> bool:

@@ -210,13 +210,13 @@ def _bank_name(lane: int) -> str:
 
 
 def _database_names(kind: str, lane: int) -> tuple[Branch, Branch]:
-    """Return the names of the two ``kind`` databases that a lane uses."""
+    """Return the names of the two databases of ``kind`` used by the concurrent worker with index ``lane``."""
     head = kind if named(kind).server else f"{kind}-{lane + 1}"
     return Branch(f"{head}-a"), Branch(f"{head}-b")
 
 
 def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
-    """Yield the program kills, which can run in parallel, and then the server kills, which affect every lane."""
+    """Yield the cases that kill a program, which can run in parallel, and then those that kill a shared server."""
     victims = options.victims or (PROGRAM, SERVER)
     if PROGRAM in victims:
         yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
@@ -230,7 +230,7 @@ def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Itera
 
 
 class _Lane(NamedTuple):
-    """A private pair of accounts per database kind, so that concurrent programs do not block each other."""
+    """The accounts of one concurrent worker (lane): two per database kind, so that workers do not block each other."""
 
     bank: str
     accounts: dict[str, tuple[AccountProbe, AccountProbe]]
@@ -271,7 +271,7 @@ class _Program:
 
 
 class _MatrixRunner:
-    """Runs the crash cases. All methods block, but return soon after ``stop`` is set."""
+    """Runs the crash cases with blocking calls. No new case is started once ``stop`` is set."""
 
     def __init__(
         self, cluster: DrillCluster, pairs: list[DriverPair], on_progress: Callable[[str], None], stop: threading.Event
@@ -290,7 +290,7 @@ class _MatrixRunner:
             self._client = stack.enter_context(Client.from_config(self._cluster.config))
             self._cluster_id = self._client.cluster_id(timeout=BOOTSTRAP_TIMEOUT_S)
             all_lanes = [self._open_lane(number, stack) for number in range(lanes)]
-            results = self._run_all(list(_generate_cases(self._pairs, options)), all_lanes)
+            results = self._run_all_cases(list(_generate_cases(self._pairs, options)), all_lanes)
             accounts = [account for lane in all_lanes for two in lane.accounts.values() for account in two]
             return results, self._find_leftovers(accounts)
 
@@ -306,7 +306,7 @@ class _MatrixRunner:
         stack.callback(lane.close)
         return lane
 
-    def _run_all(self, cases: list[CrashCase], lanes: list[_Lane]) -> list[CaseResult]:
+    def _run_all_cases(self, cases: list[CrashCase], lanes: list[_Lane]) -> list[CaseResult]:
         results: list[CaseResult] = []
         waiting: queue.SimpleQueue[CrashCase] = queue.SimpleQueue()
         for case in cases:
@@ -338,7 +338,7 @@ class _MatrixRunner:
         return sorted(results, key=lambda result: cases.index(result.case))
 
     def _run(self, case: CrashCase, lane: _Lane) -> CaseResult:
-        """Kill the victim, and wait until both rows are free."""
+        """Run one case: kill the victim at the crash point, wait until both accounts are unlocked, and check them."""
         drivers = case.drivers
         accounts = lane.accounts[drivers.first.kind][0], lane.accounts[drivers.second.kind][1]
         before = [account.balance_cents() for account in accounts]

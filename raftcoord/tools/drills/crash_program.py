@@ -130,7 +130,11 @@ class DriverPair(NamedTuple):
 
 
 def driver_pairs() -> Iterator[DriverPair]:
-    """Yield every driver combination for two different database kinds, and each driver paired with itself."""
+    """Yield the driver pairs to test.
+
+    For two different database kinds, these are all combinations that work with the same client (sync or async). For two
+    databases of the same kind, each driver is paired with itself.
+    """
     for first_kind, second_kind in PAIRS:
         for asynchronous in (False, True):
             drivers = [each for each in DRIVERS.values() if each.asynchronous is asynchronous or each.everywhere]

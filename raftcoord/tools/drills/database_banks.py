@@ -121,7 +121,7 @@ class DatabaseBanks:
         return {bank: Books(balances[bank], finished[bank], prepared.get(bank, ()), payments[bank]) for bank in banks}
 
     def prepared(self) -> list[TxId]:
-        """Return the txids of all prepared branches on this server, from any cluster."""
+        """Return the txids of the prepared branches visible from this database, for any cluster."""
         with self.autocommit_session() as session:
             return [each.gid.txid for each in session.run(session.dialect.list_prepared(None))]
 
@@ -177,7 +177,7 @@ class DrillDatabases:
         """Serializes ``start`` and ``stop``, which may be called from different threads."""
 
     def start(self) -> None:
-        """Start the servers, and open the accounts."""
+        """Start the servers, then create the databases and their accounts."""
         with self._lock:
             for kind in dict.fromkeys(database.kind for database in self._planned.values()):
                 try:
@@ -228,7 +228,7 @@ class DrillDatabases:
 
 
 class AccountProbe:
-    """Polls one account without blocking on its locks.
+    """Checks one account's balance and whether its row is locked, using a 1 ms lock timeout.
 
     Close the object in the thread that used it. Another thread can reuse it afterwards.
     """
@@ -289,7 +289,10 @@ def pay(order: Order, txid: TxId, home: Any, other: Any, mark: str = "%s") -> No
 
 
 def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int, mark: str = "%s") -> None:
-    """Update one account's balance and insert the payment row. Raises OrderRefused."""
+    """Add ``cents`` to one account and insert the payment row.
+
+    Raises OrderRefused if the account does not exist or would be overdrawn.
+    """
     cursor = connection.cursor()
     try:
         cursor.execute(

@@ -261,7 +261,7 @@ def _parse_step(item: Value) -> DrillStep:
 
 
 def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) -> None:
-    """Reject steps that heal an inactive fault, need more nodes, or conflict with an active fault."""
+    """Raise ConfigError if a step heals an inactive fault, needs more nodes, or conflicts with an active fault."""
     active: list[str] = []
     for item, step in zip(items, steps, strict=True):
         if step.kind == "heal":

@@ -87,7 +87,7 @@ def try_claim(directory: Path, hit: PointHit) -> bool:
 
 
 def read_claim(directory: Path) -> PointHit | None:
-    """Read the claim file, or return None if no node has reached the crash point yet."""
+    """Return the node and transaction that reached the crash point, or None if no node has reached it yet."""
     try:
         name, txid = json.loads((directory / _CLAIM_FILE).read_text(encoding="utf-8"))
     except (FileNotFoundError, json.JSONDecodeError):  # the file is missing, or not written yet
@@ -96,7 +96,7 @@ def read_claim(directory: Path) -> PointHit | None:
 
 
 def clear_claim(directory: Path) -> None:
-    """Delete the claim file, so that a node can claim the next crash point."""
+    """Delete the file that records which node crashed, so that the next crash point can trigger."""
     (directory / _CLAIM_FILE).unlink(missing_ok=True)
 
 

@@ -87,7 +87,7 @@ def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
 
 
 def render_summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
-    """Render (label, text) rows followed by ``more``, as a block that prints on its own page."""
+    """Render a table of (label, text) rows followed by ``more``. In print, a page break follows this block."""
     return element("div", render_table(("", ""), rows), *more, class_="summary")
 
 
@@ -178,7 +178,9 @@ def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
         yield element("p", "A dashed line is the first commit after a new leader was elected.")
     yield plot_timeline(timeline)
     yield render_table(
-        ("latency of a commit", "commits", "p50", "p99"), [_phase_row(each) for each in timeline.phases], numbers_from=1
+        ("latency of a commit", "commits", "p50", "p99"),
+        [_format_phase_row(each) for each in timeline.phases],
+        numbers_from=1,
     )
     if not timeline.aborts:
         return
@@ -189,7 +191,7 @@ def _render_timeline(timeline: Timeline) -> Iterable[Markup]:
     yield render_table(("cause", "transactions"), lines, numbers_from=1)
 
 
-def _phase_row(phase: PhaseLatency) -> Sequence[str]:
+def _format_phase_row(phase: PhaseLatency) -> Sequence[str]:
     latencies = ("-" if math.isnan(ms) else f"{ms:,.1f} ms" for ms in (phase.p50_ms, phase.p99_ms))
     return (phase.phase, f"{phase.commits:,}", *latencies)
 

@@ -87,7 +87,8 @@ class Load:
     async def pay_all(self, orders: Iterable[Order], in_flight: int, give_up_s: float) -> list[Order]:
         """Pay every order, ``in_flight`` at a time, retrying after aborts.
 
-        Returns the orders that were not paid within ``give_up_s`` seconds each, or not begun because of ``stop``.
+        Return the orders that are not known to be paid, because ``give_up_s`` seconds passed since their first attempt
+        or because ``stop`` was called.
         """
         waiting = iter(orders)
         unpaid: list[Order] = []
@@ -138,7 +139,7 @@ class Load:
     # -- one call and its answer -----------------------------------------------------------------------------------
 
     async def attempt(self, order: Order) -> Told:
-        """Submit ``order`` as one new transaction."""
+        """Submit ``order`` as a new transaction, and record and return the response."""
         txid = TxId.new()
         client = self._last_client = (self._last_client + 1) % len(self._clients)
         self.history.begin(txid, order)

@@ -34,10 +34,10 @@ class _HeldLock(NamedTuple):
 def count_under_locks(job: LockingJob) -> None:
     """Increment lock-protected counters until the process is killed.
 
-    Each lock guards two counters. The program acquires a lock, reads both counters, sleeps briefly, and writes each
-    back with a row that records the increment. One counter is fenced before the read, which shuts out earlier holders.
-    The program never checks whether it has lost the lock and always presents its original token, like a program that
-    was paused just after such a check.
+    Each lock guards a fenced and an unfenced counter. The program acquires a lock, reads both counters, sleeps briefly,
+    and writes each back with a row that records the increment. It calls ``tx.fence`` before reading, so that earlier
+    lock holders can no longer write the fenced counter. The program never checks whether it has lost the lock and
+    always uses its original token, like a program that was paused just after such a check.
     """
     with Client.from_config(job.config, name=job.name) as client:
         while True:

@@ -1,6 +1,6 @@
 """Builds HTML and SVG, including time-series plots with a shaded band for each fault.
 
-Only ``element`` creates markup; all other text is escaped. The output is well-formed XML, so tests can parse it.
+Every string that is not a ``Markup`` instance is escaped. The output is well-formed XML, so tests can parse it.
 
 A plot's SVG contains only lines and areas, and stretches to the page width. Labels are HTML elements positioned in
 percent, so they keep their size on a phone.
@@ -43,7 +43,7 @@ def _attribute_name(key: str) -> str:
 
 
 def _escape(text: str) -> str:
-    """Escape ``text`` and replace characters that XML forbids, which may occur in a participant's abort reason."""
+    """Escape ``text`` and replace unprintable characters, which may occur in abort reasons and can break XML."""
     return html.escape(
         "".join(each if each.isprintable() or each in "\n\t" else "\N{REPLACEMENT CHARACTER}" for each in text)
     )
@@ -65,7 +65,10 @@ _LINE_LABEL_GAP: Final = 0.14
 
 
 class PlotLine(NamedTuple):
-    """A data series, in which NaN marks a gap. ``kind`` is its CSS class. A plot's only line has an empty ``name``."""
+    """A data series in a plot.
+
+    ``name`` is its label, or "" for no label. ``kind`` is its CSS class. NaN in ``values`` leaves a gap.
+    """
 
     name: str
     kind: str
@@ -229,7 +232,7 @@ def _time_ticks(width_s: float) -> list[float]:
 
 
 def _label_faults(faults: Sequence[Interval], width_s: float) -> Iterable[Markup]:
-    """Label each fault's band with its number in the fault list."""
+    """Label the fault bands with their numbers in the fault list, skipping labels that would overlap."""
     last = -math.inf
     for number, fault in enumerate(faults, 1):
         middle = min((fault.start_s + fault.end_s) / 2 / width_s, 1.0)
@@ -239,7 +242,7 @@ def _label_faults(faults: Sequence[Interval], width_s: float) -> Iterable[Markup
 
 
 def _label_lines(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterable[Markup]:
-    """Label each line next to its last value, keeping the labels at least ``gap`` apart."""
+    """Label each named line next to its last value, keeping the labels at least ``gap`` apart."""
     ends = []
     for line in lines:
         known = [value for value in line.values if not math.isnan(value)]

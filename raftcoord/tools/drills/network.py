@@ -31,7 +31,7 @@ RETRANSMIT_DELAY_S: Final = 0.2
 
 PACKET_LOSS_RATE: Final = 0.02
 RESET_RATE: Final = 0.002
-"""Fractions of messages on a flaky link that are delayed by packet loss and that reset the connection."""
+"""Probabilities that a chunk on a flaky link is delayed by packet loss, or resets its connection, respectively."""
 
 NodePair = tuple[str, str]
 """The names of a sending and a receiving node."""
@@ -54,7 +54,7 @@ class OneWayLink:
             flow.flush()
 
     def next_delay_s(self) -> float:
-        """Return the delay for the next chunk."""
+        """Return the delay for the next chunk of data, which on a flaky link may include a simulated retransmission."""
         return self.delay_s + (RETRANSMIT_DELAY_S if self.is_flaky and self._rng.random() < PACKET_LOSS_RATE else 0.0)
 
     def should_reset(self) -> bool:
@@ -79,7 +79,10 @@ class Flow:
         line.flows[self] = None
 
     def enqueue(self, chunk: bytes) -> None:
-        """Queue a chunk for forwarding. An empty chunk means that the source closed the connection."""
+        """Queue a chunk for forwarding, unless a flaky link resets the connection instead.
+
+        An empty chunk means that the source closed the connection.
+        """
         if chunk and self._line.should_reset():
             self._source.abort()
             self._target.abort()
@@ -158,7 +161,7 @@ class ProxyConnection(asyncio.Protocol):
 
 
 class BreakableNetwork:
-    """The links between all nodes of ``config``. Every fault lasts until ``heal``."""
+    """TCP proxies between all pairs of nodes in ``config``. An injected fault lasts until ``heal`` is called."""
 
     def __init__(self, config: Config, rng: random.Random) -> None:
         self._config = config
@@ -182,13 +185,13 @@ class BreakableNetwork:
         return dataclasses.replace(self._config, nodes=tuple(nodes))
 
     async def start(self) -> None:
-        """Listen on every port."""
+        """Open a listening proxy port for each ordered pair of nodes."""
         loop = asyncio.get_running_loop()
         for pair, port in self._ports.items():
             self._servers.append(await loop.create_server(partial(self._on_accept, pair), "127.0.0.1", port))
 
     async def stop(self) -> None:
-        """Close all connections."""
+        """Close the proxy ports and abort all connections."""
         for server in self._servers:
             server.close()
         for end in tuple(self._ends):
@@ -233,7 +236,7 @@ class BreakableNetwork:
         return near
 
     async def _connect_upstream(self, near: ProxyConnection, pair: NodePair) -> None:
-        """Connect to the real node, as soon as both directions are open."""
+        """Wait until neither direction of the link is cut, then connect ``near`` to its target and forward data."""
         there, back = self.lines[pair], self.lines[pair[1], pair[0]]
         await wait_until(lambda: not (there.is_cut or back.is_cut), math.inf)
         await asyncio.sleep(there.next_delay_s() + back.next_delay_s())

@@ -108,7 +108,7 @@ class DrillOptions:
         return replace(self, **defaults)
 
     def arguments(self) -> list[str]:
-        """Format these options as command-line arguments, omitting the default node count."""
+        """Format the seed, a non-default node count and the drill-specific options as command-line arguments."""
         words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
         for name in (each for each in FLAGS if each in self.specified_names()):
             value = getattr(self, name)

@@ -136,7 +136,7 @@ def parse(text: str, source: str) -> tuple[Order, ...]:
 
 
 def _read_header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]]:
-    """Read up to the header. Returns its line number, its separator and its column names."""
+    """Consume lines through the header, and return the header's line number, separator and column names."""
     nearest, missing = 1, list(COLUMNS)
     for number, line in enumerate(islice(lines, _TITLE_LINES_MAX + 1), 1):
         for separator in _SEPARATORS:
@@ -196,7 +196,10 @@ def alternate_directions(orders: Iterable[Order]) -> Iterator[Order]:
 
 
 def opening_balances_for(orders: Iterable[Order], spare_cents: int = 100_00) -> OpeningBalances:
-    """Return opening balances that let each payer cover its orders with ``spare_cents`` left. Payees start at 0."""
+    """Return opening balances that cover each account's outgoing orders, plus ``spare_cents``.
+
+    Accounts that only receive money start at 0.
+    """
     opening: dict[Branch, dict[str, int]] = {HOME_BANK: {}}
     for order in orders:
         paying, receiving = (opening.setdefault(bank, {}) for bank in order.banks)

@@ -70,7 +70,11 @@ class PayingJob(NamedTuple):
         print(f"raftcoord program {self.name} ready", flush=True)
 
     def point_file(self, point: str) -> Path:
-        """Return the trigger file for ``point``. The first process of this kind to get there deletes it and dies."""
+        """Return the path of the file that arms the crash point ``point``.
+
+        Programs share one file and workers share another. The first process to reach the point deletes the file and
+        kills itself.
+        """
         kind = self.name.partition("-")[0]  # both programs and workers send refunds
         return Path(self.directory) / f"kill a {kind} {point}"
 

@@ -117,7 +117,7 @@ class DrillReport:
 
     @property
     def verdict_label(self) -> str:
-        """The verdict in one word."""
+        """The verdict: HELD, BROKEN or INTERRUPTED."""
         if not self.held:
             return "BROKEN"
         return "INTERRUPTED" if self.interrupted else "HELD"

@@ -35,7 +35,7 @@ class ReportFile:
             ) from None
 
     def write(self, text: str) -> None:
-        """Replace the content."""
+        """Replace the file's contents with ``text``."""
         if self._file.seekable():
             self._file.truncate(0)
         self._file.write(text)

@@ -75,7 +75,7 @@ def format_verdict_counts(results: Mapping[str, Any]) -> str:
 
 
 def format_result(report: DrillReport) -> str:
-    """Return a sentence that states whether all guarantees held."""
+    """Return the number of violations as text, or a summary of the audit if there are none."""
     if count := len(report.violations):
         return f"{count} broken promise{'' if count == 1 else 's'}"
     if report.interrupted:
@@ -111,7 +111,7 @@ def summarize_faults(report: DrillReport) -> str:
 
 
 def describe_actions(report: DrillReport) -> list[str]:
-    """Return a line that describes the cluster and load, followed by a line per fault."""
+    """Return lines that describe the cluster and load, the faults, and the counts of kills and crash points."""
     counts = report.more.get("points", {}).items()
     points = f"points that were hit: {'; '.join(f'{count} x {point}' for point, count in counts)}" if counts else ""
     return [

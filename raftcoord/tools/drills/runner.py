@@ -30,10 +30,10 @@ def run_on_cluster(
     *,
     fast: bool = False,
 ) -> T:
-    """Run ``work`` on a new cluster and return its result. Termination signals raise KeyboardInterrupt.
+    """Start the cluster described by ``plan``, run ``work`` on it, and return the result.
 
-    The directory is kept if ``keep(result)`` is true, or if ``work`` raises, in which case its path is added to the
-    error as a note. See ``run`` for ``fast``.
+    Termination signals raise KeyboardInterrupt. The cluster's directory is kept if ``keep(result)`` is true, or after
+    any error other than KeyboardInterrupt; its path is then added to the error as a note. See ``run`` for ``fast``.
     """
 
     async def on_cluster() -> T:

@@ -196,7 +196,10 @@ def run(
     on_event: OnEvent = lambda event: None,
     on_report: Callable[[DrillReport], None] = lambda report: None,
 ) -> SeriesReport:
-    """Run the planned drills, calling ``on_report`` after each."""
+    """Run the planned drills until Ctrl-C, passing each report to ``on_report``.
+
+    If a drill raises RaftcoordError, the error is recorded and the series continues.
+    """
     runs: list[DrillRun] = []
     names = [drill.name for drill, _ in plan.drills]
     for number, (drill, options) in enumerate(plan.drills, 1):

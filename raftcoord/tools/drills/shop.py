@@ -110,10 +110,11 @@ def release_crashed_jobs(homes: Homes) -> list[JobRow]:
 
 
 def give_up_declined(homes: Homes) -> int:
-    """Give up the failing undos of declined cards, and return their number.
+    """Give up the failing undo jobs of orders whose card was declined, and return their number.
 
-    If a kill loses a refusal, the worker repeats the call. A refused repeat proves nothing about the first call, so
-    the job stays listed for an operator. The audit still finds any charge that lacks its refund.
+    If a program is killed before it records that a charge was refused, a worker repeats the charge. A second refusal
+    does not prove that the first call was refused, so the job stays listed for an operator. The audit still finds any
+    charge that lacks its refund.
     """
     ids = [
         job.id
@@ -202,7 +203,10 @@ class _ShopTrial:
             self._trial.add_violation("stalled", f"a program committed no order for {SETTLE_TIMEOUT_S:g} s {when}")
 
     async def _run_kills(self) -> None:
-        """Kill processes round-robin. Unless ``rounds`` is set, every kind of process is killed at least once."""
+        """Kill one kind of process after another until the requested rounds or duration are used up.
+
+        Without ``rounds``, the duration is extended to kill every kind once. Ctrl-C or a violation stops the kills.
+        """
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[FaultAction]] = {
             "program": self._cycle_kill_faults(

@@ -51,7 +51,7 @@ BEFORE_MAIL: Final = "before a mail"
 AFTER_MAIL: Final = "after a mail"
 
 _UNDO_AFTER_S: Final = 3.0
-"""The undo delay is short, so that undos run between kills and some race with a retry."""
+"""Delay before a worker undoes an abandoned step. It is short, so that undos run between kills and race retries."""
 
 
 class CustomerScenario(enum.Enum):
@@ -106,7 +106,7 @@ class Shop:
         self._charge, self._mail = charge, mail
 
     def serve(self, client: Client, order: Order) -> None:
-        """Send the customer's requests, and write each different response to the journal."""
+        """Send the request for ``order``, twice in parallel for CLICKS_TWICE, and journal each distinct commit."""
         self._attempts.clear()
         called_s = time.monotonic()
         clicks = 2 if CustomerScenario.for_order(order.order_id) is CustomerScenario.CLICKS_TWICE else 1
@@ -159,7 +159,10 @@ class Shop:
 
 
 def sell(job: PayingJob) -> None:
-    """Serve this program's share of the orders until it is killed, beginning with the interrupted one."""
+    """Serve this program's share of the orders until the process is killed.
+
+    After a restart, the interrupted order is retried first, unless its scenario is GIVES_UP.
+    """
     paid, begun = recover_from_journal(job.file("journal"))
     last = max((0, *paid, *begun))
     first = last + 1 if last in paid or CustomerScenario.for_order(last) is CustomerScenario.GIVES_UP else last

@@ -153,7 +153,10 @@ class _TransferTrial:
         )
 
     async def _wait_for_all_orders(self) -> None:
-        """Wait until every order is paid, the duration expires, or progress stalls."""
+        """Wait until every order is paid, the duration expires, Ctrl-C is pressed, or a violation is recorded.
+
+        A stall or an unexpected program exit is recorded as a violation.
+        """
         loop, trial, load = asyncio.get_running_loop(), self._trial, self._trial.load
         until_s = loop.time() + (self._options.duration_s or math.inf)
         while load.paid < len(self._orders) and loop.time() < until_s and not (trial.interrupted or trial.broken):
@@ -185,7 +188,10 @@ class _TransferTrial:
 
     @contextlib.asynccontextmanager
     async def _restart_mariadb_on_damage(self) -> AsyncIterator[None]:
-        """Restart MariaDB whenever damage is recorded during the block, so that it lists the hidden branch again."""
+        """Restart MariaDB whenever the cluster records damage during the block.
+
+        MariaDB can keep a branch prepared without listing it. After a restart, the resolver can see and finish it.
+        """
         over = asyncio.Event()
 
         async def watch() -> None:

@@ -162,13 +162,13 @@ class Trial:
                 return
         await self.wait_for_commit(f"after: {fault.record.what}")
         if fault.deposed is not None:
-            fault.record.first_commit_s = await self._failover_s(fault.deposed, fault)
+            fault.record.first_commit_s = await self._measure_failover_s(fault.deposed, fault)
         for name in self.cluster.crashed_nodes():
             logs = self.cluster.directory / "data"
             self.add_violation("node fell", f"node {name} has ended by itself; look at {name}.log in {logs}")
 
     async def inject(self, act: FaultAction) -> ActiveFault:
-        """Inject a fault. The caller must call ``heal``, unless this raises."""
+        """Inject a fault and return its handle, which the caller must pass to ``heal``."""
         began_s, answers_before = self._loop.time(), len(self.history.responses)
         steps = act(self.cluster)
         injected = await anext(steps)
@@ -203,10 +203,11 @@ class Trial:
         ):
             self.add_violation("stalled", f"no commit for {self.recovery_timeout_s:g} s {when}")
 
-    async def _failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
-        """Return the time from the fault to the first commit in a later term.
+    async def _measure_failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
+        """Wait for the first commit in a term after ``deposed.term``, and return the seconds since the fault.
 
-        The term matters because the old leader's decisions may still arrive after the fault.
+        Return None on timeout or if the orders run out. The term matters because the old leader's decisions may still
+        arrive after the fault.
         """
 
         def first_commit_s() -> float | None:
@@ -283,12 +284,12 @@ class Trial:
 def run_trial(
     plan: ClusterPlan, on_event: OnEvent, work: Callable[[Trial], Coroutine[Any, Any, DrillReport]]
 ) -> DrillReport:
-    """Run ``work`` as a trial on a new cluster. ``work`` must call ``finish``."""
+    """Start the cluster described by ``plan`` and call ``work`` with a Trial. ``work`` must call ``Trial.finish``."""
     return run_and_report(plan, lambda cluster: work(Trial(cluster, on_event)))
 
 
 def run_and_report(plan: ClusterPlan, work: Callable[[DrillCluster], Coroutine[Any, Any, DrillReport]]) -> DrillReport:
-    """Run ``work`` on a new cluster and add the wall-clock time to its report.
+    """Run ``work`` on the cluster described by ``plan``, and add the wall-clock time to its report.
 
     The files are kept if the report's ``directory`` is set.
     """

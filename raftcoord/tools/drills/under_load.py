@@ -31,7 +31,7 @@ _EMPTY_ACCOUNT_INTERVAL: Final = 20
 
 
 def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
-    """Run the drill and return its report."""
+    """Submit orders at a steady rate while injecting the drill's faults, then audit and return the report."""
     orders = OrderGenerator(
         options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
     )
@@ -79,7 +79,10 @@ def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: N
 
 
 async def _run_faults(trial: Trial, drill: Drill, options: DrillOptions) -> None:
-    """Inject the drill's faults one at a time until its rounds or duration are used up. At least one is injected."""
+    """Inject the drill's faults one at a time until its rounds or duration are used up.
+
+    The limit is checked after each fault. Ctrl-C or a violation stops the loop early.
+    """
     rng = random.Random(options.seed)
     rounds = options.rounds or drill.rounds
     until_s = trial.now_s() + (options.duration_s or DURATION_S)
@@ -129,9 +132,10 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
 
 
 async def _is_expectation_met(trial: Trial, name: str, seconds: float) -> bool:
-    """Return whether an expectation is met.
+    """Evaluate the ``expect`` step ``name`` with a limit of ``seconds``, and return whether it is met.
 
-    Only new transactions count, because earlier responses may have been in transit when the fault was injected.
+    The two commit expectations count only requests sent after this call, because earlier responses may have been in
+    transit when the fault was injected.
     """
     since_s, answers = asyncio.get_running_loop().time(), len(trial.history.responses)
 

@@ -155,16 +155,16 @@ class UserNodes:
         return False
 
     def pid(self, name: str) -> int | None:
-        """Return None if the drill has killed the node. Otherwise return 0, since the real PID is unknown."""
+        """Return None if the drill has killed or stopped the node. Otherwise return 0, as the real PID is unknown."""
         return None if name in self._down else 0
 
     def kill(self, name: str) -> bool:
-        return self._terminate(KILL, name)
+        return self._terminate_node(KILL, name)
 
     def stop(self, name: str) -> bool:
-        return self._terminate(STOP, name)
+        return self._terminate_node(STOP, name)
 
-    def _terminate(self, action: str, name: str) -> bool:
+    def _terminate_node(self, action: str, name: str) -> bool:
         if name in self._down:
             return False
         self._down.add(name)
@@ -198,7 +198,10 @@ class UserNodes:
         return True
 
     def restore(self) -> None:
-        """Restart or resume every node and unregister the drill's participants. Raises RaftcoordError on failure."""
+        """Restart or resume the nodes that the drill took down, and unregister the drill's participants.
+
+        All of these steps are attempted. If any fail, one RaftcoordError lists the failures.
+        """
         left = []
         for again, names in ((self.resume, list(self._paused)), (self._start_if_stopped, list(self._down))):
             for name in names:
@@ -214,12 +217,15 @@ class UserNodes:
             raise RaftcoordError(f"the cluster was not restored to its state before the drill: {'; '.join(left)}")
 
     def _start_if_stopped(self, name: str) -> None:
-        """Start the node unless it is still running because the kill or stop hook failed."""
+        """Start the node unless it is already listening, as it may be after a failed kill or stop hook."""
         if not self._is_listening(name):
             self.start(name)
 
     def _run(self, action: str, name: str) -> None:
-        """Run a command in its own session, so that Ctrl-C ends the drill but not the command that repairs a node."""
+        """Run the user's ``action`` hook for node ``name``. Raises HookFailed if it fails or times out.
+
+        The hook runs in a new session, so that Ctrl-C does not interrupt a command that is repairing a node.
+        """
         command = _expand_command(self.config, self._hooks[action], action, name)
         shown = shlex.join(command)
         try:

@@ -140,7 +140,7 @@ async def run_greedy_client(cluster: DrillCluster) -> FaultSteps:
     yield FaultStep(f"the greedy client has ended; it had begun {len(begun)} transactions")
 
 
-# -- programs that take locks: a fence must keep the data exact --------------------------------------------------------
+# -- lock holders: fencing must prevent lost updates -------------------------------------------------------------------
 
 
 LOCK_HOLDER_COUNT: Final = 8

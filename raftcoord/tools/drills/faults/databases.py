@@ -186,7 +186,7 @@ class PayingPrograms:
         self._read_journals()
 
     async def wait_until_paid(self, orders: float, seconds: float) -> None:
-        """Wait until ``orders`` orders are paid, a program fails, or ``seconds`` have passed."""
+        """Wait until the number of paid orders reaches ``orders``, a program fails, or ``seconds`` have passed."""
         await wait_until(lambda: self.load.paid >= orders or self.failures(), seconds)
 
     def unpaid_orders(self) -> list[Order]:
@@ -194,7 +194,7 @@ class PayingPrograms:
         return [order for order in self._orders if order.order_id not in self._paid]
 
     def failures(self) -> list[str]:
-        """Describe each program that exited with orders still unpaid, including its last log line."""
+        """Describe each program that exited on its own with orders still unpaid, including its last log line."""
         ended = [program for program in self.all if program.is_up and program.process.pid is None]
         if ended:
             self._read_journals()  # pick up payments made just before the exit
@@ -210,7 +210,7 @@ class PayingPrograms:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _read_journals(self) -> None:
-        """Add new journal entries to the history, ordered by response time."""
+        """Copy new journal entries into the history in order of response time, and update the counters in ``load``."""
         history, responses = self.load.history, list[Told]()
         for program in self.all:
             for entry in program.journal.read_new():

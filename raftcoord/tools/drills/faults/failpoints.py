@@ -120,7 +120,10 @@ async def set_follower_clock_back(cluster: DrillCluster) -> FaultSteps:
 
 
 async def slow_leader_disk(cluster: DrillCluster) -> FaultSteps:
-    """Slow down the leader's disk. It handles messages between fsyncs, and decisions wait for a majority of disks."""
+    """Add SYNC_DELAY_MS to each journal fsync on the leader.
+
+    The leader handles messages only between fsyncs, and each decision waits for a majority of the disks.
+    """
     leader = await cluster.leader()
     async with _enable_failpoint(cluster, leader.name, "sync_ms", SYNC_DELAY_MS):
         yield FaultStep(

@@ -67,7 +67,7 @@ partition_halves: Final = _make_partition_fault(
 
 
 async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
-    """Block all messages to the leader. It must step down so that the other nodes can decide again."""
+    """Block all peer messages to the leader, and check that it cannot decide while the other nodes still can."""
     leader = await cluster.leader()
     others = [name for name in cluster.nodes if name != leader.name]
     with _heal_on_exit(cluster) as network:
@@ -79,7 +79,7 @@ async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
-    """Block all messages to a follower, and check that its vote requests do not depose the leader (hazard H12)."""
+    """Block all peer messages to a follower, and check that its vote requests do not depose the leader (hazard H12)."""
     before = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != before.name])
     with _heal_on_exit(cluster) as network:
@@ -91,9 +91,10 @@ async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
 
 
 async def form_ring(cluster: DrillCluster) -> FaultSteps:
-    """Limit each node to the ring neighbours that give it a bare majority, and check that the leader keeps its term.
+    """Arrange the nodes in a ring, cut the links between distant nodes, and check that the leader keeps its term.
 
-    A ring of three nodes is fully connected, so in that case the link between the leader and one follower is cut.
+    Each node keeps just enough neighbours on both sides to reach a majority. A ring of three nodes is fully connected,
+    so in that case the link between the leader and one follower is cut.
     """
     before = await cluster.leader()
     ring = [before.name, *(name for name in cluster.nodes if name != before.name)]

@@ -26,7 +26,7 @@ def choose_follower(cluster: DrillCluster, leader: Leader) -> str:
 
 
 async def find_follower(cluster: DrillCluster) -> str:
-    """Pick a running follower of the current leader."""
+    """Wait for a leader, then pick a running follower, or the leader if it is the only running node."""
     return choose_follower(cluster, await cluster.leader())
 
 
@@ -109,7 +109,7 @@ async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
 
 
 async def pause_leader(cluster: DrillCluster) -> FaultSteps:
-    """Suspend the leader for longer than an election, so that it resumes as a stale leader."""
+    """Suspend the leader with SIGSTOP. If another node is elected before the heal, it resumes as a stale leader."""
     leader = await cluster.leader()
     await cluster.pause(leader.name)
     yield FaultStep(f"{leader.name}, the leader of term {leader.term}, paused", leader)
@@ -118,7 +118,7 @@ async def pause_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def pause_follower(cluster: DrillCluster) -> FaultSteps:
-    """Suspend a follower for many election timeouts, and check that it does not depose the leader (hazard H12)."""
+    """Suspend and resume a follower, and check that it does not depose the leader (hazard H12)."""
     before = await cluster.leader()
     name = choose_follower(cluster, before)
     await cluster.pause(name)
@@ -197,7 +197,7 @@ async def _check_refused(cluster: DrillCluster, name: str) -> str:
 
 
 async def replace_wiped_node(cluster: DrillCluster, name: str) -> str:
-    """Replace the wiped node ``name``, and return the peer that had refused it."""
+    """Check that a peer refuses the wiped node ``name``, replace the node, and return that peer's name."""
     refusing = await _check_refused(cluster, name)
     await cluster.change_members("replace", name)
     await _check_rejoined(cluster, name, "replaced")
@@ -226,9 +226,9 @@ async def replace_member(cluster: DrillCluster) -> FaultSteps:
 
 
 async def _change_with_kill(cluster: DrillCluster, step: str, name: str) -> str:
-    """Change the membership while killing another node, and return that node's name.
+    """Change the membership of ``name`` while killing and restarting another node. Return the killed node's name.
 
-    The request is idempotent and is retried until a leader confirms it.
+    The request is idempotent, so it is retried until a leader confirms it. Raises PromiseBroken on timeout.
     """
     changing = asyncio.create_task(cluster.change_members(step, name))
     try:

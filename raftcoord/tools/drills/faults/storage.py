@@ -55,7 +55,10 @@ async def fill_disk(cluster: DrillCluster) -> FaultSteps:
 
 
 def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> FaultAction:
-    """Return a fault that calls ``harm``, which corrupts a follower's directory and returns a description."""
+    """Return a fault that corrupts a follower's data, checks that it refuses to start, and replaces it.
+
+    ``harm`` corrupts the given data directory and returns a description of the damage.
+    """
 
     async def damage(cluster: DrillCluster) -> FaultSteps:
         name = await find_follower(cluster)
@@ -73,7 +76,7 @@ def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> FaultA
 
 
 def _cut_journal(directory: Path, rng: random.Random) -> str:
-    path, written = _newest_journal(directory)
+    path, written = _find_newest_journal(directory)
     at = max(0, written[-1] - _LOST_SECTORS) * SECTOR + SECTOR // 2
     with path.open("r+b") as file:
         file.truncate(at)
@@ -81,7 +84,7 @@ def _cut_journal(directory: Path, rng: random.Random) -> str:
 
 
 def _flip_bit(directory: Path, rng: random.Random) -> str:
-    path, written = _newest_journal(directory)
+    path, written = _find_newest_journal(directory)
     at = rng.choice(written) * SECTOR + rng.randrange(24)  # hit a record's header or first payload bytes
     with path.open("r+b") as file:
         file.seek(at)
@@ -92,7 +95,7 @@ def _flip_bit(directory: Path, rng: random.Random) -> str:
 
 
 def _lose_batches(directory: Path, rng: random.Random) -> str:
-    path, _ = _newest_journal(directory)
+    path, _ = _find_newest_journal(directory)
     at = batch_starts(path.read_bytes())[-_LOST_BATCHES:][0]
     size = path.stat().st_size
     with path.open("r+b") as file:
@@ -101,7 +104,7 @@ def _lose_batches(directory: Path, rng: random.Random) -> str:
     return f"its {path.name} was restored to its state before the last writes, which its disk had acknowledged"
 
 
-def _newest_journal(directory: Path) -> tuple[Path, list[int]]:
+def _find_newest_journal(directory: Path) -> tuple[Path, list[int]]:
     """Return the newest non-empty journal segment and the indexes of its written sectors.
 
     A kill can leave an empty segment after it.
