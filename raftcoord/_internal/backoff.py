@@ -11,8 +11,5 @@ _DOUBLINGS_MAX: Final = 32
 
 
 def backoff(attempt: int, first: _N, most: _N) -> _N:
-    """Return the delay after failure number ``attempt`` (from 0). It starts at ``first`` and doubles up to ``most``.
-
-    The caller adds jitter, because only it knows which random generator to use.
-    """
+    """Return ``first * 2**attempt``, capped at ``most``. Attempts count from 0, and the caller adds any jitter."""
     return min(first * (1 << min(attempt, _DOUBLINGS_MAX)), most)

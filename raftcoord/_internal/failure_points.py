@@ -52,7 +52,7 @@ class Hook:
         return await call
 
     def in_job(self, point: Point) -> None:
-        """Called in the thread that runs an undo or task."""
+        """Handle a failure point in an undo or task. This is called in the thread that runs the job."""
 
     def times_out(self, point: Point) -> bool:
         """Return whether a fake provider's call must time out at this point. This method does not block."""
@@ -64,7 +64,10 @@ hook: Hook | None = None
 
 @contextmanager
 def installed(new: Hook) -> Iterator[None]:
-    """Set the hook for all threads, because a test client may run the application in any of them."""
+    """Install ``new`` as the global hook for the duration of the block. Raises LocalProtocolError if one is set.
+
+    The hook is not thread-local, because a test client may run the application in any thread.
+    """
     global hook
     if hook is not None:
         raise LocalProtocolError("another crash test is running in this process; run them one at a time")

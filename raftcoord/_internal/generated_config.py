@@ -18,7 +18,7 @@ _HEADER_PATTERN: Final = re.compile(rf"(cluster: '.*'\ndata_dir: )'((?:/.*)?/{DA
 
 
 def data_dir(text: str) -> Path | None:
-    """Return the ``data_dir`` in ``text``, or None if the file does not begin like a generated one."""
+    """Return the ``data_dir`` in the YAML ``text``, or None if it uses variables or the file was not generated."""
     found = _HEADER_PATTERN.match(text)
     if found is None or strict_yaml.variables(found[2]):
         return None

@@ -149,7 +149,8 @@ class LogFile:
     def rotate_if_needed(self) -> None:
         """Switch to a new file if the current one is full. Call this before writing a line.
 
-        Only the first call waits for another process that is rotating the file, because that process may be suspended.
+        If waiting for another process's rotation lock times out, that process may be suspended. Later calls then try
+        the lock without waiting, until they get it.
         """
         try:
             if os.fstat(_STDERR).st_size >= self._bytes_max:

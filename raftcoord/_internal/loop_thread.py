@@ -16,7 +16,7 @@ CANCEL_TIMEOUT_S: Final = 1.0
 
 
 class LoopThread:
-    """An event loop in its own thread, which starts at the first use. Any other thread can call the methods.
+    """An event loop in a background thread, which starts on first use. Call its methods from other threads.
 
     A forked child starts its own loop and thread.
     """
@@ -37,7 +37,7 @@ class LoopThread:
         """Resolved when the event loop has stopped. This wakes calls that were submitted just as it stopped."""
 
     def run(self, work: Coroutine[Any, Any, Any]) -> Any:
-        """Return the result of ``work``.
+        """Run the coroutine ``work`` in the background loop, and block until its result is available.
 
         Raises concurrent.futures.CancelledError if it is cancelled or the loop stops.
         """

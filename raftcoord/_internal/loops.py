@@ -1,4 +1,4 @@
-"""Helpers for event loops. They use uvloop if it is installed (the "fast" extra), and asyncio's loop otherwise."""
+"""Helpers for creating and running event loops. ``run`` uses uvloop if it is installed (the "fast" extra)."""
 
 from __future__ import annotations
 

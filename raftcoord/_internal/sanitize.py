@@ -55,7 +55,10 @@ def _is_valid_joiner(before: str, after: str) -> bool:
 
 
 def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
-    """Return ``text`` as one line, truncated to ``length_max`` characters and with unprintable characters escaped."""
+    """Return ``text`` as one line, escaping unprintable characters.
+
+    Text longer than ``length_max`` is cut to that length, and an ellipsis is appended.
+    """
     whole = text if type(text) is str else str(text)
     sanitized = whole[:length_max]
     if not is_printable(sanitized):

@@ -45,7 +45,7 @@ class _Loader(yaml.SafeLoader):
     """A loader that enforces the limits while scanning, because PyYAML's run time is quadratic in the nesting depth."""
 
     def fetch_more_tokens(self) -> None:
-        """Read the next token."""
+        """Scan the next token, or raise _TooLarge if the nesting or token limit is exceeded."""
         if self.flow_level + len(self.indents) > _NESTING_MAX:
             raise _TooLarge(f"lists and mappings are nested more than {_NESTING_MAX} levels deep")
         if self.tokens_taken > _TOKENS_MAX:

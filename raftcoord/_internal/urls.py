@@ -67,7 +67,7 @@ class Url:
         return [(unquote(host), port) for host, port in map(parse_host, self.host_list.split(","))]
 
     def scrub(self, text: str) -> str:
-        """Replace this URL's passwords in ``text``, whether they are encoded, decoded, or split by a driver."""
+        """Mask this URL's passwords in ``text`` with ``***``, whether encoded, decoded, or split by a driver."""
         options = [value for name, value in parse_qsl(self.query) if "pass" in name.lower()]
         whole = {
             form

@@ -198,7 +198,7 @@ async def _await_nested(function: Callable[..., Any], result: Awaitable[Any] | A
 
 
 def _refuse_generator(function: Callable[..., Any], result: _T) -> _T:
-    """Refuse the result of a generator function. An ordinary function may return a generator as its value."""
+    """Return ``result``, or raise LocalProtocolError if it came from a generator function, whose body has not run."""
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         inner = inspect.unwrap(function)
         if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, inner)):

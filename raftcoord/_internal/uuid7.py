@@ -1,4 +1,4 @@
-"""Generates the UUIDv7 values (RFC 9562 section 5.7) used as txids. They strictly increase within a process."""
+"""Generates the UUIDv7 values (RFC 9562 section 5.7) used as txids."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _CLOCK_REGRESSION_MS_MAX: Final = 1_000
 
 
 class Generator:
-    """Generates strictly increasing UUIDv7 values. It is safe to use from threads and signal handlers.
+    """Generates time-ordered UUIDv7 values. It is safe to use from threads and signal handlers.
 
     The 74 bits after the timestamp hold a counter with a random start and a random step. Incrementing it is atomic in
     the interpreter, so no lock is needed. A lock could deadlock a signal handler or a forked child.

@@ -1,4 +1,4 @@
-"""The repairs that ``status``, ``doctor`` and the recovery commands recommend for a cluster of invited nodes."""
+"""Repair instructions that ``status``, ``doctor`` and the recovery commands show for unavailable nodes."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ def retry(page: Page, changes: Changes) -> None:
 
 
 def hold(page: Page, changes: Changes) -> None:
-    """Prevent workers from leasing the jobs."""
+    """Put the page's unfinished jobs on hold, except for steps whose transaction can still commit."""
     ids = [job.id for job in page.read() if job.state in UNFINISHED and _can_hold(page, job, changes)]
     changes.count += page.jobs.apply(Transition.HOLD, page.jobs.table.where(id=ids))
     for job in page.read():
@@ -73,7 +73,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
 
 
 def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
-    """Mark the jobs as given up without running them."""
+    """Mark the jobs as given up, recording ``who`` and ``why``. Steps that can still commit are skipped."""
 
     def finish(rows: list[Job], transition: Transition, remark: str) -> None:
         for error in {job.last_error for job in rows}:
@@ -95,18 +95,18 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
             changes.running.append(job.id)
 
 
-def _has_grace(store: Store, job: Job) -> bool:
+def _is_in_grace_period(store: Store, job: Job) -> bool:
     return job.state is JobState.OPEN and job.is_in_grace_period(store.now_ms())
 
 
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
-    """Return whether ``job`` can be held, and otherwise record it as skipped.
+    """Return whether ``job`` can be put on hold. If its transaction can still commit, record it as skipped.
 
     No claim is committed, because that would exempt the step from the check against the ledger.
     """
     store = page.store
     if job.state is JobState.OPEN and (
-        _has_grace(store, job) or not (store.is_unclaimed(job.id) or store.claim_owner(job.id) == UNDO)
+        _is_in_grace_period(store, job) or not (store.is_unclaimed(job.id) or store.claim_owner(job.id) == UNDO)
     ):
         changes.skipped[job.id] = CAN_COMMIT
     return job.id not in changes.skipped
@@ -117,6 +117,6 @@ def _ensure_undo_claim(page: Page, job: Job, changes: Changes) -> bool:
     store, is_open = page.store, job.state is JobState.OPEN
     if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):
         return True
-    if _has_grace(store, job) or store.claim_for_undo(job.id) != UNDO:
+    if _is_in_grace_period(store, job) or store.claim_for_undo(job.id) != UNDO:
         changes.skipped[job.id] = CAN_COMMIT
     return job.id not in changes.skipped

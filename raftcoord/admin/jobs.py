@@ -47,13 +47,16 @@ class FunctionTotal(NamedTuple):
 
 
 class Homes:
-    """A cluster's home databases. ``unreachable`` holds the error for each resource that could not be checked."""
+    """The home databases, which are the resources that store request keys, steps and tasks.
+
+    ``unreachable`` holds the error for each resource that could not be checked.
+    """
 
     def __init__(self, stores: list[Store], unreachable: dict[str, str]) -> None:
         self._stores = stores
         self.unreachable = unreachable
 
-    def _matching_tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
+    def _iter_matching_tables(self, selection: Selection) -> Iterator[tuple[Store, Jobs, str]]:
         """Yield each table that ``selection`` can match, with its store and SQL condition."""
         for store in self._stores:
             with store.convert_errors():
@@ -70,7 +73,7 @@ class Homes:
     def unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
         """Return the oldest unfinished jobs. ``filters`` takes the fields of Selection, except ``ids``."""
         found: list[JobRow] = []
-        for store, jobs, condition in self._matching_tables(Selection(**filters)):
+        for store, jobs, condition in self._iter_matching_tables(Selection(**filters)):
             with store.convert_errors():
                 rows = jobs.select(f"{condition} ORDER BY at_ms LIMIT {limit}", has_values=False)
             found += [make_job_row(store, jobs, job) for job in rows]
@@ -79,7 +82,7 @@ class Homes:
     def totals(self, **filters: Any) -> list[FunctionTotal]:
         """Count the unfinished jobs by function, largest count first."""
         found = []
-        for store, jobs, condition in self._matching_tables(Selection(**filters)):
+        for store, jobs, condition in self._iter_matching_tables(Selection(**filters)):
             place = store.resource.name, "step" if jobs is store.steps else "task"
             with store.convert_errors():
                 tallies = overdue.tallies(jobs, condition, store.now_ms())
@@ -87,15 +90,15 @@ class Homes:
         return sorted(found, key=lambda each: (-each.total, each))
 
     def select(self, selection: Selection, *, allows_finished: bool = False) -> list[Page]:
-        """Return the jobs that match now, so that a later change affects only those that the operator confirmed.
+        """Return the ids of the matching jobs in pages, so that a later change affects only the jobs that match now.
 
-        Raises LocalProtocolError for an id that is unknown or finished.
+        Raises LocalProtocolError for an unknown id, and for a finished job's id unless ``allows_finished`` is true.
         """
         if selection.ids:
             found = [self._find(each, allows_finished=allows_finished) for each in selection.ids]
             return list({job.id: Page(store, jobs, [job.id]) for store, jobs, job in found}.values())
         pages, size = [], limits.JOB_PAGE_ROWS
-        for store, jobs, condition in self._matching_tables(selection):
+        for store, jobs, condition in self._iter_matching_tables(selection):
             with store.convert_errors():  # newest first, because a request's steps are undone in that order
                 ids = sorted((each for (each,) in jobs.columns("id", condition)), reverse=True)
             pages += [Page(store, jobs, ids[first : first + size]) for first in range(0, len(ids), size)]
@@ -134,7 +137,7 @@ class Homes:
         return row._replace(running=bool(changes.running))
 
     def _find(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
-        for store, jobs, _ in self._matching_tables(Selection()):
+        for store, jobs, _ in self._iter_matching_tables(Selection()):
             with store.convert_errors():
                 if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
                     continue
@@ -155,9 +158,10 @@ class Homes:
 
 @contextmanager
 def open_homes(config: Config) -> Iterator[Homes]:
-    """Open the cluster's home databases.
+    """Open the resources that store request keys, steps and tasks.
 
-    Raises ConfigError or Unavailable if none is found and some resource is unreachable.
+    Raises ConfigError if no resource is configured. If no home database is found and a resource is unreachable, raises
+    that resource's error.
     """
     if not config.resources and (config.url or is_grown(config)):
         raise ConfigError(
@@ -198,7 +202,7 @@ def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
 
 
 def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
-    """Yield each job with its stored values as JSON. Unknown and erased values are omitted."""
+    """Yield each job with its arguments and result (if stored) in JSON form and, for a step, its undo key."""
     for page in pages:
         with page.store.convert_errors():
             found = page.read(has_values=True)
@@ -214,6 +218,6 @@ def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
 
 
 def _settle_claims(store: Store) -> None:
-    """Settle pending claims. If no worker is running, committed steps would otherwise appear to need an undo."""
+    """Update the steps' states from their claims. Without a running worker, committed steps would look unfinished."""
     while store.settle_claims():
         pass

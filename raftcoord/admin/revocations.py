@@ -1,4 +1,4 @@
-"""Compares the nodes' revocation lists, and sends each node its missing entries."""
+"""Compares the nodes' revocation lists, and sends the merged list to every node."""
 
 from __future__ import annotations
 

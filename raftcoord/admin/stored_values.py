@@ -11,7 +11,7 @@ import msgpack
 
 
 def as_json(stored: str) -> Any:
-    """Decode a stored value to JSON types.
+    """Decode a job's stored arguments or result to JSON types. Returns {"unreadable": stored} on failure.
 
     An object becomes a dict of its public attributes. Bytes become hex digits, and other types become text.
     """

@@ -43,7 +43,7 @@ def adapter_for(
 
 
 def broker_for(url: str) -> Adapter:
-    """Like ``adapter_for``, for any target but a webhook."""
+    """Return the Redis, Kafka, RabbitMQ or NATS adapter for ``url``. Raises ConfigError for any other scheme."""
     scheme = url.partition("://")[0]
     if scheme in ("redis", "rediss"):
         return RedisStream(url)

@@ -118,7 +118,7 @@ class _RowInserter:
 
     @contextmanager
     def guard_insert(self) -> Iterator[Sequence[str]]:
-        """Yield the statements, and handle their errors."""
+        """Yield the insert's SQL. Suppress an allowed duplicate-key error, and add advice to a missing-table error."""
         try:
             yield self._row.statements(self._database, self._dialect, f"{self._schema}{self._row.table}")
         except Exception as error:

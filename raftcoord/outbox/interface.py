@@ -55,7 +55,7 @@ class Adapter(Protocol):
 
 
 class BatchAdapter(abc.ABC):
-    """An adapter for a broker, which sends many messages before it waits for their acknowledgements."""
+    """The base class for broker adapters, which send a batch of messages before waiting for acknowledgements."""
 
     @abc.abstractmethod
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:

@@ -18,7 +18,7 @@ log: Final = logging.getLogger("raftcoord.outbox")
 
 
 class LastError(NamedTuple):
-    """The error that delays a topic's messages. ``at_ms`` is the relay's Unix time when it last confirmed the error."""
+    """A topic's most recent relay error. ``at_ms`` is the Unix time at which the relay last wrote it."""
 
     text: str
     at_ms: int

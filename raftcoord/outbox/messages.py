@@ -95,7 +95,10 @@ class PendingMessage:
         self.id = str(TxId.new())
 
     def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
-        """Return the statements that insert the message into ``table``. A ``dialect`` may combine them into one."""
+        """Return the SQL that locks the message's key, if the database needs that, and inserts it into ``table``.
+
+        If a ``dialect`` is given, it may combine both statements into one.
+        """
         outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
         where = f"'{self._topic}', {literal(database, self._key)}"
         into = f"{table} (id, topic, message_key, {outbox.body}, at_ms)"
@@ -113,7 +116,7 @@ class PendingMessage:
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
-        """Delete the message within the same branch.
+        """Delete the message in the branch that inserted it.
 
         Its number is selected first, because a DELETE on an unindexed column would lock other rows.
         """
@@ -213,7 +216,7 @@ class FirstMessage(NamedTuple):
 
 
 def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
-    """Yield the first waiting message of each topic.
+    """Yield the oldest unsent message of each topic, for at most TOPICS_MAX topics.
 
     Each query reads one row through the index, however many messages wait.
     """
@@ -242,7 +245,7 @@ def count_up_to(session: DriverSession, topic: str, most: int) -> int:
 
 
 def prune_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
-    """Delete one page of key rows that have long been unused, and return how many were deleted.
+    """Delete one page of key-lock rows unused for ``bounds.key_kept_ms``, and return how many were deleted.
 
     The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
     topic would wait.

@@ -76,7 +76,7 @@ class MessagePager:
         if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
             return []
         began = time.monotonic()
-        page = self._select_messages(self._floor_condition(without), self._sql.by_index)
+        page = self._select_messages(self._build_page_filter(without), self._sql.by_index)
         self._repeat_at = now + min(_REREAD_DELAY_FACTOR * (time.monotonic() - began), _REREAD_DELAY_S_MAX)
         if not self._has_floor_row():
             self._floor = None
@@ -91,7 +91,7 @@ class MessagePager:
             self.rows = max(1, min(fitting, 2 * self.rows, self._bounds.page_rows))
 
     def delete(self, accepted: list[RowId]) -> None:
-        """Delete these messages, and remove them from the list."""
+        """Delete the ``accepted`` messages from the table, removing each page from the list once it is deleted."""
         delete = self._sql.delete.format(self._table)
         while some := accepted[: self._bounds.page_rows]:
             numbers, ids = ", ".join([str(each.number) for each in some]), "', '".join([each.id for each in some])
@@ -106,7 +106,7 @@ class MessagePager:
             for number, message_id, key, body, at_ms in execute(self._session, *ahead, sql, reads=True).rows
         ]
 
-    def _floor_condition(self, without: Collection[str]) -> str:
+    def _build_page_filter(self, without: Collection[str]) -> str:
         keys = ", ".join(literal(self._session.database, key) for key in without)
         above = f" AND number > {self._floor.number}" if self._floor else ""
         return f"{above} AND message_key NOT IN ({keys})" if keys else above
@@ -126,18 +126,18 @@ class MessagePager:
             self._raise_floor(*self._sql.writers)
 
     def _raise_floor(self, after_writers: str, oldest_writer: str) -> None:
-        """Raise the floor as far as is safe.
+        """Advance the floor (the position after which pages start) past the messages of held keys.
 
         An open transaction can still commit a message with a lower number than the newest visible one. The floor
         therefore rises to a number only after every writer that was open when the number was read has finished.
         """
         if self._newest is None:
-            newest = f"SELECT number {self._from_topic_sql}{self._floor_condition(())} ORDER BY number DESC LIMIT 1"
+            newest = f"SELECT number {self._from_topic_sql}{self._build_page_filter(())} ORDER BY number DESC LIMIT 1"
             for number, writer in self._query(f"SELECT number, {after_writers} FROM ({newest}) AS newest"):
                 self._newest = int(number), int(writer)
         if self._newest is not None and int(self._query(f"SELECT {oldest_writer}")[0][0]) > self._newest[1]:
             end, self._newest = self._newest[0] + 1, None
-            others = f"{self._from_topic_sql}{self._floor_condition(self._below)} AND number < {end}"
+            others = f"{self._from_topic_sql}{self._build_page_filter(self._below)} AND number < {end}"
             self._set_floor_before(f"COALESCE((SELECT number {others} ORDER BY number LIMIT 1), {end})")
 
     def _set_floor_before(self, number: str) -> None:

@@ -52,9 +52,9 @@ _POLL_S: Final = 0.1
 _RETRY_DELAY_S: Final = 1.0
 """Seconds to wait before reconnecting or retrying the topic lock."""
 _HANDOVER_DELAY_S: Final = 0.3
-"""A standby waits this long before it sends (s), so that the previous relay can detect that its session has ended."""
+"""Seconds that a standby waits after taking the topic lock, so that the previous holder can detect its loss."""
 _BACKLOG_COUNT_MAX: Final = 10_000
-"""Waiting messages are counted for the log up to this number."""
+"""The maximum number of unsent messages to count for a log line."""
 _RELEASED_PER_SUCCESS: Final = 2
 """Number of held keys that are retried early after each successful retry.
 
@@ -64,7 +64,7 @@ A recovered target receives all keys within a few rounds, and a target that acce
 
 @dataclass(slots=True)
 class _HeldKey:
-    """A key whose message in ``row`` has failed. Only that message is read and sent again."""
+    """The retry state of a key that is held back because its message ``row`` was not delivered."""
 
     row: RowId
     failures: int
@@ -243,7 +243,7 @@ class OutboxRelay:
         now, rows = time.monotonic(), pages.rows
         if now < self._sender.throttle.paused_until or sum(self._sending.values()) >= self._bounds.held_bytes_max:
             return False
-        retries, page = self._read_due(pages, now), []
+        retries, page = self._read_due_retries(pages, now), []
         taken = self._sending.keys() | self._held.keys()
         if len(taken) < self._bounds.held_keys_max:
             page = pages.read_oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)
@@ -259,8 +259,8 @@ class OutboxRelay:
         pages.adapt_page_size(page + retries)
         return len(page) + len(retries) >= rows
 
-    def _read_due(self, pages: MessagePager, now: float) -> list[OutboxMessage]:
-        """Return the failed messages whose backoff has expired."""
+    def _read_due_retries(self, pages: MessagePager, now: float) -> list[OutboxMessage]:
+        """Reread up to one page of failed messages whose backoff has expired. Release keys whose message is gone."""
         over = ((key, held.row) for key, held in self._held.items() if held.due <= now and key not in self._sending)
         due = dict(islice(over, pages.rows))
         if not due:
@@ -285,7 +285,7 @@ class OutboxRelay:
     # -- the target ---------------------------------------------------------------------------------------------------
 
     def _wait(self) -> None:
-        """Wait until all threads have finished, or until it is time to look for new messages."""
+        """Process the sender's results for up to _POLL_S, returning early once the last key in flight completes."""
         until = time.monotonic() + _POLL_S
         while (left_s := until - time.monotonic()) > 0:
             try:

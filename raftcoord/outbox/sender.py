@@ -50,7 +50,11 @@ class Progress(NamedTuple):
 
 
 class Throttle:
-    """Pauses all calls after TargetBusy. Concurrency then restarts at one, and grows by one per success and second."""
+    """Pauses adapter calls after TargetBusy.
+
+    After the pause, the concurrency limit restarts at one. It grows by one for each successful call and for each second
+    that passes.
+    """
 
     def __init__(self, bounds: OutboxBounds) -> None:
         self.paused_until = -math.inf
@@ -62,7 +66,7 @@ class Throttle:
         """Number of times that the topic was paused since the last success."""
 
     def enter(self, can_send: Callable[[], bool]) -> float | None:
-        """Wait until a call is admitted, and return the time. Returns None as soon as ``can_send`` is false."""
+        """Wait until an adapter call may start, and return the monotonic time, or None if ``can_send()`` is false."""
         with self._changed:
             while can_send():
                 now = time.monotonic()
@@ -101,14 +105,14 @@ class Sender:
         self._threads = ThreadPoolExecutor(THREADS, f"outbox {topic}")
 
     def start(self, by_key: Iterable[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
-        """Send the messages of these keys while ``can_send`` is true."""
+        """Submit each key's list of messages to the thread pool. Sending stops once ``can_send()`` is false."""
         stacks = [messages[::-1] for messages in by_key]
         for job in [stacks] if self._adapter.has_batches else [[each] for each in stacks]:
             if job:
                 self._threads.submit(self._run, deque(job), can_send)
 
     def join(self) -> None:
-        """Wait until all jobs have ended."""
+        """Shut down the thread pool, and wait for all submitted sends to finish."""
         self._threads.shutdown()
 
     def _run(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:

@@ -71,7 +71,7 @@ def run_relays(
 
 
 def make_tables(config: Config, resource: str) -> None:
-    """Create the tables of the outbox if they are missing. Raises ConfigError, SqlError or ConnectionLost."""
+    """Create any missing outbox and inbox tables in ``resource``. Raises ConfigError, SqlError or ConnectionLost."""
     session = drivers.connect(_resource_url(config, resource))
     try:
         ensure_tables(session)

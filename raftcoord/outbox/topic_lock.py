@@ -59,13 +59,13 @@ class TopicLock:
             os.close(self._file)
 
     def check(self) -> None:
-        """Verify the lock's session and extend its validity. Raises ConnectionLost or SqlError if it is gone."""
+        """Ping the session that holds the lock, and extend ``is_valid``. Raises ConnectionLost or SqlError."""
         began = monotonic()
         execute(self._holder or self.session, "SELECT 1", reads=True)
         self._valid_until = began + self._idle_s / 2 if self._file is None else math.inf
 
     def is_valid(self) -> bool:
-        """Return whether messages can be sent. Any thread can call this."""
+        """Return whether the lock was confirmed recently enough to keep sending. This method is thread-safe."""
         return monotonic() < self._valid_until
 
     def _acquire(self) -> bool:

@@ -163,7 +163,7 @@ class AccountsFile:
         self.write(Changes(meta={f"{_CLUSTER_KEY_PREFIX}{name}": cluster.encode()}))
 
     def amount(self, key: str) -> int | None:
-        """Return an account's balance or a fence's latest token, or None if ``key`` does not exist."""
+        """Return an account's balance or a fence's latest fencing token, or None if ``key`` does not exist."""
         if key.startswith(FENCE_PREFIX):
             try:
                 return int(self.meta(key) or 0) or None
@@ -173,7 +173,7 @@ class AccountsFile:
         return self._read_value("SELECT amount FROM accounts WHERE key = ?", key, int, "the amount of account {!r}")
 
     def find_old_names(self, locked_keys: Iterable[str]) -> None:
-        """Find the accounts and fences that an earlier release stored without normalizing their names to NFC."""
+        """Index the account and fence names that an earlier release stored without NFC normalization."""
         locked = set(locked_keys)
         self._db.create_function(
             "is_old", 1, lambda name: _is_unnormalized(name.decode(errors="replace")), deterministic=True
@@ -257,7 +257,7 @@ class AccountsFile:
 
     @contextlib.contextmanager
     def reading(self) -> Iterator[None]:
-        """Read in one transaction. Without it, SQLite locks and unlocks the file for each statement."""
+        """Run the block's reads in one transaction, so that SQLite does not lock the file for each statement."""
         self._read("BEGIN")
         try:
             yield
@@ -362,7 +362,7 @@ def _restrict_access(path: Path) -> None:
 
 
 def _prepare_schema(db: sqlite3.Connection, path: Path) -> None:
-    """Create the tables in a new file. Check an existing file before anything in it is changed."""
+    """Create the tables in a new file, or check an existing file's version, schema and integrity. Enables WAL mode."""
     version = db.execute("PRAGMA user_version").fetchone()[0]
     found = dict(db.execute("SELECT name, sql FROM sqlite_master WHERE type = 'table'"))
     if version == 0 and not found:

@@ -54,7 +54,7 @@ class SeveralClusters(Participant):
 
     @abc.abstractmethod
     def _use(self, name: str) -> None:
-        """Select the branches of cluster ``name`` for this thread. "" selects the cluster that ``join`` stored."""
+        """Make this thread's calls apply to the cluster ``name``. "" selects the cluster stored by ``join``."""
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
@@ -156,7 +156,7 @@ class ClusterPart(Participant):
         return replies
 
     def due_ms(self) -> int | None:
-        """Return when to call ``run`` next. While a request is pending, that is at most one poll interval away."""
+        """Return when to call ``run`` next. Pending requests are polled, unless the participant has its own threads."""
         if self._replies:
             return wall_ms()
         with self._whole.using(self._require_part()) as whole:
@@ -171,7 +171,7 @@ class ClusterPart(Participant):
         return self._whole.state_trouble()
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
-        """Save ``on_reply`` until ``join`` has determined which part to register it with."""
+        """Save ``on_reply`` for ``join`` to register, and return whether the participant has its own threads."""
         self._on_reply = on_reply
         return self._whole._has_threads
 

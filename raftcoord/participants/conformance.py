@@ -9,7 +9,7 @@ Put a class like this into a test file, and run it with pytest:
         def bad_payload(self): return {"seat": 7}
         def observe(self, participant): return dict(participant.taken)
 
-Every test runs twice: without crashes, and with a crash before every call. A crash drops the participant without
+Most tests run twice: without crashes, and with a crash before every call. A crash drops the participant without
 calling ``close``, and re-creates it from the same directory. The message of a failed test names the broken obligation.
 
 The tests need pytest's ``tmp_path`` fixture, but this module does not import pytest. Tests that cannot run raise

@@ -69,7 +69,7 @@ _SAVEPOINT: Final = "raftcoord_branch"
 
 
 class _ConcurrentChange(Exception):
-    """Another instance has changed the branch since it was read."""
+    """Another instance of the participant has changed the branch's row since this instance read it."""
 
 
 class DatabaseBacked(ManagedParticipant):
@@ -108,7 +108,7 @@ class DatabaseBacked(ManagedParticipant):
         return self._read_state_record().identity
 
     def cluster(self) -> str:
-        """Return the cluster that the state belongs to."""
+        """Return the id of the cluster that the participant has joined, or ""."""
         return self._read_state_record().cluster
 
     def join(self, cluster: str) -> None:
@@ -163,7 +163,11 @@ class DatabaseBacked(ManagedParticipant):
     # -- batches --------------------------------------------------------------------------------------------------
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
-        """Serve a prefix of the batch with one commit and one disk sync. On failure, commit each request separately."""
+        """Serve the batch's first requests in one local transaction, so that they share one disk sync.
+
+        If one request fails the transaction, only its reply is returned. After any other error, the requests are served
+        one at a time.
+        """
         if len(batch) > 1:
             try:
                 return self._sessions.retry(lambda session: self._transaction(session, batch), RETRY_DELAYS_S[:1])
@@ -189,7 +193,7 @@ class DatabaseBacked(ManagedParticipant):
         return reply
 
     def _transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
-        """Serve a prefix of the batch in one local transaction, with a savepoint for each request."""
+        """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
         execute(session, session.database.statements.own.begin)
         replies: Replies = []
         until = monotonic() + GROUP_COMMIT_S
@@ -282,7 +286,7 @@ class DatabaseBacked(ManagedParticipant):
             raise _ConcurrentChange
 
     def _enter(self, session: DriverSession, txid: TxId, now_ms: int) -> tuple[BranchState, str]:
-        """Set the savepoint, and find the branch."""
+        """Set the request's savepoint, and return the branch's state and stored text."""
         return self._records.find(session, txid, now_ms, self._retention_ms, f"SAVEPOINT {_SAVEPOINT}")
 
     def _add(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str = "") -> None:

@@ -73,7 +73,7 @@ class Dispatcher:
         self._is_closed = False
 
     def submit(self, source: RequestSource, requests: Sequence[Request]) -> None:
-        """Start the requests, or queue them."""
+        """Queue the requests, and start as many as the free threads allow."""
         with self._changed:
             for request in requests:
                 waiting = source.branches.setdefault(request.txid, deque())
@@ -97,7 +97,7 @@ class Dispatcher:
             return replies
 
     def wait(self, source: RequestSource) -> None:
-        """Wait until all of ``source``'s requests have completed."""
+        """Wait until all of ``source``'s requests have completed, or the dispatcher is closed."""
         with self._changed:
             self._changed.wait_for(lambda: not source.branches or self._is_closed)
 

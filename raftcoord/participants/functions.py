@@ -18,10 +18,10 @@ def check_parameters(function: object, parameters: Sequence[str], keywords: Sequ
 
 
 def result_arguments(function: Callable[..., Any], result: Any, *, always: bool) -> tuple[list[Any], dict[str, Any]]:
-    """Return the extra positional and keyword arguments that pass ``result`` to a second-phase function.
+    """Return the extra positional and keyword arguments that pass ``result`` to a function such as ``confirm``.
 
-    With ``always``, the result goes to any function that can accept it. Otherwise, a parameter whose default is not
-    None keeps that default, unless it is named ``result``.
+    A parameter named ``result`` receives it. Otherwise, the third parameter does if it is required or defaults to None.
+    With ``always``, so does any third positional parameter, including ``*args``.
     """
     parameters = _parameters(function)[2:]
     for at, each in enumerate(parameters):

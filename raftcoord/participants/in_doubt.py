@@ -48,7 +48,7 @@ the branch's locks held.
 """
 
 PROGRAM: Final = object()
-"""The coordinator of a branch that was prepared by ``tx.call``."""
+"""A sentinel used as the coordinator of a branch that the client program prepared with ``tx.call``."""
 
 _HEAP_SLACK: Final = 1_024
 
@@ -112,7 +112,7 @@ class InDoubtBranches:
             self._push(query_at, txid)
 
     def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
-        """Handle a closed ``coordinator`` connection by resolving its branches no later than ``resolve_at``."""
+        """Bring the deadlines of a disconnected coordinator's branches forward to ``resolve_at``."""
         for txid, branch in self._doubts.items():
             if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
                 branch.resolve_at = resolve_at
@@ -129,7 +129,7 @@ class InDoubtBranches:
             branch.coordinator, branch.runs, branch.resolve_at = coordinator, True, now + COORDINATOR_TIMEOUT_S
 
     def record_not_running(self, txid: TxId, node: object, now: float) -> None:
-        """Record that ``node`` is not running the transaction. If it was before, allow a resolve at once."""
+        """Allow an immediate ``resolve`` if ``node`` was running the transaction, but no longer is."""
         branch = self._doubts.get(txid)
         if branch is not None and branch.coordinator is node and branch.runs:
             branch.runs, branch.resolve_at = False, now

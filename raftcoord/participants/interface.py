@@ -208,9 +208,10 @@ class Participant(abc.ABC):
         """Release connections and files. Prepared transactions stay prepared."""
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
-        """Return True if requests run in the participant's own threads, and its other methods are thread-safe.
+        """Register ``on_reply``, and return whether the participant runs requests in its own threads.
 
-        ``run`` then returns without waiting, and any thread calls ``on_reply`` when ``run([])`` has more to return.
+        If it does, its methods are thread-safe and ``run`` does not block. The participant calls ``on_reply``, from any
+        thread, when ``run([])`` has replies to return.
         """
         return False
 

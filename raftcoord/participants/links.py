@@ -176,7 +176,7 @@ class WorkerLink:
         self._dialer.start()
 
     async def stop(self) -> None:
-        """Send all replies, close the connection, and stop dialing."""
+        """Flush the buffered replies, close the connection, and stop reconnecting."""
         await self._dialer.stop("the participant is stopping")
 
     def admit(self, conn: Connection) -> None:
@@ -225,7 +225,7 @@ class WorkerLink:
         raise LocalProtocolError("a participant does not accept incoming connections")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
-        """Pass a prepare, commit or abort to the worker."""
+        """Pass a prepare, commit or abort to the worker, or buffer it until the node is admitted."""
         is_call = method == "prepare" and params[3:] == [True]
         request = _parse_request(method, params[:3] if is_call else params, self._env.wall_ms)
         incoming = IncomingRequest(request, conn, request_id, is_call, self._sends_cause)
@@ -235,7 +235,10 @@ class WorkerLink:
             self._waiting.append(incoming)  # the connection limits the number of open requests
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:
-        """Pass on the roster of an admitted node. Other notifications come from newer nodes, and are ignored."""
+        """Store the node's member roster, and pass it to the worker if the node is admitted.
+
+        Other notifications can only come from newer releases, and are ignored.
+        """
         if method == ROSTER:
             self._roster = params
             if conn is self.conn:

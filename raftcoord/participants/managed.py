@@ -61,7 +61,10 @@ GROUP_COMMIT_S: Final = 0.05
 
 
 class TransactionEnded(Exception):
-    """``request`` has made the local transaction unusable. It gets ``reply``, and its function is not rerun."""
+    """Raised when ``request`` makes the local transaction unusable.
+
+    The request is answered with ``reply``, instead of calling the user's function again.
+    """
 
     def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
         super().__init__(str(reply))
@@ -120,14 +123,14 @@ class ManagedParticipant(SeveralClusters):
         self._check_class()
         self._retention_ms = retention_ms
         self._current_call = _CurrentCall()
-        self._parts = {"": _ClusterBranches(partial(self._serve_for, ""))}
+        self._parts = {"": _ClusterBranches(partial(self._serve_for_cluster, ""))}
         self._read = reader_of(self.payload) if self.payload else lambda payload: payload
         self._has_threads = self.concurrency > 1
         threads = max(self.concurrency, 1)
         self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
 
     def _check_class(self) -> None:
-        """Raise LocalProtocolError for a function or setting that would fail only after a vote."""
+        """Validate ``outcome_timeout`` and the signatures of the user's methods. Raises LocalProtocolError."""
         if not isinstance(self.outcome_timeout, int | float) or not self.outcome_timeout > 0:
             raise LocalProtocolError(
                 f"{type(self).__name__}.outcome_timeout must be a positive number of seconds, got "
@@ -163,7 +166,7 @@ class ManagedParticipant(SeveralClusters):
 
     def _use(self, name: str) -> None:
         if name not in self._parts:
-            self._parts.setdefault(name, _ClusterBranches(partial(self._serve_for, name)))
+            self._parts.setdefault(name, _ClusterBranches(partial(self._serve_for_cluster, name)))
         self._current_call.cluster = name
 
     @property
@@ -227,13 +230,13 @@ class ManagedParticipant(SeveralClusters):
 
     # -- batches --------------------------------------------------------------------------------------------------
 
-    def _serve_for(self, cluster: str, request: Request) -> Replies:
+    def _serve_for_cluster(self, cluster: str, request: Request) -> Replies:
         """Serve one request for ``cluster`` in a dispatcher thread."""
         with self.using(cluster):
             return self._serve_each([request])
 
     def _serve_backlog(self, part: _ClusterBranches) -> Replies:
-        """Serve the next group, alternating between new requests and retries. Retries are committed separately."""
+        """Serve part of the backlog. Successive calls alternate between a group of new requests and the retries."""
         new: list[Request] = []
         retried: list[Request] = []
         for request in part.backlog:
@@ -287,14 +290,14 @@ class ManagedParticipant(SeveralClusters):
         return votes.busy_vote(str(error))
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
-        """Serve a prefix of the batch. A subclass can override this to use a single commit."""
+        """Serve the batch's first requests, each with its own commit. A subclass can use one commit for all."""
         return self._serve_each(batch)
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
         """Return the failure reply. A connection error here comes from user code, so it is not a store outage."""
         return failure_of(self, request, error)
 
-    # -- the author's functions -----------------------------------------------------------------------------------
+    # -- the user's functions -------------------------------------------------------------------------------------
 
     def _time_limit_s(self, request: Request) -> float:
         """Return the time limit in seconds for the function that handles ``request``, if it starts now."""
@@ -303,7 +306,7 @@ class ManagedParticipant(SeveralClusters):
         return self.outcome_timeout
 
     def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
-        """Call the user's function for ``request``. If it times out, ``session``'s connection is closed."""
+        """Call the user's function for ``request``. A timeout is logged, and closes ``session``'s socket, if any."""
         name, limit_s = self._functions[type(request)], self._time_limit_s(request)
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
@@ -392,7 +395,7 @@ class ManagedParticipant(SeveralClusters):
         return stored.with_typed_payload(payload) if self.payload else stored, payload
 
     def _validate_reserve_result(self, result: Any) -> Any:
-        """Return the result of ``reserve``. Raises ParticipantFailed if it looks like a vote."""
+        """Return the result of ``reserve``, or raise ParticipantFailed if it looks like a vote, such as False."""
         is_pair = isinstance(result, tuple | list) and bool(result) and result[0] is False  # return False, "sold out"
         if is_pair or isinstance(result, Vote | int | float | str | bytes | Enum):  # these may be meant as a no
             raise ParticipantFailed(
@@ -416,7 +419,10 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
 
 
 def outcome_rule(request: Commit | Abort, state: BranchState) -> Rule:
-    """Return the rule for an outcome. Raises NotPrepared or AlreadyCommitted if it contradicts ``state``."""
+    """Return the state transition for a commit or abort of a branch in ``state``.
+
+    Raises NotPrepared or AlreadyCommitted if the request contradicts that state.
+    """
     rule = TABLE[state, Ask.COMMIT if isinstance(request, Commit) else Ask.ABORT]
     if rule.action is Action.NOT_PREPARED:
         raise NotPrepared(table.not_prepared_message(state, request.txid))
@@ -426,5 +432,5 @@ def outcome_rule(request: Commit | Abort, state: BranchState) -> Rule:
 
 
 def clock_ms() -> int:
-    """Return the Unix time. Unlike ``wall_ms``, it follows a test that moves the clock."""
+    """Return the Unix time in milliseconds. Unlike ``wall_ms``, it is affected by tests that patch ``time.time``."""
     return int(time.time() * 1000)

@@ -36,7 +36,7 @@ FENCE_PREFIX: Final = "\x1f"
 
 
 class PayloadRefused(Exception):
-    """The payload gets a no vote, with this exception's message as the reason."""
+    """The payload is invalid or cannot be applied. The message becomes the reason for the no vote."""
 
 
 class AccountOperation(NamedTuple):
@@ -118,10 +118,9 @@ def _parse_amount(number: int, op: str, name: str, value: object) -> int:
 
 
 def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int | None]) -> dict[str, int | None]:
-    """Run the operations in order. Returns the new amount of each changed key, or None for a deleted account.
+    """Run the operations in order, and return the new amount of each written key (None if deleted).
 
-    ``read`` returns the current amount, or None if the account does not exist. The result is empty if nothing changes.
-    Raises PayloadRefused with the account and the amounts.
+    ``read`` returns a key's current amount, or None if it does not exist. Raises PayloadRefused if an operation fails.
     """
     written: dict[str, int | None] = {}
     for op, key, amount, least in operations:

@@ -42,9 +42,10 @@ class PreparedCache:
         self._txids.discard(txid)
 
     def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
-        """Return the result of ``read``, or the cached list if it fails.
+        """Update the cache from ``read``, and return the cached txids. If the store fails, the cache is unchanged.
 
-        ``trouble`` is the participant's ``state_trouble``. The worker logs the outages that it reports.
+        ``trouble`` is the participant's ``state_trouble``. If it returns a reason, the worker logs the failure instead
+        of this method.
         """
         try:
             before = self._txids.copy()  # other threads may add branches while the list is read

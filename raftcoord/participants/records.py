@@ -226,7 +226,7 @@ class Records:
         return Records(row if len(row) <= limits.NAME_LENGTH_MAX else f"@{sha256(row.encode()).hexdigest()[:31]}")
 
     def name_cluster(self, session: DriverSession, identity: str, cluster: str) -> None:
-        """Insert this per-cluster row with the given cluster id, unless the row exists."""
+        """Insert this object's row in raftcoord_participants with the id ``cluster``, unless the row exists."""
         if self.read_state(session) is None:
             execute(
                 session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"
@@ -262,7 +262,7 @@ class Records:
         return table.state_without_record(txid, bytes.fromhex(forgotten), now_ms, retention_ms), ""
 
     def add(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, payload: str = "") -> None:
-        """Insert the row of a branch. Raises SqlError if another instance has done so."""
+        """Insert a branch's row. Raises SqlError if another instance of the participant has already inserted it."""
         values = f"'{self._name}', '{txid}', '{state.value}', {now_ms}, '{payload}'"
         execute(session, f"INSERT INTO raftcoord_branches VALUES ({values})")
 

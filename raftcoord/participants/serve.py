@@ -220,7 +220,7 @@ def _run(
     metrics: Address | None,
     stop: threading.Event | None = None,
 ) -> None:
-    """Serve until ``stop`` is set or, without it, until a signal arrives."""
+    """Serve the participant until ``stop`` is set or, if ``stop`` is None, until SIGTERM or SIGINT."""
     _check_participant(given)
     store, names = f"the database of participant {name}", [each.name for each in clusters]
     created = ExitStack()

@@ -195,7 +195,7 @@ class SqliteParticipant(SeveralClusters):
         return identity
 
     def cluster(self) -> str:
-        """Return the cluster that the file belongs to."""
+        """Return the id of the cluster that the file belongs to, or ""."""
         return self._cluster
 
     def join(self, cluster: str) -> None:
@@ -287,7 +287,7 @@ class SqliteParticipant(SeveralClusters):
     def _serve_batch(self, batch: Sequence[Request], now_ms: int) -> None:
         with self._file.reading():
             for request in batch:
-                self._serve_one(request, now_ms)
+                self._stage_request(request, now_ms)
             self._expire_waiters(now_ms)
             self._prune_finished(now_ms, PRUNE_BATCH_MIN + len(batch))
         try:
@@ -303,7 +303,7 @@ class SqliteParticipant(SeveralClusters):
         self._deferred_replies = [(other, reply) for other, reply in replies if other is not request]
         if not own:  # the request is blocked on a lock, but this call cannot wait
             key = self._key(request.txid)
-            vote = votes.busy_vote(f"{self._locked_reason(key)}: try again later")
+            vote = votes.busy_vote(f"{self._describe_blocker(key)}: try again later")
             others = self._waiting[key].requests
             others[:] = [other for other in others if other is not request]
             if not others:
@@ -315,7 +315,7 @@ class SqliteParticipant(SeveralClusters):
 
     # -- a batch, in memory ---------------------------------------------------------------------------------------
 
-    def _serve_one(self, request: Request, now_ms: int) -> None:
+    def _stage_request(self, request: Request, now_ms: int) -> None:
         key = self._key(request.txid)
         state = self._state(key, now_ms)
         if isinstance(request, Prepare):
@@ -364,7 +364,7 @@ class SqliteParticipant(SeveralClusters):
     ) -> None:
         if len(self._waiting) >= self._lock_waiters_max:
             reason = (
-                f"{self._locked_reason(txid)}, and {len(self._waiting)} other requests are waiting for locks: try "
+                f"{self._describe_blocker(txid)}, and {len(self._waiting)} other requests are waiting for locks: try "
                 "again later"
             )
             self._locks.release(txid)
@@ -427,12 +427,12 @@ class SqliteParticipant(SeveralClusters):
         for txid in [txid for txid, waiting in self._waiting.items() if waiting.until_ms <= now_ms]:
             if (waiting := self._waiting.get(txid)) is None:  # unblocked by an earlier timeout in this loop
                 continue
-            vote = votes.busy_vote(f"{self._locked_reason(txid)}: try again later")
+            vote = votes.busy_vote(f"{self._describe_blocker(txid)}: try again later")
             for request in waiting.requests:
                 self._reply(request, vote)
             self._release(txid)
 
-    def _locked_reason(self, txid: TxId) -> str:
+    def _describe_blocker(self, txid: TxId) -> str:
         key, holder = self._locks.blocker(txid)
         reason = f"account {key!r} is locked by transaction {holder}"
         if holder[16:] == txid[16:]:

@@ -44,7 +44,7 @@ _FUNCTIONS: Final = MappingProxyType({Prepare: "do", Commit: "commit", Abort: "u
 
 
 class _ConcurrentStart(Exception):
-    """Another instance has started the step since ``abort`` read its state."""
+    """Another instance of the participant started the step after ``abort`` read the branch's state."""
 
 
 class _Step(DatabaseBacked):
@@ -155,9 +155,11 @@ class RemoteStep(_Step):
             return votes.already_finished_vote(state, txid)
         if request.deadline_ms <= wall_ms():
             raise ParticipantFailed(f"{LATE_PREPARE_REASON}, because the database was slow to record the step")
-        return self._do_and_record(request, key, StoredBranch.parse(text)._replace(result="", typed_result=""))
+        return self._run_step_and_store_result(
+            request, key, StoredBranch.parse(text)._replace(result="", typed_result="")
+        )
 
-    def _do_and_record(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
+    def _run_step_and_store_result(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
         txid, place = request.txid, (self._current_call.cluster, request.txid)
         try:
             returned = self._call(None, request, key, self._stored_arguments(request, begun)[0])
@@ -239,7 +241,7 @@ class RemoteStep(_Step):
         return TxId.new(txid.ms, sha256(txid + bytes.fromhex(self._read_state_record().cluster)).digest()[:10])
 
     def _write_record(self, change: Callable[[DriverSession], _T]) -> _T:
-        """Make ``change`` in its own transaction, and wait for a synchronous standby."""
+        """Call ``change`` in a new local transaction, commit durably, and return the result."""
 
         def work(session: DriverSession) -> _T:
             execute(session, session.database.statements.own.begin)

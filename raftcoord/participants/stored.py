@@ -54,7 +54,10 @@ class StoredBranch(NamedTuple):
         return self._replace(typed_payload=_encode(SnapshotEncoder(is_payload=True).of(payload)))
 
     def with_result(self, returned: object, result: Payload) -> Self:
-        """Return a copy with the ``returned`` value and its plain form ``result``. Raises LocalProtocolError."""
+        """Return a copy that stores the function's return value ``returned`` and its wire form ``result``.
+
+        Raises LocalProtocolError if the value cannot be serialized.
+        """
         typed = "" if _is_plain(returned) else _encode(SnapshotEncoder(is_payload=False).of(returned))
         return self._replace(result=_encode(result), typed_result=typed)
 
@@ -71,7 +74,11 @@ class StoredBranch(NamedTuple):
         return _decode(self.result) if self.result else None
 
     def payload(self, kind: type | None, read: Callable[[Payload], Any]) -> Any:
-        """Restore the first phase's payload. ``read`` converts a raw payload to ``kind``. Raises DoesNotFit."""
+        """Rebuild the payload that the first-phase function received.
+
+        ``read`` converts a raw payload to the class ``kind``. Raises DoesNotFit or VoteNo if the stored data no longer
+        matches that class.
+        """
         validated = cache(lambda: read(self.sent_payload()))
         if kind is None or not self.typed_payload:
             return validated()

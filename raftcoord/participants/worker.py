@@ -176,7 +176,7 @@ class Worker:
         self._cluster_name = cluster_name
         self._cluster = ""
         self._store_error = ""
-        """The outage that the participant's last call reported, or ""."""
+        """The most recent store error, or "" once the store works again."""
         self._new_links: list[tuple[WorkerLink, Connection, str, str]] = []
         self._queue: deque[IncomingRequest] = deque()
         self._running: dict[int, IncomingRequest] = {}  # keyed by id(request), which the value keeps alive
@@ -231,7 +231,7 @@ class Worker:
                 self._wake.clear()
                 await self._admit_nodes(executor)
                 await self._check_identity(executor)
-                await self._follow_members()
+                await self._update_member_links()
                 if has_threads:
                     self._sweep_in_background(executor)
                 elif self._sweep_due:
@@ -275,9 +275,9 @@ class Worker:
         self._wake.set()
 
     def disconnected(self, conn: Connection) -> None:
-        """Resolve the branches whose coordinator was at the other end of ``conn``."""
+        """Handle a closed node connection: schedule its branches to be resolved, and update ``ready``."""
         self._doubts.coordinator_lost(conn, asyncio.get_running_loop().time() + ORPHANED_GRACE_S)
-        self._plan_queries()
+        self._schedule_queries()
         if self.ready.is_set() and not any(link.conn for link in self._links):
             self.ready.clear()
             self._set_timer(
@@ -355,8 +355,11 @@ class Worker:
         is_settled = all(each.endpoint.node or each.why_down for each in self._configured)
         self._set_timer("members", asyncio.get_running_loop().time() + (0 if is_settled else _DISCOVERY_DELAY_S), due)
 
-    async def _follow_members(self) -> None:
-        """Keep one link to each member. A node closes the older of two connections from the same instance."""
+    async def _update_member_links(self) -> None:
+        """Open links to newly reported members, and close those to members that were removed.
+
+        Each member gets only one link, because a node closes the older of two connections from one worker.
+        """
         if not self._members_due:
             return
         self._members_due = False
@@ -393,7 +396,10 @@ class Worker:
                     self._send_queries()
 
     def _check_cluster_name(self, cluster_name: str) -> None:
-        """Raise WrongCluster if the name differs. This must precede ``join``, which binds the state permanently."""
+        """Raise WrongCluster if a node's cluster name differs from the configured one.
+
+        Call this before ``join``, which permanently binds the participant's state to a cluster.
+        """
         if self._cluster_name and cluster_name != self._cluster_name:
             raise WrongCluster(
                 f"participant {self._name} is configured for cluster {self._cluster_name!r}, but the node that it "
@@ -443,8 +449,8 @@ class Worker:
         if due_ms is not None:
             delay = min(max(due_ms - self._env.wall_ms(), 0) / 1000, _RUN_DELAY_S_MAX)
             self._set_timer("due", loop.time() + delay, self._request_run)
-        self._plan_queries()
-        self._check_state()
+        self._schedule_queries()
+        self._report_store_health()
 
     def _run_in_thread(self, batch: Sequence[Request]) -> tuple[Sequence[tuple[Request, Reply]], int | None]:
         return run_to_end(self._participant.run, batch), run_to_end(self._participant.due_ms)
@@ -526,19 +532,20 @@ class Worker:
     def _report_outage_or_raise(self, error: Exception) -> None:
         """Report ``error`` as a store outage, or raise it if it is fatal.
 
-        A ConfigError is always fatal. Before the participant has joined a cluster, so is any error but an outage.
+        A ConfigError is always fatal. Until the participant has joined a cluster, so is any error that is unrelated to
+        its store. Raises RestartNeeded if a restartable custom participant has failed for RESTART_AFTER_S.
         """
         can_wait = self._cluster or isinstance(error, StorageError) or is_outage(error)
         if isinstance(error, ConfigError) or not (can_wait or self._participant.state_trouble()):
             raise error
         self._store_error = describe(error)
-        self._check_state()
+        self._report_store_health()
         if not self._can_restart or isinstance(self._participant, SeveralClusters | ClusterPart):  # these reconnect
             return
         if self._outage_since is not None and asyncio.get_running_loop().time() - self._outage_since >= RESTART_AFTER_S:
             raise RestartNeeded(self._store_error)
 
-    def _check_state(self) -> None:
+    def _report_store_health(self) -> None:
         """Log the start and the end of an outage of the participant's store, and report both to the nodes."""
         trouble, now = self._state_trouble(), asyncio.get_running_loop().time()
         if trouble and self._outage_since is None:
@@ -566,7 +573,7 @@ class Worker:
             self._set_timer("report", now + _REPORT_INTERVAL_S, self._report)
 
     def _send_to_all(self, operation: Operation[R, None], request: R) -> None:
-        """Send a request to every connected node. Failures are ignored, because it is only informational."""
+        """Send an informational request to every connected node, ignoring responses and failures."""
         for link in self._links:
             if link.conn is not None:
                 with suppress(Overloaded):
@@ -594,13 +601,13 @@ class Worker:
         running = {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
         for txid in sorted(prepared - running):
             self._doubts.add(txid, now + RESTORED_GRACE_S, now)
-        self._check_state()
+        self._report_store_health()
         self._set_timer(
             "sweep",
             now + (SWEEP_INTERVAL_S if self._outage_since is None else OUTAGE_SWEEP_INTERVAL_S),
             self._request_sweep,
         )
-        self._plan_queries()
+        self._schedule_queries()
 
     def _sweep_in_background(self, executor: Executor) -> None:
         """Start a sweep if one is due and none is running. If the previous sweep failed, raise its error."""
@@ -615,7 +622,7 @@ class Worker:
         self._sweep_due = bool(self._cluster)  # join must come first
         self._wake.set()
 
-    def _plan_queries(self) -> None:
+    def _schedule_queries(self) -> None:
         if self._doubts and "report" not in self._timers:
             self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_INTERVAL_S, self._report)
         at = self._doubts.next_at()
@@ -632,7 +639,7 @@ class Worker:
                 self._send_query(conn, RESOLVE_BRANCH, ResolveBranchRequest(query.txid, self._name, RESOLVE_TIMEOUT_MS))
             else:
                 self._send_query(conn, STATUS_OF_BRANCH, BranchRequest(query.txid, self._name))
-        self._plan_queries()
+        self._schedule_queries()
 
     def _send_query(self, conn: Connection, operation: Operation[R, TxnStatus], request: R) -> None:
         txid: TxId = request[0]
@@ -650,7 +657,7 @@ class Worker:
         conn.call(operation.methods[Role.PARTICIPANT], operation.encode(request), on_reply)
 
     def _handle_status(self, txid: TxId, status: TxnStatus | None) -> None:
-        """Apply the outcome if the transaction is decided, and otherwise schedule another query."""
+        """Queue a commit or abort if ``status`` has an outcome and the queue has room. Otherwise, query again later."""
         if txid not in self._doubts:
             return
         state = None if status is None else status.state
@@ -666,7 +673,7 @@ class Worker:
             self._wake.set()
         else:
             self._doubts.retry(txid, asyncio.get_running_loop().time(), OPERATOR_POLL_S if needs_operator else 0.0)
-            self._plan_queries()
+            self._schedule_queries()
 
     def _set_timer(self, name: str, at: float, action: Any) -> None:
         """Schedule ``action`` for the time ``at``, unless the timer ``name`` is already due by then."""

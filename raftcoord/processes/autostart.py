@@ -88,7 +88,7 @@ def find_unsaved_urls(config: Config, urls: Mapping[str, str]) -> dict[str, str]
 
 
 def update_resolver_login(directory: Path, urls: Mapping[str, str]) -> Config:
-    """Switch a running resolver to ``urls`` and this process's environment, if these credentials can log in."""
+    """Save the ``urls`` that can log in to cluster.yaml, and restart a running resolver if its credentials changed."""
     with locked_directory(directory):
         Config.load(directory)  # raises if cluster.yaml was deleted, so that it is not recreated
         cluster = LocalCluster(_write_config(directory, urls, logins.can_log_in))
@@ -100,7 +100,7 @@ def update_resolver_login(directory: Path, urls: Mapping[str, str]) -> Config:
 def start_another_node(config: Config, name: str) -> Config:
     """Add node ``name`` to cluster.yaml with free local ports, and start it. It does not become a member yet.
 
-    On failure, ConfigError is raised and the file is left unchanged.
+    Raises ConfigError if the node cannot be added to the file. If the node fails to start, the file is restored.
     """
     path = config.path
     assert path is not None
@@ -152,19 +152,22 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
             os.close(descriptor)
 
 
-def _close_inherited() -> None:
+def _close_inherited_locks() -> None:
     """Close the lock descriptors in a forked child, which would otherwise keep the lock if its parent is killed."""
     while _lock_descriptors:
         os.close(_lock_descriptors.pop())
 
 
-os.register_at_fork(after_in_child=_close_inherited)
+os.register_at_fork(after_in_child=_close_inherited_locks)
 
 
 def _write_config(
     directory: Path, resources: Mapping[str, str], works: Callable[[ResourceConfig], bool] = lambda _: True
 ) -> Config:
-    """Add ``resources`` to cluster.yaml and return the result. An existing URL is replaced only if ``works`` passes."""
+    """Create or update cluster.yaml with ``resources``, and return the loaded Config.
+
+    An existing resource's URL is replaced only if ``works`` returns True for the new one.
+    """
     path = directory / FILE
     if not path.exists():
         check_no_leftovers(path)
@@ -205,7 +208,7 @@ def _check_options(resource: ResourceConfig) -> None:
 
 
 def _has_url(known: ResourceConfig | None, url: str) -> bool:
-    """Return whether ``known`` expands to ``url``.
+    """Return whether the URL of the resource ``known`` equals ``url`` once its variables are expanded.
 
     Comparing the expanded URL prevents a variable in cluster.yaml from being replaced with the literal password.
     """

@@ -1,8 +1,4 @@
-"""Issues the certificates that a cluster needs on this machine.
-
-Only certificates that are missing or expire soon are issued. A cluster.yaml without ``tls:`` gets that line, and no
-other change.
-"""
+"""Issues the certificates that a cluster needs on this machine, and enables TLS in its cluster.yaml."""
 
 from __future__ import annotations
 
@@ -38,7 +34,7 @@ def _import_authority() -> type[Authority]:
 
 
 def check_installed() -> None:
-    """Raise ConfigError unless keys and certificates can be created here."""
+    """Raise ConfigError if the ``cryptography`` package, which creates keys and certificates, is missing."""
     _import_authority()
 
 
@@ -57,7 +53,7 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
 
 
 def is_authority_elsewhere(config: Config) -> bool:
-    """Return whether the cluster has an authority whose key is not in this directory."""
+    """Return whether the cluster has a certificate authority whose key is not in the local TLS directory."""
     directory = _directory(config)
     has_one = is_grown(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
     return has_one and not (directory / issued.AUTHORITY).exists()

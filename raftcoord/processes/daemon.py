@@ -34,10 +34,9 @@ _LOG_INTERVAL_S: Final = 60.0
 
 
 def set_up_process() -> threading.Event:
-    """Set up a threaded daemon that logs to stderr, and return an event that SIGTERM and SIGINT set.
+    """Set up a daemon's umask, logging and signal handlers, and return an event that SIGTERM and SIGINT set.
 
-    SIGHUP reopens the log file. If stderr is a terminal, which has then been closed, SIGHUP sets the event too. Call
-    this in the main thread.
+    SIGHUP reopens the log file or, if stderr is a terminal, sets the event. Call this in the main thread.
     """
     exit_with_parent()
     os.umask(permissions.UMASK)

@@ -27,7 +27,10 @@ def why_unusable(directory: Path) -> str:
 
 
 def locate_data(path: Path) -> None:
-    """Correct ``data_dir`` in the generated cluster.yaml ``path``. Raises ConfigError if the data is missing."""
+    """Update ``data_dir`` in a generated cluster.yaml after its directory was moved or copied.
+
+    Raises ConfigError if the data is missing.
+    """
     config, text = Config.load(path), path.read_text(encoding="utf-8")
     if generated_config.data_dir(text) is None:
         return
@@ -53,7 +56,7 @@ def locate_data(path: Path) -> None:
 
 
 def _find_active_data_dir(config: Config) -> Path:
-    """Return the data directory of the running nodes. It differs from ``data_dir`` if their pid files were copied."""
+    """Return the data directory recorded by a running node, or else ``data_dir``. They differ after a copy."""
     cluster = LocalCluster(config)
     for node in config.nodes:
         directory = cluster.process(node.name).noted("directory")

@@ -181,8 +181,8 @@ class LocalCluster:
     def start_resolver(self) -> bool:
         """Start the resolver if any resource is configured, and return whether it was started. Raises ConfigError.
 
-        A running resolver is replaced only if cluster.yaml has changed since it started, if it runs an older release,
-        or if this process's environment has different credentials that can log in.
+        A running resolver is replaced if cluster.yaml has changed since it started, it runs an older release, it is
+        marked as stopped, or this process's environment has different credentials that can log in.
         """
         if not self.config.resources:
             return False

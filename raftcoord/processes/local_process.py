@@ -159,7 +159,9 @@ class LocalProcess:
         self._start(only_if_died=False)
 
     def restart(self) -> bool:
-        """Restart the process if it has died, and wait until it is ready. Returns whether it was restarted."""
+        """Restart the process if it exited without being stopped, and wait until it is ready. Returns True if
+        restarted.
+        """
         if not self._start(only_if_died=True):
             return False
         self.wait_ready()

@@ -14,7 +14,10 @@ from raftcoord.errors import ConfigError
 
 
 def can_log_in(resource: ResourceConfig) -> bool:
-    """Return whether this process can log in now. True if there is no login, or no driver with which to test it."""
+    """Return whether this process can connect to ``resource``.
+
+    Returns True without connecting if the database needs no login, or no synchronous driver is installed.
+    """
     try:
         database = resource.database()
         if database.place.has_login and database.synchronous_driver() is not None:

@@ -28,9 +28,9 @@ _PROGRESS_CPU_S_MIN: Final = 0.02
 
 
 class ProgressReporter:
-    """Logs the progress of ``reading`` from a thread, until ``stop`` is called or the ``with`` block exits.
+    """Logs a starting node's progress in loading its data, until ``stop`` is called or the ``with`` block exits.
 
-    ``on_progress`` is called in that thread with each message, such as ``reading decisions: 1,200,000 of 4,700,000``.
+    The loader updates ``reading``. A background thread logs it, and passes each message to ``on_progress``.
     """
 
     def __init__(self, on_progress: Callable[[str], None] = lambda _: None) -> None:
@@ -103,7 +103,7 @@ class StartupLog:
         self._rest = b""
 
     def read_new_lines(self) -> bool:
-        """Read the new lines. Returns whether there was progress."""
+        """Read the lines appended to the log, and return whether the latest progress message has changed."""
         if self._file is None:
             self._file = self._log_path.open("rb")
             self._file.seek(self._from)

@@ -38,9 +38,10 @@ class SharedDatabaseMonitor:
         self._warned: set[bool] = set()  # each of the two warnings is logged once
 
     def look(self, *, is_new: bool = False) -> None:
-        """Register in each database and check for other local nodes. Pass ``is_new`` if the ledger was just created.
+        """Register this node in each database, and warn about other local nodes that use it.
 
-        The resolver registers too, but possibly after the first transaction. It also reports the databases that fail.
+        Pass ``is_new`` if the ledger was just created. The resolver also registers the node, but possibly only after
+        the first transaction. Database errors are ignored here, because the resolver reports them.
         """
         for resource in self._resources:
             with suppress(RaftcoordError, ConnectionLost, SqlError), closing(drivers.connect(resource.url())) as opened:

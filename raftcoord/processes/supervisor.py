@@ -87,7 +87,7 @@ class LocalSupervisor:
         self._stopped = ""
 
     def start(self) -> None:
-        """Start the thread, unless this process has it already. A forked child does not inherit the thread."""
+        """Start the supervisor thread once per process, unless closed. A forked child must call this again."""
         if self._closed or self._pid == os.getpid():
             return
         self._pid = os.getpid()
@@ -133,7 +133,7 @@ class LocalSupervisor:
         elif now >= self._offer_at and (self._urls or self._resolver_may_be_locked_out()):
             self._offer_at, work = (
                 now + backoff(self._offers, PAUSE_S_MIN, DATABASE_CHECK_INTERVAL_S),
-                self._offer_login,
+                self._share_login_with_resolver,
             )
             self._offers += 1
         else:
@@ -149,7 +149,7 @@ class LocalSupervisor:
         cluster = self._load_cluster()
         return cluster.has_other_login and not cluster.resolver.noted("tested")
 
-    def _offer_login(self) -> None:
+    def _share_login_with_resolver(self) -> None:
         with suppress(RaftcoordError, OSError):
             # Test first, so that a database that hangs does not keep the directory locked.
             own = [ResourceConfig.from_url(*each) for each in self._urls.items()]

@@ -74,9 +74,9 @@ class CrashTest:
             if only is not None:
                 self._execute_run(only)
             else:
-                program = self._explore(_NO_FAULT)
-                for fault in _possible_faults(program, is_program=True):
-                    self._explore(fault)
+                program = self._explore_fault(_NO_FAULT)
+                for fault in _iter_possible_faults(program, is_program=True):
+                    self._explore_fault(fault)
                 for second, fault in self._worker_faults.items():  # last, so that the simplest failure is reported
                     self._execute_run(f"{fault}; worker {second}")
                     if second.startswith("death"):  # after a failed undo, a retry may rightly be told to wait
@@ -85,14 +85,17 @@ class CrashTest:
                     warnings.warn(_NEVER_COMMITTED_WARNING, RuntimeWarning, stacklevel=3)
         return self._runs
 
-    def _explore(self, fault: str) -> Process:
-        """Run ``fault`` with each recovery sequence, and return the program's Process from the first run."""
+    def _explore_fault(self, fault: str) -> Process:
+        """Test ``fault`` with and without a retry, and collect the worker faults that can follow it.
+
+        Returns the simulated program process of the first run.
+        """
         self._execute_run(fault)
         (_, program), (_, worker) = self._history
         self._execute_run(f"{fault}; retry")
         if worker.visits:
             self._execute_run(f"{fault}; settle; retry")
-        for second in _possible_faults(worker, is_program=False):
+        for second in _iter_possible_faults(worker, is_program=False):
             self._worker_faults.setdefault(second, fault)
         return program
 
@@ -114,7 +117,7 @@ class CrashTest:
                     self._start("retry", action, "")
                 else:
                     self._start("worker", self._settle, "" if event == "settle" else event.removeprefix("worker "))
-            self._verify()
+            self._run_user_check()
         finally:
             self._processes.release()
 
@@ -126,7 +129,7 @@ class CrashTest:
                 raise AssertionError(_describe_unfinished(left))
 
     def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
-        """Run one simulated process, and then run recovery."""
+        """Run ``function`` as a simulated process with ``fault`` injected, and then recover its transactions."""
         self._history.append((role, process := Process(fault, self._recovery.check_clients)))
         try:
             self._processes.run(process, function)
@@ -157,7 +160,7 @@ class CrashTest:
                 "process, with the key that it receives. If it sends a request, check the response's status"
             )
 
-    def _verify(self) -> None:
+    def _run_user_check(self) -> None:
         try:
             with self._processes.time_limit():
                 result = user_code.call(self._check)
@@ -193,7 +196,7 @@ def _describe_job(job: Job) -> str:
     return text
 
 
-def _possible_faults(process: Process, *, is_program: bool) -> Iterator[str]:
+def _iter_possible_faults(process: Process, *, is_program: bool) -> Iterator[str]:
     """Yield the faults that can be injected at the points that ``process`` visited."""
     committing = None
     for point, place, can_die, txid in process.visits:
@@ -209,7 +212,7 @@ def _possible_faults(process: Process, *, is_program: bool) -> Iterator[str]:
 
 
 def _describe_run(history: list[tuple[str, Process]]) -> Iterator[str]:
-    """Yield the clauses of a sentence that describes a run, starting at its fault."""
+    """Yield the clauses of a sentence that describes a run. The program's events before its fault are omitted."""
     keys: dict[tuple[str, str], set[str]] = {}
     for role, process in history:
         if role == "retry":

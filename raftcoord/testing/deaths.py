@@ -102,7 +102,7 @@ class Process:
             self._thread.join(_PROCESS_TIMEOUT_S)
             if self._thread.is_alive():
                 raise LocalProtocolError("the action kept running after its death; let it propagate CancelledError")
-        for each in list(self.transactions):  # a step in another thread would change the data of the next run
+        for each in list(self.transactions):  # a step still running in a thread would affect the next run
             if isinstance(each.home, HomeBranch):
                 each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _PROCESS_TIMEOUT_S)
 
@@ -111,20 +111,20 @@ class Process:
         with self._lock:
             was_dead = self.is_dead
             if not was_dead:
-                self._visit(point, coordinator)
+                self._record_visit(point, coordinator)
             if not self.is_dead:
                 return
         services = coordinator and coordinator._services
         if services and services.in_loop and asyncio._get_running_loop():
-            dying = self._die(asyncio.wrap_future, is_first=not was_dead)
+            dying = self._simulate_death(asyncio.wrap_future, is_first=not was_dead)
             await dying if services.wait is None else services.wait(dying)
         else:
-            await self._die(_wait_blocking, is_first=not was_dead)
+            await self._simulate_death(_wait_blocking, is_first=not was_dead)
 
     def times_out(self, point: Point) -> bool:
         """Record a provider call made by a step, lookup, undo or task, and return whether it must time out."""
         with self._lock:
-            # A job that has failed has no point at its end. Only the steps of a transaction run concurrently.
+            # A failed job has no "after" failure point. Only a transaction's steps run concurrently.
             around = [each for each in self.visits if each.point.kind in USER_FUNCTION_KINDS]
             steps = Counter(each.point.when == "before" for each in around if each.txid is not None)
             is_inside = steps[True] > steps[False] or (bool(around) and around[-1].point.when == "before")
@@ -140,7 +140,7 @@ class Process:
         count = self._counts[str(point)]
         return f"{point} #{count}" if count > 1 else str(point)
 
-    def _visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+    def _record_visit(self, point: Point, coordinator: ClientCoordinator | None) -> None:
         self._check_clients(self)
         # An open transaction waits for its undos in another thread, and would continue without them.
         can_die = coordinator is not None or all(each.is_over or each.home is None for each in self.transactions)
@@ -152,7 +152,7 @@ class Process:
             self.failed_at = visit
             raise TimeoutError(f"crash_test simulates a timeout {visit.place}")
 
-    async def _die(self, waiting: Callable[[Future[None]], Any], *, is_first: bool) -> None:
+    async def _simulate_death(self, waiting: Callable[[Future[None]], Any], *, is_first: bool) -> None:
         if is_first:
             try:
                 for coordinator, loop in list(self.transactions.items()):
@@ -228,7 +228,7 @@ def closing_django_connections() -> Iterator[None]:
 
 
 class ProcessRunner(Hook):
-    """Routes each failure point to its process. One process runs at a time, and none during setup and check."""
+    """Routes failure points to simulated processes. One runs at a time, and none during the test's setup and check."""
 
     is_repeatable = True
 
@@ -254,7 +254,10 @@ class ProcessRunner(Hook):
 
     @contextmanager
     def time_limit(self) -> Iterator[None]:
-        """If the block takes too long, release the dead processes that may block it, and raise TimeoutError."""
+        """Limit the block to _CHECK_TIMEOUT_S if a simulated process has died and may be holding a lock.
+
+        After the timeout, all processes are released, and TimeoutError is raised when the block exits.
+        """
         if not any(process.is_dead for process in self._started):
             yield
             return
@@ -268,7 +271,10 @@ class ProcessRunner(Hook):
                 raise _timeout_error(_CHECK_TIMEOUT_S)
 
     def release(self) -> None:
-        """Release all processes. A transaction started by a dead process's cleanup code fails at its first point."""
+        """Cancel and join all simulated processes.
+
+        If a dead process's cleanup code starts a transaction, that transaction fails at its first failure point.
+        """
         try:
             if self._started:
                 self._current = self._started.pop(0)
@@ -300,7 +306,7 @@ class ProcessRunner(Hook):
             return await call
         except asyncio.CancelledError:
             if process is not None and process.is_dead:  # only its thread is suspended so far
-                await process._die(asyncio.wrap_future, is_first=False)
+                await process._simulate_death(asyncio.wrap_future, is_first=False)
             raise
 
     def in_job(self, point: Point) -> None:

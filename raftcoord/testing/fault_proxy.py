@@ -1,7 +1,7 @@
 """A proxy between the clients and the node, which makes decisions fail for tests.
 
-It forwards every frame unchanged, except those of a transaction that is to fail. Its errors are true: a refused
-decision was never proposed, and a decision with a lost response is in the ledger.
+It forwards frames unchanged, except for a transaction with an injected fault. The injected errors match the ledger: a
+refused decision was never proposed, and a decision whose response is dropped was recorded.
 """
 
 from __future__ import annotations
@@ -59,7 +59,7 @@ class FaultProxy:
 
     @contextmanager
     def inject_commit_fault(self) -> Iterator[None]:
-        """Apply the next fault to a commit that needs no decision, and so does not pass this proxy."""
+        """Inject the next planned fault around a one-phase commit, which sends no request through this proxy."""
         fault = self.planned.popleft() if self.planned else None
         if fault is DecisionFault.BEFORE:
             raise CannotPrepare(_REFUSED_MESSAGE, AbortCause.UNAVAILABLE)
@@ -170,7 +170,7 @@ async def _forward(
     instead: Callable[[bytes], bytes | None],
     to_client: asyncio.StreamWriter,
 ) -> None:
-    """Forward frames. If ``instead`` returns a frame, that goes to the client, and the original is dropped."""
+    """Copy frames from ``source`` to ``sink``. If ``instead(body)`` returns a frame, send only that, to the client."""
     try:
         while True:
             header = await source.readexactly(_HEADER_BYTES)

@@ -38,7 +38,10 @@ def pause_during_forks(pause: PauseCallback) -> Iterator[None]:
 
 
 def hold_locks(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
-    """Pause threads that each hold one of ``locks`` while they work."""
+    """Acquire ``locks`` until ``stack`` is closed, which pauses the threads that need them.
+
+    Locks that are still busy after _PAUSE_TIMEOUT_S are skipped.
+    """
     deadline = time.monotonic() + _PAUSE_TIMEOUT_S
     for lock in locks:
         if lock.acquire(timeout=max(0.0, deadline - time.monotonic())):
@@ -46,7 +49,7 @@ def hold_locks(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
 
 
 def block_thread(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:
-    """Pause the thread that runs the functions given to ``submit``."""
+    """Pause a thread by passing ``submit`` a function that blocks until ``stack`` is closed."""
     paused, resumed = threading.Event(), threading.Event()
 
     def wait() -> None:

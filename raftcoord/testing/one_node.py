@@ -197,19 +197,19 @@ class OneNodeCluster:
         self._check_open()
         self.heal()
         if any(map(_has_prepared, self.config.resources)):
-            self._finish_databases()
+            self._resolve_prepared_branches()
         for resource, prefix in find_homes(self.config.resources)[0].items():
             with closing(Store(resource, prefix, 0)) as store, store.convert_errors():
                 store.delete_all()
         self._earlier_messages = {message.id for message in self._all_messages()}
 
-    def _finish_databases(self) -> None:
+    def _resolve_prepared_branches(self) -> None:
         for each in serve.once(self.config) if self.config.resources else ():
             if each.trouble:
                 raise Unavailable(f"resource {each.name} ({each.where}): {each.trouble}")
 
-    def _finish_in_process(self) -> None:
-        """Wait for the participants, and for the hooks of joined services."""
+    def _wait_for_participants_and_hooks(self) -> None:
+        """Wait until the participants have applied all outcomes and the joined services' hooks have run."""
         self._run_in_loop(self._finish_participants())
         self._clients = [each for each in self._clients if not each.is_home_closed]
         if not all(each.joined.hooks.wait(_SETTLE_TIMEOUT_S) for each in self._clients if each.joined is not None):
@@ -232,9 +232,9 @@ class OneNodeCluster:
             Unavailable: Some work could not be finished, for example because a task raised an exception.
         """
         self._check_open()
-        self._finish_databases()
+        self._resolve_prepared_branches()
         if os.getpid() == self._pid:
-            self._finish_in_process()
+            self._wait_for_participants_and_hooks()
         for resource in find_homes(self.config.resources)[0]:
             with closing(open_settled_home(self.config.resources, resource.name)) as home:
                 if left := StepWorker(home).run_pending():
@@ -274,7 +274,7 @@ class OneNodeCluster:
         if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
             raise LocalProtocolError("crash_test would block the running event loop; await crash_test_async instead")
         with ExitStack() as stack, self._awaiting():
-            recovery = Recovery(self.config, stack, self._finish_in_process)
+            recovery = Recovery(self.config, stack, self._wait_for_participants_and_hooks)
             return CrashTest(recovery, action, check, setup).run(only)
 
     async def crash_test_async(
@@ -311,7 +311,7 @@ class OneNodeCluster:
                 await asyncio.wrap_future(running)
             raise
 
-    # -- how it runs --------------------------------------------------------------------------------------------------
+    # -- lifecycle ----------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
         self._check_open()

@@ -124,7 +124,10 @@ class Recovery:
 
 
 def open_settled_home(resources: Sequence[ResourceConfig], name: str) -> Home:
-    """Return a Home that runs jobs without waiting for services, whose branches the test cluster has finished."""
+    """Open the home database ``name`` for running jobs, without the usual wait for joined services to commit.
+
+    The test cluster has already finished those services' branches.
+    """
     home = Home(resources, name)
     home.ledger.outstanding = lambda txid, seconds: []
     return home

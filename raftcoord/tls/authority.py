@@ -66,7 +66,7 @@ class _Issuer(NamedTuple):
 
 
 class Authority:
-    """The authority in ``directory``. Create it with ``init`` or ``load``."""
+    """The certificate authority whose files are in ``directory``. Get an instance from ``init`` or ``load``."""
 
     def __init__(self, directory: Path, cluster: str, signer: _Issuer, trusted: list[x509.Certificate]) -> None:
         self._directory = directory
@@ -121,9 +121,12 @@ class Authority:
         return self._issue(self._signer, principal, days, hosts)
 
     def sign(self, principal: Principal, request: str, hosts: Iterable[str], days: int = MAX_VALIDITY_DAYS) -> str:
-        """Issue a certificate for the key of a ``certificate_request``. Returns it with the trusted authorities."""
+        """Sign the PEM certificate request ``request``. Returns the certificate and the trusted authorities as PEM."""
         return (
-            _to_pem(self._certify(self._signer, principal, _requested_key(request), days, hosts)) + self._trusted_pem()
+            _to_pem(
+                self._sign_and_record_certificate(self._signer, principal, _parse_requested_key(request), days, hosts)
+            )
+            + self._trusted_pem()
         )
 
     @property
@@ -163,9 +166,9 @@ class Authority:
             os.close(directory)
 
     def issue_token(self, principal: Principal, *, days: int = DEFAULT_VALIDITY_DAYS) -> Path:
-        """Issue a token.
+        """Issue a token for ``principal``, revoke its previous one, and return the path of the token file.
 
-        Returns the file. The nodes accept the token after they have read the file ``tokens`` again.
+        The nodes accept the token once they have reloaded their ``tokens`` list.
         """
         expires = _now() + datetime.timedelta(days=days)
         token, made = issued.new_token(principal, self._cluster, int(expires.timestamp()))
@@ -188,7 +191,7 @@ class Authority:
             return len(new) + (0 if older else self._replace_token(principal))
 
     def _replace_token(self, principal: Principal, *new: IssuedCredential) -> int:
-        """Revoke the token of ``principal``, and list ``new`` instead. Returns the number of revoked ones."""
+        """Revoke ``principal``'s tokens, add ``new`` to the ``tokens`` list, and return the number revoked."""
         tokens = issued.read(self._directory, issued.TOKENS)
         theirs = [each for each in tokens if each.principal == principal]
         if theirs or new:
@@ -202,41 +205,44 @@ class Authority:
             issued.add_revoked(self._directory, credentials)
 
     def renew(self, days: int, *, only_due: bool) -> list[Path]:
-        """Issue the certificates in this directory again, except revoked ones. Returns their files."""
+        """Reissue this directory's unrevoked certificates, and return their paths.
+
+        With ``only_due``, reissue only those that have expired or expire soon.
+        """
         return [
             self.issue(_principal_of(each), days=days, hosts=_certificate_hosts(each))
-            for each in list(self._unrevoked_certificates())
+            for each in list(self._iter_unrevoked_certificates())
             if not only_due or is_late(each.not_valid_after_utc.timestamp())
         ]
 
-    def _unrevoked_certificates(self) -> Iterator[x509.Certificate]:
+    def _iter_unrevoked_certificates(self) -> Iterator[x509.Certificate]:
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
-        for certificate in map(_own_certificate, self._credential_files(".pem")):
+        for certificate in map(_read_own_certificate, self._credential_files(".pem")):
             if issued.serial_id(certificate.serial_number) not in revoked:
                 yield certificate
 
     def is_due(self, principal: Principal) -> bool:
         """Return whether the principal's certificate is missing, revoked, expired or about to expire."""
         try:
-            held = _own_certificate(self._directory / (_file_stem(principal) + ".pem"))
+            held = _read_own_certificate(self._directory / (_file_stem(principal) + ".pem"))
         except FileNotFoundError:
             return True
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
         return issued.serial_id(held.serial_number) in revoked or is_late(held.not_valid_after_utc.timestamp())
 
     def _list_issued(self) -> list[IssuedCredential]:
-        """Return all issued certificates. Earlier releases kept no list, so fall back to scanning the directory."""
+        """Return the ``issued`` list. If it is missing (earlier releases), scan the certificate files instead."""
         if (self._directory / issued.ISSUED).exists():
             return issued.read(self._directory, issued.ISSUED)
-        found = map(_own_certificate, self._credential_files(".pem"))
+        found = map(_read_own_certificate, self._credential_files(".pem"))
         return [_make_issued_entry(_principal_of(each), each) for each in found]
 
     def _issue(self, signer: _Issuer, principal: Principal, days: int, hosts: Iterable[str]) -> Path:
         key = ec.generate_private_key(ec.SECP256R1())
-        made = self._certify(signer, principal, key.public_key(), days, hosts)
+        made = self._sign_and_record_certificate(signer, principal, key.public_key(), days, hosts)
         return self._write(_file_stem(principal) + ".pem", _key_pem(key) + _to_pem(made) + self._trusted_pem())
 
-    def _certify(
+    def _sign_and_record_certificate(
         self, signer: _Issuer, principal: Principal, key: ec.EllipticCurvePublicKey, days: int, hosts: Iterable[str]
     ) -> x509.Certificate:
         names: list[x509.GeneralName] = [
@@ -303,10 +309,13 @@ class Authority:
         return self._write_trusted()
 
     def _reissue_all(self) -> list[Path]:
-        """Issue every certificate again, for the same number of days as before."""
+        """Reissue this directory's unrevoked certificates from the next authority, and make that the signer.
+
+        Each new certificate has the same lifetime as the one it replaces.
+        """
         next_issuer = _read_issuer(self._directory / _NEXT_SIGNER_FILE)
         written = []
-        for before in self._unrevoked_certificates():
+        for before in self._iter_unrevoked_certificates():
             hosts = _certificate_hosts(before)
             valid = before.not_valid_after_utc - before.not_valid_before_utc - _CLOCK_SKEW_ALLOWANCE
             written.append(
@@ -324,7 +333,7 @@ class Authority:
         return self._write_trusted()
 
     def _write_trusted(self) -> list[Path]:
-        """Write the trusted authorities into the credentials of every principal."""
+        """Rewrite the trusted authorities in this directory's credentials files, and return those files' paths."""
         written = []
         for path in self._credential_files(".pem", ".token"):
             text = _read_pem(path).decode()
@@ -361,7 +370,7 @@ def new_key() -> str:
 
 
 def certificate_request(key: str) -> str:
-    """Return a PKCS #10 request for a ``new_key``. The authority chooses all names."""
+    """Return a PKCS #10 certificate request for the PEM private ``key``. The authority ignores its subject name."""
     private = serialization.load_pem_private_key(key.encode(), password=None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)
     request = x509.CertificateSigningRequestBuilder().subject_name(_common_name("node")).sign(private, hashes.SHA256())
@@ -370,11 +379,11 @@ def certificate_request(key: str) -> str:
 
 def has_same_key(certificate: str, request: str) -> bool:
     """Return whether the first certificate in this PEM text was issued for the key of ``request``."""
-    return x509.load_pem_x509_certificates(certificate.encode())[0].public_key() == _requested_key(request)
+    return x509.load_pem_x509_certificates(certificate.encode())[0].public_key() == _parse_requested_key(request)
 
 
 def serial_of(certificate: str) -> str:
-    """Return the id of the first certificate in this PEM text."""
+    """Return the serial number, in hex, of the first certificate in this PEM text."""
     return issued.serial_id(x509.load_pem_x509_certificates(certificate.encode())[0].serial_number)
 
 
@@ -383,7 +392,7 @@ def read_authority_fingerprints(path: Path) -> list[bytes]:
     return [each.fingerprint(hashes.SHA256()) for each in x509.load_pem_x509_certificates(_read_pem(path))[1:]]
 
 
-def _requested_key(request: str) -> ec.EllipticCurvePublicKey:
+def _parse_requested_key(request: str) -> ec.EllipticCurvePublicKey:
     with suppress(ValueError):
         parsed = x509.load_pem_x509_csr(request.encode())
         key = parsed.public_key()
@@ -400,7 +409,7 @@ def _read_pem(path: Path) -> bytes:
     return normalize_lines(path.read_bytes(), path).encode()
 
 
-def _own_certificate(path: Path) -> x509.Certificate:
+def _read_own_certificate(path: Path) -> x509.Certificate:
     """Return the principal's certificate, which is the first one in a credentials file."""
     return x509.load_pem_x509_certificates(_read_pem(path))[0]
 

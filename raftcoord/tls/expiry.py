@@ -23,9 +23,9 @@ class ExpiryWarning(NamedTuple):
 
 
 def expiring(directory: Path | None) -> list[ExpiryWarning]:
-    """Check the credentials in ``directory`` and in RAFTCOORD_CREDENTIALS, and their authority.
+    """Return warnings for expired or expiring credentials in ``directory`` and RAFTCOORD_CREDENTIALS.
 
-    Revoked credentials, and those that this user cannot read, are left out.
+    Their authority is checked too. Revoked and unreadable credentials are skipped.
     """
     if directory is None:
         return []
@@ -65,9 +65,9 @@ def _check_file(path: Path) -> ExpiryWarning | None:
 
 
 def _is_revoked(directory: Path, who: str) -> bool:
-    """Return whether the newest certificate of ``who`` is revoked.
+    """Return whether the newest certificate issued to the principal ``who`` is revoked.
 
-    ``ssl`` cannot read the serial number of an expired one.
+    It is looked up in the ``issued`` list, because ``ssl`` cannot read an expired certificate's serial number.
     """
     with suppress(ConfigError):
         newest = {str(each.principal): each for each in issued.read(directory, issued.ISSUED)}

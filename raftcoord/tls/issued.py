@@ -32,7 +32,7 @@ DEFAULT_VALIDITY_DAYS: Final = 365
 """The default lifetime of a certificate or token that an operator issues, in days."""
 
 MAX_VALIDITY_DAYS: Final = 3650
-"""How long an authority is valid. A certificate for this many days expires with its authority."""
+"""An authority's lifetime in days. No certificate outlives its authority."""
 
 AUTHORITY: Final = "authority.pem"
 TOKENS: Final = "tokens"
@@ -63,9 +63,9 @@ def serial_id(number: int | str) -> str:
 
 
 def read(directory: Path, name: str) -> list[IssuedCredential]:
-    """Return the lines of the file ``name``, or an empty list if it does not exist.
+    """Parse the credential list ``name`` in ``directory``, or return [] if it does not exist.
 
-    Raises ConfigError for an invalid line.
+    Raises ConfigError if the file is unreadable, invalid, too long, or accessible to other users.
     """
     path = directory / name
     try:
@@ -91,7 +91,11 @@ def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential
 
 
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
-    """Rewrite a list, dropping duplicates and long-expired credentials. Raises ConfigError."""
+    """Rewrite the credential list ``name``, without duplicates. Raises ConfigError.
+
+    Entries that expired over 30 days ago are dropped. The ``issued`` and ``revoked`` lists keep them while the
+    principal's certificate file exists.
+    """
     since_s = wall_ms() / 1000 - _EXPIRED_RETENTION_S
 
     def is_needed(each: IssuedCredential) -> bool:

@@ -119,7 +119,7 @@ class Keyring:
         return {"token": self.held.token} if self.held.token else {}
 
     def reload(self) -> None:
-        """Read the files again if they have changed. If it raises ConfigError, nothing has changed."""
+        """Reload the credentials and revocation list if either has changed. On ConfigError, keep the old ones."""
         seen = self._file_stamps()
         if seen == self._seen:
             return
@@ -132,7 +132,7 @@ class Keyring:
         self.held, self.revoked, self._seen = made, revoked, seen
 
     def check(self, proof: VerifiedIdentity) -> None:
-        """Raise NotTrusted if a certificate that was accepted earlier is not accepted any more."""
+        """Raise NotTrusted if a peer's certificate is revoked, has expired, or has an issuer that is not trusted."""
         if proof.issuer not in self.held.authorities:
             raise NotTrusted(
                 f"its certificate was issued by {proof.issuer!r}, which is not trusted any more; {_RENEW_HINT}"
@@ -143,7 +143,7 @@ class Keyring:
             raise NotTrusted(f"its certificate has expired; {_RENEW_HINT} {proof.principal}")
 
     def _file_stamps(self) -> tuple[object, object]:
-        """Values that change when a file is replaced."""
+        """Return the ``file_stamp`` of the credentials file and of the revocation list (None if it is missing)."""
         revoked = self.path.with_name(issued.REVOKED)
         return file_stamp(self.path), file_stamp(revoked) if revoked.exists() else None
 
@@ -160,7 +160,7 @@ class Keyring:
             self._last_error = str(error)
 
     def dialer(self, node: str = "") -> Callable[[], TlsSession]:
-        """Return a factory for client sessions that first refreshes the credentials."""
+        """Return a function that refreshes the credentials and then creates a client session, as ``dial`` does."""
 
         def dial() -> TlsSession:
             self.refresh()
@@ -384,7 +384,7 @@ def _authority_names(context: ssl.SSLContext) -> tuple[str, ...]:
 
 
 def _common_name(parts: Any) -> str:
-    """Return the common name of a subject or an issuer, as ``ssl`` returns it."""
+    """Extract the common name from a subject or issuer in the format of ``ssl.SSLSocket.getpeercert``."""
     return str(dict(pair for part in parts for pair in part).get("commonName", "?"))
 
 
@@ -445,9 +445,10 @@ def find_default_credentials(directory: Path) -> Path:
 
 
 def node_credentials(directory: Path | None) -> Path | None:
-    """Return a node's certificate in ``directory``, or None if there is none or an application has its own credentials.
+    """Return a node's credentials file in ``directory``, as a fallback for commands that only read cluster state.
 
-    The role of a node is sufficient to read the state of the cluster.
+    Returns None if there is no such file, RAFTCOORD_CREDENTIALS is set, or the directory has operator, client or
+    observer credentials.
     """
     if (
         directory is None

@@ -38,7 +38,7 @@ class CredentialsRow(NamedTuple):
 
 
 def list_credentials(directory: Path) -> list[CredentialsRow]:
-    """Return all credentials in ``directory``. Raises ConfigError if it cannot be read."""
+    """Return a row for each certificate file and unrevoked token in ``directory``. Raises ConfigError."""
     try:
         paths = certificate_files(directory)
         known = issued.valid_tokens(directory)
@@ -55,7 +55,7 @@ def certificate_files(directory: Path) -> list[Path]:
 
 
 def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
-    """Return the newest certificate of each of these nodes, if its key is only on the node's machine."""
+    """Return a row for the newest certificate issued to each of ``nodes`` that has no file in ``directory``."""
     newest = {each.principal: each for each in issued.read(directory, issued.ISSUED)}
     absent = [Principal(Role.NODE, name) for name in nodes if not (directory / f"node.{name}.pem").exists()]
     return [_row_from_entry(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]

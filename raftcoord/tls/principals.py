@@ -64,7 +64,7 @@ class VerifiedIdentity(NamedTuple):
 
 
 def current_user_name() -> str:
-    """Return the user of this process, or "admin" if that is not a valid name."""
+    """Return the current user's login name in lower case, or "admin" if it is missing or not a valid principal name."""
     try:
         return checked_name(getpass.getuser().lower(), "user")
     except (LocalProtocolError, OSError, KeyError):  # getpass raises the last two if the user has no name

@@ -121,7 +121,7 @@ class TlsSession:
         return b"".join(map(self._receive, portions))
 
     def seal(self, data: bytes) -> bytes:
-        """Encrypt plain text. Do not call it before ``is_open``."""
+        """Encrypt ``data``, and return the TLS records to send. The handshake must be complete."""
         write = self._tls.write
         if len(data) <= _RECORD_BYTES:
             write(data)
@@ -143,7 +143,10 @@ class TlsSession:
         del self._tls, self._incoming, self._outgoing
 
     def _receive_handshake(self, data: bytes) -> bytes:
-        """Continue the handshake. The first request can follow in ``data``, and does not count towards the limit."""
+        """Continue the handshake, and return any plaintext that follows it in ``data``.
+
+        Raises NotTrusted if the handshake itself exceeds TLS_HANDSHAKE_BYTES_MAX.
+        """
         if self._accepts and not self._handshake_bytes and data[0] != _HANDSHAKE_RECORD_TYPE:
             raise PlainText(
                 "it speaks plain text, and this port requires TLS; use the same cluster.yaml, with 'tls:', on both ends"

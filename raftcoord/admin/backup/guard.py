@@ -18,7 +18,7 @@ from raftcoord.tls.principals import Role
 
 
 def check_nodes_stopped(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
-    """Raise ConfigError if any node is running.
+    """Raise ConfigError if a node is or may be running. For an isolated test restore, only call ``warn``.
 
     ``name`` is the node to recover, and ``members`` is the membership in the recovered ledger.
     """
@@ -58,15 +58,16 @@ def _ledger_members(config: Config, members: Members | None) -> Iterator[NodeCon
 
 
 def _is_rehearsal(config: Config, members: Members | None) -> bool:
-    """Return whether the restored cluster is isolated from the original, which may then keep running."""
+    """Return whether this is a test restore that is isolated from the original cluster, which can keep running."""
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
     has_address = not {node.peer for node in _ledger_members(config, members)}.isdisjoint(n.peer for n in config.nodes)
     return not (has_grown_files(config) or has_address) and (is_listed or not config.resources)
 
 
 def _check_all_nodes_probed(config: Config, members: Members | None) -> None:
-    """Raise ConfigError if some nodes could not be probed, because they joined after the ledger was saved and no file
-    records their addresses.
+    """Raise ConfigError if a node has a valid certificate but no known address at which to probe it.
+
+    Such a node joined after the ledger was saved, and may still be running.
     """
     if not has_grown_files(config) or read_record(config) or (members and members.past):
         return

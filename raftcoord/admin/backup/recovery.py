@@ -155,14 +155,14 @@ def _remove_unfinished(unfinished: Path) -> None:
 
 
 def _copy_ownership(directory: Path, like: Path) -> None:
-    """Give files that root has created to the owner of ``like``, so that the node can read them."""
+    """Set the owner and group of ``directory`` and its files to those of ``like``."""
     owner = like.stat()
     for path in (directory, *permissions.plain_files(directory)):
         os.chown(path, owner.st_uid, owner.st_gid)
 
 
 def _move_data_directory(directory: Path, moved: Path) -> None:
-    """Rename a data directory under its lock. Raises ConfigError if a supervisor has restarted the node."""
+    """Rename a data directory while holding its lock. Raises ConfigError if a node is using the directory."""
     lock = DirectoryLock(directory)
     try:
         directory.rename(moved)

@@ -141,7 +141,7 @@ def choose_survivor(survivors: list[Survivor]) -> Survivor:
 
 
 def find_majority(found: list[Survivor], best: Survivor) -> list[str]:
-    """Return the survivors' names if they form a majority, and otherwise an empty list.
+    """Return the names of the surviving voters if they are a majority of ``best``'s voters, and otherwise [].
 
     A majority can resume without recovery if its data is unchanged since it stopped. ``best`` is included even if it is
     not a voter: as the leader, it may have removed itself and be the only node with that entry. No other node could
@@ -166,7 +166,7 @@ def recovery_scratch_directory(target: Path) -> Iterator[Path]:
 
 
 class LedgerCopy(NamedTuple):
-    """A ledger snapshot file, and the trailing proposals that the lost nodes may have decided differently."""
+    """A ledger snapshot file, and the logged decisions that it omits because they may not have been committed."""
 
     ledger: Path
     uncertain: tuple[Decide, ...]

@@ -56,7 +56,7 @@ _PAST_HORIZON_ADVICE: Final = (
 
 
 class AuditFinding(NamedTuple):
-    """A branch whose database contradicts the ledger.
+    """A branch that contradicts the ledger, or whose decision may be lost.
 
     Attributes:
         shown: The branch's state in the database.
@@ -172,7 +172,7 @@ class Audit:
             before = page[-1]["txid"]
 
     def _compare(self, reader: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
-        """Compare one page. The database may have many more committed branches than the page has decisions."""
+        """Compare the ledger's decisions ``rows`` with ``reader``'s branches, for ``since <= txid < before``."""
         is_last = False
         while not is_last:
             committed = reader.committed(since, before, limits.ROWS_MAX)
@@ -182,10 +182,10 @@ class Audit:
             self._check_committed(reader.name, committed, known)
             for txid in committed:
                 known.pop(txid, None)
-            self._check_missing(reader, known)
+            self._check_missing_commits(reader, known)
             before = reached
 
-    # -- committed here -------------------------------------------------------------------------------------------
+    # -- committed in the database --------------------------------------------------------------------------------
 
     def _check_committed(self, name: str, txids: list[TxId], known: Mapping[TxId, Row]) -> None:
         past_ms = 0 if known.keys() >= set(txids) else max(self._horizon_ms(), self._lost_until_ms)
@@ -206,7 +206,7 @@ class Audit:
                 self._report_contradiction(txid, name, "committed", "COMMITTED without this branch", _UNDO_ADVICE)
 
     def _fetch_row(self, txid: TxId) -> Row | None:
-        """Return the ledger's current row for a transaction, or None if it was deleted."""
+        """Fetch a transaction's ledger row, or None if it is forgotten. Unless committed, the row has only "state"."""
         state = self._client.status(txid).state
         if state is State.COMMITTED:
             return self._client.show(txid)
@@ -214,7 +214,7 @@ class Audit:
 
     # -- committed by the ledger ----------------------------------------------------------------------------------
 
-    def _check_missing(self, reader: BranchReader, rows: Mapping[TxId, Row]) -> None:
+    def _check_missing_commits(self, reader: BranchReader, rows: Mapping[TxId, Row]) -> None:
         name = reader.name
         due = {txid: row for txid, row in rows.items() if row["state"] is State.COMMITTED and _must_commit(row, name)}
         if not due:
@@ -319,5 +319,5 @@ class Audit:
 
 
 def _must_commit(row: Row, name: str) -> bool:
-    """Return whether the branch must commit, and no operator has closed it."""
+    """Return whether the ledger row lists branch ``name``, and no operator has closed that branch."""
     return name in row["branches"] and all(closing["branch"] != name for closing in row.get("closed", ()))

@@ -54,7 +54,7 @@ class PreparedBranches(NamedTuple):
 
 
 def find_orphan_txids(found: PreparedBranches, cluster: str) -> list[TxId]:
-    """Return the txids of this cluster's orphaned branches, which the caller must look up in the ledger."""
+    """Return the txids of up to LISTED_BRANCHES_MAX orphaned branches of ``cluster``, to look up in the ledger."""
     stale = [each.gid.txid for each, age_s in found.ours if each.gid.cluster == cluster and age_s >= ORPHAN_S]
     return list(dict.fromkeys(stale))[:LISTED_BRANCHES_MAX]
 
@@ -206,7 +206,10 @@ def check_unfinished(
 
 
 def check_damages(found: DamagePage | RaftcoordError) -> list[Row]:
-    """Return a row for each damaged branch that no operator has acknowledged."""
+    """Return an error row for each unacknowledged damaged branch in ``found``, or an OK row if there is none.
+
+    If ``found`` is the error from fetching the list, return a warning row.
+    """
     if isinstance(found, RaftcoordError):
         what = f"cannot check for damaged branches: {found}"
         return [

@@ -27,7 +27,7 @@ SERVER_FULL_ADVICE: Final = (
 def read_limits(session: DriverSession) -> list[ConnectionLimit]:
     """Return the connection limits that apply to ``session``. Raises SqlError or ConnectionLost."""
     limits = session.run(session.database.checks.connection_limits())
-    if session.is_pooled():  # a server connection has the name of its latest client
+    if session.is_pooled():  # a pooled connection reports the application name of its latest client
         return [each._replace(ours="a pooler shares the connections between programs") for each in limits]
     return limits
 

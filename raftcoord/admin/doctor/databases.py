@@ -1,7 +1,7 @@
 """Checks one resource, using a dedicated database session.
 
-Every problem becomes a row; nothing is raised. The functions block for as long as the database does, so call them in a
-thread. They change nothing, and no row contains a password.
+Configuration, connection and SQL errors become report rows, which contain no passwords. The checks are read-only. They
+block while the database is unresponsive, so run them in a thread.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ def _age_s(each: PreparedBranchInfo, now_ms: int) -> float:
 
 
 def _check_sqlite_file(subject: str, path: Path) -> list[Row]:
-    """Check a SQLite file, and also its directory, which holds the journal."""
+    """Check that a SQLite file is writable, and run the disk checks on its directory, which holds the journal."""
     rows = disks.check_directory(subject, path.parent)
     if not os.access(path, os.W_OK):
         fix = f"use chown or chmod to give the resolver's user write access to {path}"

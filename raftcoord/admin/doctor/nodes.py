@@ -1,7 +1,4 @@
-"""Checks the nodes, based on the status that each one reports.
-
-Evaluating the statuses involves no I/O. Each node in cluster.yaml gets a row that shows whether it is reachable.
-"""
+"""Checks the nodes, mostly by evaluating the status that each one reports."""
 
 from __future__ import annotations
 
@@ -170,7 +167,7 @@ def _check_peer_links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Yield a warning for each node that lacks participants which other nodes have. It aborts their transactions."""
+    """Yield a warning for each node that is not connected to a participant that other nodes are connected to."""
     voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
     known = sorted({each for info in voting.values() for each in info["participants"]})
     for name, info in voting.items():
@@ -192,7 +189,7 @@ def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Yield a row for each problem that a resolver or participant has reported to the nodes."""
+    """Yield rows for the resolver and participant problems in the nodes' statuses, and for a healthy resolver."""
     problems = find_problems(answering)
     resources = {name for info in answering.values() for name in info.get("resources", ())}
     for problem in problems:
@@ -211,7 +208,7 @@ def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Ro
 
 
 def escalate_work_warning(row: Row) -> Row:
-    """Raise a warning about overdue or unmonitored work to error severity. Return other rows unchanged."""
+    """Return ``row`` as an error if it warns of overdue work or a missing resolver, and otherwise unchanged."""
     is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 
@@ -255,7 +252,10 @@ def check_resolver(config: Config) -> list[Row]:
 def check_members(
     answering: Mapping[str, NodeStatus], file: tuple[str, ...], leader: str | None, is_grown: bool = False
 ) -> Iterator[Row]:
-    """Compare the leader's membership with ``file``, the node names in cluster.yaml."""
+    """Yield rows that compare the leader's member list with ``file``, the node names in cluster.yaml.
+
+    Non-voting members and an even number of voters also get a warning.
+    """
     if leader is None or not answering[leader].get("members"):
         return
     epoch, members = answering[leader]["epoch"], answering[leader]["members"]

@@ -48,7 +48,7 @@ _T = TypeVar("_T")
 
 
 def examine(config: Config, on_progress: Callable[[str], None] = lambda _: None) -> DoctorReport:
-    """Run all checks on ``config``, whose ``path`` must be a file.
+    """Run all checks on the cluster and resources in ``config``, and return the report.
 
     This function blocks, and passes progress messages to ``on_progress`` if the checks are slow.
     """
@@ -100,7 +100,7 @@ class _CheckRunner:
             here = local.result()
         return DoctorReport([_summarize_config(self._config), *rows, *named.result(), *here])
 
-    # -- the nodes, and the prepared branches about which they are asked ----------------------------------------------
+    # -- nodes and prepared branches ------------------------------------------------------------------------------
 
     async def _check_nodes(self, database_tasks: list[asyncio.Task[DatabaseReport]]) -> list[Row]:
         if self._credentials.error:
@@ -273,7 +273,7 @@ async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
 
 
 async def check_host_names(config: Config) -> list[Row]:
-    """Return a row for each node whose host name resolves to a loopback address here."""
+    """Return a warning row for each local node that other machines cannot reach, as its name resolves to loopback."""
 
     async def check_node(node: NodeConfig) -> list[Row]:
         try:

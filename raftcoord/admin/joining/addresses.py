@@ -35,7 +35,7 @@ class AddressOptions(NamedTuple):
         return found
 
     def bind_host(self) -> str:
-        """Return the host to listen on, or "" for the address itself."""
+        """Return the host to listen on, or "" to listen on the host given by --address."""
         if self.listen:
             return _parse_address("--listen", self.listen, 1).host
         own = self.at(1)

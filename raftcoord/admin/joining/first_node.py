@@ -25,14 +25,15 @@ _MOVE_MARKER_FILE: Final = "moving"
 
 
 def must_move(config: Config, options: AddressOptions) -> bool:
-    """Return whether the cluster needs TLS or another address before a node can join at ``options``."""
+    """Return whether the cluster lacks TLS, or has only loopback addresses although --address is not loopback."""
     return config.tls is None or all(node.peer.loopback and not options.at(1).loopback for node in members_of(config))
 
 
 def should_reconfigure(config: Config, options: AddressOptions) -> bool:
-    """Return whether ``options`` change the first node, and this command can restart it with them.
+    """Return whether the first node should be restarted to apply changed address options.
 
-    Once other nodes have its addresses in their files, only its HTTP port can change.
+    It must be the only node in cluster.yaml, and run in the background on this machine. Once the cluster has other
+    members, only the HTTP port can change.
     """
     node, *others = config.nodes
     if others or LocalCluster(config).pid(node.name) is None:

@@ -60,7 +60,7 @@ def load(directory: Path) -> Invitation | None:
 
 
 def store(directory: Path, invitation: Invitation) -> None:
-    """Replace the open invitation."""
+    """Save ``invitation`` in ``directory``, replacing any earlier one."""
     permissions.replace_file(directory / _FILE, json.dumps(dataclasses.asdict(invitation)))
 
 

@@ -38,9 +38,9 @@ from raftcoord.tls.principals import Principal, Role
 from raftcoord.types import NodeName, checked_name
 
 _CONNECTION_TIMEOUT_S: Final = 30.0
-"""How long one connection may last (s)."""
+"""Timeout for one connection from a joining node, in seconds."""
 _CATCH_UP_TIMEOUT_S: Final = 600.0
-"""How long the command waits for a node that has used its token (s)."""
+"""Seconds to wait for a node to become a voter after it has used its token."""
 _POLL_S: Final = 0.2
 _POLLS_BEFORE_REPORT: Final = 15
 """Polls to wait before reporting a new member as disconnected. Connecting normally takes up to a second."""
@@ -62,12 +62,15 @@ class InviteOptions(NamedTuple):
 def invite(
     config: Config, options: InviteOptions, on_token: Callable[[str, JoinToken], None], report: Callable[[str], None]
 ) -> None:
-    """Invite one node, and block until it becomes a voter. ``on_token`` receives the node's name and token."""
+    """Invite one node, and block until it is a voter or, for a renewal, has its new certificate.
+
+    ``on_token`` receives the node's name and the token. ``report`` receives progress messages.
+    """
     if options.name:
         checked_name(options.name, "node")
     fields.REASON.give(options.why)
     _check_operator(config)
-    addresses = options.addresses._replace(address=options.addresses.address or _own_host(config))
+    addresses = options.addresses._replace(address=options.addresses.address or _find_own_host(config))
     if not addresses.listen:  # behind NAT, use the local node's listen address
         same = [node.listen for node in config.nodes if node.peer.host == addresses.address]
         addresses = addresses._replace(listen=next(iter(same), None))
@@ -90,7 +93,10 @@ def invite(
 
 
 def _check_addresses(config: Config, addresses: AddressOptions, report: Callable[[str], None]) -> None:
-    """Reject port options that conflict with the local node, and report that other addresses do not move it."""
+    """Raise ConfigError if a port option does not match a local node.
+
+    If --address or --listen differs from that node's, report that the option applies only to this invitation.
+    """
     ports = addresses._replace(address=None, listen=None)
     here = [node for node in members_of(config) if node.data_dir.exists()]
     if not here and ports.differences(config.nodes[0]):
@@ -108,7 +114,10 @@ def _check_addresses(config: Config, addresses: AddressOptions, report: Callable
 
 
 def _check_operator(config: Config) -> None:
-    """Check the operator's credentials before anything is changed. The nodes check the role again."""
+    """Raise ConfigError if the certificate authority is not here, or NotTrusted if the user is not an operator.
+
+    A cluster without TLS needs only a configuration file. The nodes check the operator role again.
+    """
     if config.path is None:
         raise ConfigError(
             "inviting a node requires the cluster's certificate authority, but no configuration file was given; use "
@@ -124,7 +133,7 @@ def _check_operator(config: Config) -> None:
         )
 
 
-def _own_host(config: Config) -> str:
+def _find_own_host(config: Config) -> str:
     here = [node for node in config.nodes if node.data_dir.exists()]
     here = here or [node for node in members_of(config) if is_own_address(node.peer)]
     if config.tls is None or not here:
@@ -194,14 +203,14 @@ class _Inviter:
 
     async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
         async with AsyncClient.from_config(self._config, name="invite") as self._client:
-            self._invitation = self._load_interrupted() or self._create(await self._members())
+            self._invitation = self._load_interrupted_invitation() or self._create(await self._members())
             self._authority.add_revoked((await revocations.compare(self._client, self._directory)).revoked)
             await self._record("invited to renew its certificate" if self._invitation.renews else "invited")
             invitation.store(self._directory, self._invitation)
             try:
                 with closing(await asyncio.start_server(self._serve, sock=listener)):
                     on_token(self._invitation.node, self._token)
-                    self._report(self._next_step())
+                    self._report(self._describe_next_step())
                     await self._wait_until_used()
                     await self._finish()
             finally:
@@ -225,7 +234,7 @@ class _Inviter:
             save_reported_members(self._config, status)
         return status
 
-    def _next_step(self) -> str:
+    def _describe_next_step(self) -> str:
         name = self._invitation.node
         if not self._invitation.certificate or self._invitation.renews:
             return f"waiting for node {name}; run that line on its machine"
@@ -234,8 +243,8 @@ class _Inviter:
             f"node up, press Ctrl-C and run `raftcoord certs revoke node:{name}`"
         )
 
-    def _load_interrupted(self) -> Invitation | None:
-        """Return the stored invitation, if this run repeats the command that created it."""
+    def _load_interrupted_invitation(self) -> Invitation | None:
+        """Return the stored invitation if it is still valid and has the same options, and otherwise None."""
         found, options = invitation.load(self._directory), self._options
         if found is None or options.name not in ("", found.node):
             return None
@@ -370,7 +379,7 @@ class _Inviter:
             raise ConfigError(
                 f"the token is for node {name}, and must be used with {wanted}; pass that directory with --directory"
             )
-        config = self._config_for(_make_node_config(name, peer, client), await self._members())
+        config = self._build_joiner_config(_make_node_config(name, peer, client), await self._members())
         if dry_run:
             return {"node": name}
         self._check_token(secret, csr)  # another request may have used the token during the await
@@ -398,7 +407,7 @@ class _Inviter:
         elif wall_ms() >= self._token.expires_s * 1000:
             raise NotTrusted(f"the token has expired. {_NEW_TOKEN_ADVICE}")
 
-    def _config_for(self, new: NodeConfig, members: list[dict[str, Any]]) -> Config:
+    def _build_joiner_config(self, new: NodeConfig, members: list[dict[str, Any]]) -> Config:
         """Return the new node's configuration. It has no resources, because their URLs contain passwords."""
         known = {
             str(each.name): _make_node_config(each.name, str(each.peer), str(each.client))

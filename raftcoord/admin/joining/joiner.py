@@ -54,7 +54,7 @@ class JoinResult(NamedTuple):
 
 
 def join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinResult:
-    """Set up the node in ``directory``, unless that was done with this token already. Raises a RaftcoordError."""
+    """Exchange ``token`` for a certificate and configuration in ``directory``. Repeating the call is safe."""
     try:
         return _join(token, directory.absolute(), options)
     except OSError as error:
@@ -117,7 +117,7 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinRes
 
 
 def _set_http_port(config: Config, node: NodeConfig, options: AddressOptions) -> Config:
-    """Write the HTTP port of ``options`` into cluster.yaml. A node reads that file only when it starts."""
+    """Write --http-port to cluster.yaml and return the new Config. Raises ConfigError if the node is running."""
     path = config.path
     assert path is not None
     if node.data_dir.exists() and is_in_use(node.data_dir):
@@ -144,7 +144,10 @@ def _credentials_path(config: Config, name: str) -> Path:
 
 
 def _config_text(received: str, name: str, own: NodeConfig) -> str:
-    """Merge this node's options into the inviter's configuration. Paths are relative, so the directory can move."""
+    """Return the new node's cluster.yaml: the inviter's text ``received``, with ``own`` as the entry for ``name``.
+
+    Its paths are relative, so that the directory can be moved.
+    """
     config = Config.parse(received, environ={})
     nodes = tuple(
         dataclasses.replace(own if each.name == name else each, name=each.name, data_dir=Path("data", each.name))

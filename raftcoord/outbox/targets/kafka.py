@@ -17,7 +17,7 @@ from raftcoord.outbox.targets.urls import BrokerUrl
 
 log: Final = logging.getLogger("raftcoord.outbox.brokers")
 _quiet_log: Final = log.getChild("kafka")
-"""A logger that passes only warnings about ineffective settings. Other problems surface as delivery errors."""
+"""A logger that passes only critical records and librdkafka's configuration warnings."""
 _quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFWARN" in (record.args or ()))
 
 _SOCKET_TIMEOUT_MS: Final = 10_000
@@ -90,13 +90,13 @@ class KafkaTopic(BatchAdapter):
             self._last_error = error.str()
 
     def _serve(self) -> None:
-        """Handle the errors and log lines of an idle producer."""
+        """Poll the producer until ``close``, so that its error and log callbacks also run while it is idle."""
         while not self._stopping.wait(0.1):
             producer = self._producer
             self._run_callbacks(producer, producer.poll, 0)
 
     def _run_callbacks(self, producer: Any, method: Callable[[float], object], timeout_s: float) -> None:
-        """Call ``poll`` or ``flush``. Replace the producer after a fatal error, because it accepts nothing more."""
+        """Call ``method``, the producer's ``poll`` or ``flush``. After a fatal error, replace the unusable producer."""
         try:
             method(timeout_s)
         except self._kafka.KafkaException as error:
@@ -112,11 +112,11 @@ class KafkaTopic(BatchAdapter):
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
         topic, cancelled, codes = self._topic or messages[0].topic, self._cancelled, self._kafka.KafkaError
-        errors = self._produce(topic, messages, cancelled)
+        errors = self._produce_batch(topic, messages, cancelled)
         of_whole_batch = (codes.MSG_SIZE_TOO_LARGE, codes.RECORD_LIST_TOO_LARGE, codes.INVALID_RECORD)
         for position, error in enumerate(errors):
             if error is not None and len(messages) > 1 and error.code() in of_whole_batch:  # retry it separately
-                (errors[position],) = self._produce(topic, [messages[position]], cancelled)
+                (errors[position],) = self._produce_batch(topic, [messages[position]], cancelled)
         failed = {error.code() for error in errors if error is not None}
         if not failed:
             self._last_error = ""
@@ -128,7 +128,7 @@ class KafkaTopic(BatchAdapter):
             for each in errors
         ]
 
-    def _produce(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:
+    def _produce_batch(self, topic: str, messages: Sequence[OutboxMessage], cancelled: threading.Event) -> list[Any]:
         """Produce the messages, and return the client's error or None for each."""
         errors: dict[int, Any] = {}
         count = len(messages)

@@ -192,7 +192,7 @@ def _parse_ack(response: Any, subject: str) -> NotDelivered | None:
 
 
 def _credentials(url: BrokerUrl) -> dict[str, Any]:
-    """Return the arguments with which the client logs in. Raises ConfigError."""
+    """Return the login and TLS keyword arguments for the NATS client's ``connect``. Raises ConfigError."""
     for option, path in url.options.items():
         try:
             Path(path).open("rb").close()

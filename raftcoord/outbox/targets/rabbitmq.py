@@ -80,10 +80,10 @@ class RabbitMqExchange(common.AsyncAdapter):
             if self._exchange is None or self._connection.is_closed or self._exchange.channel.is_closed:
                 self._disconnect()
                 self._connection = await self._open()
-                self._exchange = await self._exchange_on_new_channel()
+                self._exchange = await self._open_channel_and_get_exchange()
             return self._exchange
 
-    async def _exchange_on_new_channel(self) -> Any:
+    async def _open_channel_and_get_exchange(self) -> Any:
         channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
         return await channel.get_exchange(self._exchange_name) if self._exchange_name else channel.default_exchange
 
@@ -131,7 +131,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         separate = None
         try:
             if len(amqp_message.body) > self._body_bytes_max:  # RabbitMQ would close the channel of the other messages
-                exchange = separate = await self._exchange_on_new_channel()
+                exchange = separate = await self._open_channel_and_get_exchange()
             await exchange.publish(amqp_message, routing_key=routing_key, mandatory=True)
         except self._pika.exceptions.PublishError:
             if self._exchange_name:

@@ -137,7 +137,7 @@ class RedisStream(BatchAdapter):
         return common.format_error(error)
 
     def _fail_over(self, client: Any, error: Exception) -> bool:
-        """Prepare another connection after ``error``. Returns whether to try it at once."""
+        """Switch hosts or refresh the cluster topology if ``error`` requires it. Returns whether to retry at once."""
         if self._is_cluster:  # its client has already retried, and knows nodes that are not in the URL
             if client is not None:
                 with suppress(*self._errors):
@@ -164,7 +164,7 @@ class RedisStream(BatchAdapter):
                 client.close()
 
     def _info(self, client: Any) -> dict[str, Any]:
-        """Return the result of INFO, or {} if the user has no right to run it."""
+        """Return the result of INFO, or {} if the command fails, for example because it is not permitted."""
         try:
             return dict(client.info())
         except self._errors:

@@ -26,7 +26,7 @@ _RESERVED_HEADER: Final = re.compile(
     r"content-length|transfer-encoding|idempotency-key|raftcoord-.*|webhook-(id|timestamp|signature)", re.IGNORECASE
 )
 _SECRET_LENGTH_MIN: Final = 6
-"""Shorter parts of the URL and the headers are not removed from errors, because ordinary words contain them."""
+"""The minimum length of a URL or header value that is redacted from errors. Shorter ones occur in ordinary words."""
 
 
 class Webhook:
@@ -53,7 +53,7 @@ class Webhook:
     ) -> None:
         self._service = make_trusted_service(url, secret, allow_remote=allow_remote, has_query=True)
         self._timeout_s = timeout
-        self._keys = _signing_keys(secret)
+        self._keys = _derive_signing_keys(secret)
         given = dict(_validate_header(*each) for each in (headers or {}).items())
         self._headers = {"Content-Type": "application/json", **given}
         parts = Url.parse(url)
@@ -89,7 +89,7 @@ class Webhook:
         self._service.close()
 
 
-def _signing_keys(secret: bytes) -> list[bytes]:
+def _derive_signing_keys(secret: bytes) -> list[bytes]:
     """Derive the signing keys for Standard Webhooks, which allows several signatures.
 
     Its libraries either decode a secret as base64, with or without ``whsec_``, or use the raw bytes. A secret without

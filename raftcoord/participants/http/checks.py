@@ -42,7 +42,7 @@ _KILL_DELAY_RANGE_S: Final = (0.05, 0.5)
 
 
 class NotChecked(Exception):
-    """The check was skipped because of how the service was started. The message gives the reason."""
+    """A check was skipped because it needs an option, such as --run. The message names the option."""
 
 
 class Obligation(NamedTuple):

@@ -51,7 +51,7 @@ CALLS_MAX: Final = 32
 _RETRY_DELAY_S: Final = 0.5
 """Seconds between attempts to reach an unresponsive service."""
 _RESTART_TIMEOUT_S: Final = 15.0
-"""How long to wait for a service that is restarting (s) before its identity or cluster counts as unavailable."""
+"""Seconds to retry POST join while the service may be restarting."""
 _INTEGER_MAX: Final = (1 << 53) - 1
 """RFC 7493 section 2.2: some JSON parsers round larger integers."""
 
@@ -67,7 +67,7 @@ class HttpParticipant(Participant):
     """
 
     look_s: ClassVar = 0.003
-    """How long ``run`` waits for a response (s) if its caller polls, as the conformance suite and the simulator do."""
+    """Seconds that ``run`` waits for a response when no reply callback is set (conformance suite and simulator)."""
 
     def __init__(
         self, service: Service, *, calls: Executor | None = None, wall_ms: Callable[[], int] = wall_ms
@@ -91,7 +91,7 @@ class HttpParticipant(Participant):
         return self._identity
 
     def cluster(self) -> str:
-        """Return the cluster that the service stores."""
+        """Return the cluster id that the service stores, or ""."""
         return self._join({}).cluster
 
     def join(self, cluster: str) -> None:
@@ -168,12 +168,12 @@ class HttpParticipant(Participant):
         return self._service.trouble
 
     def due_ms(self) -> int | None:
-        """Return the current time if the caller polls and a request is pending, and otherwise None."""
+        """Return the current time if work is pending and no reply callback is set, and otherwise None."""
         source = self._source
         return self._wall_ms() if not source.on_reply and (source.branches or source.replies) else None
 
     def close(self) -> None:
-        """Cancel the running calls. The nodes send their requests again."""
+        """Drop the queued calls and close the connections to the service. The nodes resend their requests."""
         self._dispatcher.close(wait=False)
         self._service.close()
 

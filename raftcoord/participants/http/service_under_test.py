@@ -38,7 +38,7 @@ _POLL_S: Final = 0.05
 _NUMBER_PLACEHOLDER: Final = "{n}"
 _OUTPUT_BYTES_MAX: Final = 500
 _NO_PROXY_OPENER: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-"""Fetches pages without a proxy, like the calls to the service."""
+"""Fetches the --watch page, ignoring proxy settings as all other requests to the service do."""
 
 
 class ObligationBroken(Exception):
@@ -64,10 +64,10 @@ class ServiceUnderTest:
         self.service = service
         self.watch = watch
         self._payload = payload
-        # The service may still have the numbers of an earlier run.
+        # Start from the clock, because the service may still store payload numbers from an earlier run.
         self._numbers = itertools.count(int(time.time()) % 10**7 * 1000)
         self._process: subprocess.Popen[bytes] | None = None
-        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed with the rest
+        self._output = tempfile.TemporaryFile()  # noqa: SIM115 - closed in __exit__
         try:
             self._command = shlex.split(command)
         except ValueError as error:

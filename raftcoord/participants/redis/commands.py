@@ -78,7 +78,7 @@ class Write(NamedTuple):
 
 
 class QueuedWriteResult:
-    """The return value of a write. Any use of it raises LocalProtocolError."""
+    """A placeholder for the result of a queued write. Comparing or converting it raises LocalProtocolError."""
 
     def __init__(self, command: str) -> None:
         self._command = command

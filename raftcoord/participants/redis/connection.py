@@ -71,7 +71,10 @@ class RedisConnection:
 
 
 class RedisConnections:
-    """A thread-safe pool of checked connections. Raises ConfigError for an invalid URL."""
+    """A thread-safe connection pool that checks the server's configuration on each new connection.
+
+    Raises ConfigError for an invalid URL.
+    """
 
     def __init__(self, url: str, *, check_durability: bool) -> None:
         self._check_durability = check_durability

@@ -206,7 +206,10 @@ class RedisParticipant(ManagedParticipant):
         return votes.failure_vote("reserve", self._name, reply)
 
     def _try_request(self, records: RedisRecords, request: Request) -> tuple[bool, Vote | Exception | None]:
-        """Make one attempt. Return whether it was free of conflicts, and its vote or error."""
+        """Attempt the request as one optimistic transaction.
+
+        Returns a pair: False if a conflict requires a retry, and the vote, error or None.
+        """
         branch = records.find(request.txid, clock_ms(), self._retention_ms)
         try:
             if isinstance(request, Prepare):

@@ -36,7 +36,7 @@ class WriteRejected(ParticipantFailed):
 
 
 class BranchRecord(NamedTuple):
-    """A branch as it was read. ``text`` is its payload and result, and ``version`` detects a later change."""
+    """A snapshot of a stored branch. ``text`` holds its payload and result, and ``version`` detects later changes."""
 
     txid: TxId
     state: BranchState
@@ -66,11 +66,11 @@ class RedisRecords:
         self._prefix = f"raftcoord:{name}@{cluster}:" if cluster else f"raftcoord:{name}:"
 
     def setdefault(self, field: str, value: str) -> str:
-        """Store a field of the state unless it exists, and return its value."""
+        """Set ``field`` in the participant's state hash unless it exists, and return the stored value."""
         return str(self._call("setdefault", field, value).decode())
 
     def fields(self) -> dict[str, str]:
-        """Return all fields of the state."""
+        """Return all fields of the participant's state hash."""
         words = [each.decode() for each in self._call("fields")]
         return dict(zip(words[::2], words[1::2], strict=True))
 
