@@ -36,7 +36,7 @@ class CallLog:
         return len(self._marks)
 
     def before_call(self, tx: Transaction) -> None:
-        """Add the call that ``tx`` makes next."""
+        """Record a rollback point before the next participant call, step, task or message of ``tx``."""
         self._marks.append(tx.mark_calls())
 
     def roll_back_to(self, position: int) -> None:

@@ -82,7 +82,10 @@ class Exchange(ABC):
 
     @abstractmethod
     def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
-        """Call ``work`` in a transaction and return its result, or the stored one. It can be called repeatedly."""
+        """Call ``work`` in a transaction and return its result, or return the result stored for the key.
+
+        This method may be called several times for one HTTP request.
+        """
 
     @abstractmethod
     def call_view(self) -> Any:
@@ -90,7 +93,10 @@ class Exchange(ABC):
 
     @abstractmethod
     def split_response(self, response: Any) -> tuple[int, Iterable[tuple[str, str]], bytes | None]:
-        """Return the status, the view's own headers, and the body (None for a stream). Only keys and joins need it."""
+        """Return the response's status, the headers that the view set, and its body (None for a stream).
+
+        Only called for requests that have a key or join a transaction.
+        """
 
     @abstractmethod
     def build_replay(self, status: int, headers: list[tuple[str, str]], body: bytes) -> Any:
@@ -180,5 +186,5 @@ def warn_if_steps_committed(status: int, committed: Request | None) -> None:
 
 @lru_cache(maxsize=1024)
 def warn_once(message: str) -> None:
-    """Log a warning about a view's code, which would otherwise appear for each request."""
+    """Log a warning unless the same message was already logged, so that it does not repeat on every request."""
     _log.warning("%s", message)

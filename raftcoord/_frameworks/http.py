@@ -1,4 +1,4 @@
-"""Maps transaction errors to HTTP responses. integrations/http.py exports the public names, and states the rule."""
+"""Maps transaction errors to HTTP responses. integrations/http.py re-exports the public names."""
 
 from __future__ import annotations
 

@@ -48,7 +48,7 @@ class InvalidKey(Refused):
 
 
 class ErrorResponse(Exception):
-    """Rolls the transaction back, stores no key, and sends ``response``."""
+    """Raised to roll back the view's transaction and send ``response`` without storing it under the key."""
 
     def __init__(self, response: Any) -> None:
         super().__init__()
@@ -85,10 +85,11 @@ def is_random_uuid(key: str) -> bool:
 
 
 class Caller(NamedTuple):
-    """The sender of a request, after the framework's authentication.
+    """The identity of a request's sender, after the framework's authentication.
 
-    Only ``scope``, or else ``user_id``, separates keys. The other fields are compared: if they differ, the request gets
-    422. It may be another caller's request or a retry, so it must neither get the stored response nor run.
+    Keys are namespaced by ``scope``, or by ``user_id`` if there is no scope. The other fields go into the fingerprint,
+    so reusing a key with different values gives status 422. Such a request could be a retry or come from another
+    caller, so it is neither replayed nor run.
     """
 
     host: str
@@ -96,7 +97,7 @@ class Caller(NamedTuple):
     scope: object = None
     """The result of the application's ``scope`` function."""
     user_id: object = None
-    """``request.user.pk``. An id from any other source belongs in ``credentials``, or stored keys would run again."""
+    """``request.user.pk``. Other ids belong in ``credentials``: changing a key's scope would rerun stored requests."""
     user_class: str = ""
     """A stable name for the kind of user, if the framework has authenticated one."""
     credentials: Sequence[str | None] = ()
@@ -134,9 +135,9 @@ def key_options(key: str, caller: Caller, method: str, path: str, content: objec
 
 
 def _tenant_host(host: str) -> str:
-    """Return the part of a Host header that can select a tenant.
+    """Return the normalized host name in a Host header, or "" for an IP address or localhost.
 
-    Ports and addresses differ between one site's servers.
+    A host name can select a tenant. Ports and addresses are ignored, because they differ among a site's servers.
     """
     name = re.sub(r":\d*$", "", host.lower()).rstrip(".")
     return "" if re.fullmatch(r"[\d.]+|\[.*\]|localhost", name) else name
@@ -151,7 +152,7 @@ def to_stored_response(
 
 
 def to_replayed_response(stored: StoredResponse, options: KeyOptions) -> StoredResponse:
-    """Return the response for a retry. Raises KeyReused if it was stored for another caller or request."""
+    """Return the stored response, marked as a replay. Raises KeyReused if it belongs to another caller or request."""
     status, headers, body = stored
     if any(name == _FINGERPRINT_HEADER and value != _short_fingerprint(options) for name, value in headers):
         raise make_key_reused_error(validate_request_id(options.key, options.scope))

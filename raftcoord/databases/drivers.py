@@ -86,7 +86,10 @@ def connect(url: str) -> DriverSession:
 
 
 class Connector:
-    """Opens sessions for a URL. ``hosts`` lists its hosts in connection order. An invalid URL raises ConfigError."""
+    """Opens sessions for a database URL. Raises ConfigError if the URL is invalid or no driver is installed.
+
+    ``hosts`` lists the URL's hosts in the order in which to try them.
+    """
 
     def __init__(self, url: str) -> None:
         kind = registry.database_for_url(url)

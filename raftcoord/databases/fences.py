@@ -30,11 +30,10 @@ TABLE: Final = "rc_fences"
 
 
 def advance_fence(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
-    """Advance the fence ``name`` to ``token`` and return its newest token. A larger result means that the lock was
-    lost.
+    """Advance the fence ``name`` to at least ``token``, and return the token that the fence now stores.
 
-    ``mark`` is a number below 2**62 that is unique to the transaction. ``place`` is the table's schema prefix.
-    All holders of the lock must use the same row.
+    A result above ``token`` means that the caller has lost the lock. ``mark`` is a number below 2**62 that is unique to
+    the transaction. ``place`` is the table's schema prefix. All holders of the lock must use the same row.
     """
     key, table = database.statements.outbox.text(name), f"{place or database.dialect.home}{TABLE}"
     move = (
@@ -71,7 +70,7 @@ def holds_fences(database: Database, tokens: Mapping[str, int], mark: int, place
 
 
 def find_table_prefix(database: Database) -> SqlProgram[str]:
-    """Return the fence table's schema prefix, or "" if none is needed."""
+    """Return the fence table's schema prefix, or "" if the table is missing or needs no prefix."""
     found = yield from database.dialect.places(TABLE)
     return found[0] if found else ""
 

@@ -43,7 +43,10 @@ def recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
 
 
 def renew(session: DriverSession, cluster: str, now_ms: int) -> None:
-    """Refresh the row for ``cluster`` and delete expired rows, as far as the user's privileges allow."""
+    """Rewrite the row for ``cluster`` and delete expired rows, unless the row is younger than ``_RENEW_MS``.
+
+    Writes that the server refuses, for example for lack of privileges, are skipped.
+    """
     rows, dialect = _read_timestamps(session), session.dialect
     if now_ms - rows.get(cluster, 0) < _RENEW_MS:
         return

@@ -55,7 +55,7 @@ class Options(dict[str, str]):
         return options
 
     def query(self) -> str:
-        """Return the options as a query string, including the leading '?'."""
+        """Return the options as a query string with a leading '?', or "" if there are none."""
         return "?" * bool(self) + "&".join(f"{name}={quote(value, safe='/,')}" for name, value in self.items())
 
     def choice(self, name: str, choices: Mapping[str, _T]) -> _T | None:
@@ -103,9 +103,9 @@ class Options(dict[str, str]):
         return self[name]
 
     def remove_unsupported(self, takes: Callable[[str, str], bool], driver: str) -> list[str]:
-        """Remove the options that ``takes`` refuses, and return a warning for each.
+        """Remove each option for which ``takes(name, value)`` is false, and return a warning for each one removed.
 
-        Raises ConfigError if one of them concerns security.
+        Raises ConfigError instead if the name of an unsupported option suggests that it affects security.
         """
         warnings = []
         for name in [name for name, value in self.items() if not takes(name, value)]:
@@ -127,7 +127,7 @@ def invalid_option_error(name: str, expected: str) -> ConfigError:
 
 
 class TlsMode(enum.IntEnum):
-    """A connection's TLS requirement. From REQUIRED upward, each mode implies the previous one."""
+    """A connection's TLS requirement, ordered from weakest to strictest."""
 
     DISABLED = enum.auto()
     PREFERRED = enum.auto()

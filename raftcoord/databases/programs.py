@@ -75,13 +75,13 @@ class Result(NamedTuple):
 
 _T = TypeVar("_T")
 SqlProgram = Generator[Statement, Result, _T]
-"""A protocol that returns _T."""
+"""A SQL protocol: a generator that yields statements, receives their results and returns ``_T``."""
 
 
 def run(
     program: SqlProgram[_T], execute: Callable[[Statement], Result], answer_to_first: Callable[[], Result] | None = None
 ) -> _T:
-    """Run a protocol, and return its result.
+    """Run ``program``, passing each statement that it yields to ``execute``, and return its result.
 
     If the protocol has already yielded its first statement, ``answer_to_first`` must return that statement's result.
     """
@@ -110,7 +110,7 @@ def run(
 
 
 async def run_async(program: SqlProgram[_T], execute: Callable[[Statement], Awaitable[Result]]) -> _T:
-    """Run a protocol asynchronously, and return its result."""
+    """Run ``program``, awaiting ``execute`` for each statement that it yields, and return its result."""
     result: Any = None
     failed: SqlError | ConnectionLost | None = None
     try:
@@ -173,7 +173,10 @@ class CannotPrepare(RaftcoordError):
 
 
 class Unpreparable(CannotPrepare):
-    """The branch contains something that cannot be prepared. A branch that has only read need not be prepared."""
+    """The branch is READ ONLY, or used a feature that PREPARE TRANSACTION rejects, such as a temporary table.
+
+    If the branch wrote nothing, a retry can succeed by not preparing it.
+    """
 
 
 class BranchExists(CannotPrepare):
@@ -181,11 +184,11 @@ class BranchExists(CannotPrepare):
 
 
 class Outdated(CannotPrepare):
-    """Cached information about the connection, such as the result of ``Dialect.fastest``, is stale."""
+    """Cached information about the connection, such as the result of ``Dialect.choose_fastest``, is stale."""
 
 
 class NotSetUp(CannotPrepare):
-    """The database is not set up for branches. An operator can fix that."""
+    """The database lacks something that branches need, such as the marker table, an owner row or a privilege."""
 
 
 class PrepareDisabled(NotSetUp):
@@ -215,7 +218,7 @@ class BranchStatus(enum.Enum):
     """The state of a branch, as the database shows it."""
 
     COMMITTED = "committed"
-    """The branch has a marker, or its COMMIT succeeded on the session that prepared it."""
+    """The branch has a marker, or the server has reliably confirmed its commit."""
     PREPARED = "prepared"
     """The database lists the branch as prepared."""
     ABSENT = "absent"

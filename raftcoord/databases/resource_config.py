@@ -46,7 +46,7 @@ class ResourceConfig:
         return resource
 
     def check(self) -> None:
-        """Validate everything that does not depend on environment variables. Raises ConfigError."""
+        """Validate the name, and the URL unless it contains environment variables. Raises ConfigError."""
         if "://" in self.name:
             raise self._error(
                 "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"

@@ -21,7 +21,7 @@ from raftcoord.errors import ConfigError
 
 
 class Published(ConfigError):
-    """Tables were not created or changed, because that would stop the subscribers of a publication."""
+    """Tables were not created or altered, because the change would break logical replication to subscribers."""
 
 
 class Column(NamedTuple):
@@ -57,7 +57,7 @@ VERSION: Final = MIGRATIONS[-1].version
 
 
 def version(missing: Iterable[Column]) -> int:
-    """Return the version of tables that lack these columns."""
+    """Return the schema version of a database that lacks the ``missing`` columns."""
     return min((column.version - 1 for column in missing), default=VERSION)
 
 
@@ -69,7 +69,7 @@ def read_columns(session: DriverSession, prefix: str, table: str) -> list[str]:
 
 
 def missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
-    """Return the columns that ``tables`` lack."""
+    """Return the columns in ``MIGRATIONS`` that ``tables`` do not have yet."""
     wanted = [each for each in MIGRATIONS if each.table in tables]
     present = {table: read_columns(session, prefix, table) for table in {each.table for each in wanted}}
     return [each for each in wanted if each.name not in present[each.table]]

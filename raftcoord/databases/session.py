@@ -51,10 +51,7 @@ class BaseSession(abc.ABC):
 
     @property
     def physical_connection(self) -> Any:
-        """The object that stays the same while the connection is open.
-
-        A pool may hand it out in a new wrapper each time.
-        """
+        """The connection object without any pool wrapper. Unlike the wrapper, it is the same for every checkout."""
         return self.connection
 
     @cached_property
@@ -103,7 +100,7 @@ class BaseSession(abc.ABC):
         """Raise CannotPrepare if the application made changes that prepare would miss."""
 
     def check_not_released(self) -> None:  # noqa: B027 - only where the application can commit the branch itself
-        """Raise BranchEnded if the application closed the connection, because it may have committed before."""
+        """Raise BranchEnded if the application closed or released the connection, possibly after committing."""
 
     def on_application_done(self) -> None:  # noqa: B027 - few drivers need it
         """Notify the session that the application has stopped using the connection for now."""
@@ -113,8 +110,10 @@ class BaseSession(abc.ABC):
         return False
 
     def check_fit(self) -> None:
-        """Raise LocalProtocolError unless a branch can begin on the connection, and Unavailable if the
-        connection was lost.
+        """Check that a branch can begin on the connection.
+
+        Raises Unavailable if the connection was lost, and LocalProtocolError if the application closed it or a
+        transaction is open.
         """
         if self.is_closed():
             error = self.cannot_enlist_error("is closed", "open a new one")
@@ -151,7 +150,7 @@ class DriverSession(BaseSession):
         return False
 
     def fileno(self) -> int:
-        """Return the connection's socket, or -1 for a file."""
+        """Return the file descriptor of the connection's socket, or -1 if it has no socket."""
         return int(self.connection.fileno())
 
     @abc.abstractmethod
@@ -174,7 +173,7 @@ class DriverSession(BaseSession):
         return False
 
     def forget_notifications(self) -> None:
-        """Drop the notifications that the driver has collected."""
+        """Discard the LISTEN/NOTIFY notifications that the driver has queued."""
 
     def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""
@@ -183,7 +182,7 @@ class DriverSession(BaseSession):
     def clean(self) -> None:
         """End any open transaction and restore the connection's original settings.
 
-        After any error, call ``close``.
+        If this fails, the caller must call ``close``.
         """
 
     def close(self) -> None:
@@ -192,7 +191,7 @@ class DriverSession(BaseSession):
             self.connection.close()
 
     def run(self, program: SqlProgram[_T]) -> _T:
-        """Run a protocol, and return its result. If this is interrupted, close the connection."""
+        """Run a SQL protocol and return its result. After an interruption, the caller must close the connection."""
         if self.answer_s is None:
             return run(program, self._execute_all)
         try:
@@ -231,10 +230,10 @@ class OverlappingSession(DriverSession):
 
     @abc.abstractmethod
     def answer(self, statement: Statement) -> Result:
-        """Wait for the response. Raises SqlError or ConnectionLost."""
+        """Return the result of the statement passed to ``send``. Raises SqlError or ConnectionLost."""
 
     def start(self, program: SqlProgram[Any]) -> None:
-        """Send the first statement of a protocol. Afterwards call ``finish``, or close the connection."""
+        """Send a protocol's first statement without waiting. The caller must then call ``finish`` or ``close``."""
         first = next(program)
         self._started, self._send_error = (program, first), None
         try:
@@ -274,7 +273,7 @@ class AsyncDriverSession(BaseSession):
     async def clean(self) -> None:
         """End any open transaction and restore the connection's original settings.
 
-        After any error, call ``close``.
+        If this fails, the caller must call ``close``.
         """
 
     @abc.abstractmethod
@@ -285,7 +284,7 @@ class AsyncDriverSession(BaseSession):
         """Raise ConnectionLost if another task is reading from the connection. Called before each protocol."""
 
     async def run(self, program: SqlProgram[_T]) -> _T:
-        """Run a protocol, and return its result. If this is cancelled, close the connection."""
+        """Run a SQL protocol and return its result. After a cancellation, the caller must close the connection."""
         await self.check_exclusive_use()
         return await run_async(program, self._execute_all)
 

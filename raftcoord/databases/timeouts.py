@@ -40,7 +40,7 @@ _CHECK_INTERVAL_S: Final = 0.1
 
 
 class HasSocket(Protocol):
-    """A synchronous session."""
+    """A session that exposes its socket, so that a timeout can shut the socket down."""
 
     def fileno(self) -> int:
         """Return the socket descriptor, or -1 if there is none."""
@@ -167,7 +167,7 @@ portable.at_fork(after_in_child=_reset_after_fork)
 
 
 class RunningTimer(Protocol):
-    """The result of an event loop's call_later."""
+    """A cancellable timer, as returned by an event loop's ``call_later``."""
 
     def cancel(self) -> object:
         """Cancel the scheduled callback."""

@@ -151,7 +151,7 @@ class ServerUrlFormat(UrlFormat):
 
 @dataclass(frozen=True)
 class FileUrlFormat(UrlFormat):
-    """The format scheme:///path?OPTIONS. The path is relative to the directory of cluster.yaml."""
+    """The URL format scheme:///path?OPTIONS, for a database that is stored in a file."""
 
     has_login = False
     slashes = ":///"
@@ -182,7 +182,8 @@ class FileUrlFormat(UrlFormat):
 def _split_file_url(url: str, directory: Path) -> tuple[str, str]:
     """Split a file URL into its base and its query string.
 
-    Up to 0.2.0 the options were part of the file's name. If such a file exists, it has the data, and is still used.
+    Up to 0.2.0, the query string was treated as part of the file name. If a file with such a name exists, it holds the
+    data, so the URL is not split.
     """
     base, _, query = url.partition("?")
     if not OPTION_PATTERN.match(query) or os.path.exists(directory / unquote(url.partition(":///")[2])):  # noqa: PTH110 - never raises
@@ -226,9 +227,9 @@ def _normalize_host(host: str) -> str:
 
 
 def _canonical_url(scheme: str, read: Url) -> str:
-    """Return the URL with user and password encoded.
+    """Rebuild the URL with ``scheme``, and with its user and password percent-encoded.
 
-    Otherwise libpq reads the password up to the first '@', and shows the rest as a host.
+    libpq would end an unencoded password at its first '@', and show the remainder in errors as the host.
     """
     user, password, place = read.user, read.password, read.host_list
     named = "" if user is None else quote(unquote(user), safe="")

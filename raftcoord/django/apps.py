@@ -1,4 +1,4 @@
-"""Connects the app to ``migrate`` and ``flush``, the system checks, the web server, and the context of jobs."""
+"""The AppConfig, which registers raftcoord's signal handlers, system checks, job contexts and web server hooks."""
 
 from __future__ import annotations
 
@@ -53,9 +53,10 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
 
 
 def create_tables(using: str, **_: Any) -> None:
-    """Create or migrate the tables in the database that was migrated.
+    """Handle ``post_migrate``: create or upgrade raftcoord's tables in the database ``using``.
 
-    It is not a migration: the tables depend on the settings, and routers would skip it for other databases.
+    After ``flush``, also delete the keys and tasks. A Django migration cannot do this job, because the tables depend on
+    the settings and routers would skip it for some databases.
     """
     options = conf.load()
     if using not in options.resources or conf.is_in_memory(using):
@@ -88,7 +89,7 @@ def _active_language() -> str | None:
 
 
 def _active_time_zone() -> str | int | None:
-    """Return the name of the active time zone, or else its offset in minutes. None for the default."""
+    """Return the activated time zone's name, its UTC offset in minutes if it is unnamed, or None if none is active."""
     zone = private.activated_time_zone()
     if zone is None:
         return None

@@ -1,4 +1,4 @@
-"""The fingerprints of a request's body. The view can still read the body afterwards, in any way."""
+"""Computes fingerprints of a request's body, while keeping the body readable for the view."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def buffer_body(request: Any) -> None:
 
 
 def rewind(request: Any) -> None:
-    """Let the view, or its next attempt, read the body and the files from their start."""
+    """Rewind the request's body and uploaded files, so that the view or its next attempt can read them."""
     raw = private.http_request(request)
     if private.has_cached_body(raw):
         private.set_stream(raw, io.BytesIO(raw.body))

@@ -53,7 +53,7 @@ def has_legacy_credentials(request: Any) -> bool:
 
 
 def principal(request: Any) -> Any:
-    """Return the result of the framework's authentication, or None."""
+    """Return ``request.user`` if it is authenticated, otherwise ``request.auth`` or None."""
     user = getattr(request, "user", None)
     is_authenticated = getattr(user, "is_authenticated", getattr(user, "pk", user) is not None)
     return user if is_authenticated else getattr(request, "auth", None)

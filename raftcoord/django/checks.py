@@ -151,7 +151,7 @@ def _query_flag(alias: str, queries: dict[str, str]) -> bool:
 
 
 def check_deployment(**_: Any) -> list[Any]:
-    """Warn in ``check --deploy`` if decisions are stored on a single disk."""
+    """Warn in ``check --deploy`` if the project uses a local node, which keeps the only copy of the decisions."""
     try:
         options = conf.load()
     except RaftcoordError:

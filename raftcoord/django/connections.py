@@ -91,7 +91,10 @@ class BlockConnection:
             raise
 
     def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
-        """Start the branch, and enter or continue an outermost Atomic. See Block for ``advice``."""
+        """Enlist the connection in ``tx``, and enter a new outermost Atomic or take over that of ATOMIC_REQUESTS.
+
+        Django's savepoints then also roll back ``calls``. ``advice`` is prepended to errors about an unusable alias.
+        """
         wrapper = self.wrapper
         self._atomic, self._operations = handover.claim_block(wrapper), tx._operations
         if self._atomic is None:
@@ -135,7 +138,7 @@ class BlockConnection:
 
     def _release_savepoint(self, original: Callable[[str], None], sid: str) -> None:
         original(sid)
-        if (index := self._index_of(sid)) is not None:
+        if (index := self._find_savepoint_index(sid)) is not None:
             self._forget_savepoints(index)
 
     def _forget_savepoints(self, first: int) -> None:
@@ -147,7 +150,7 @@ class BlockConnection:
     def _roll_back_to(self, original: Callable[[str], None], calls: CallLog, sid: str) -> None:
         try:
             original(sid)
-            if (index := self._index_of(sid)) is not None:
+            if (index := self._find_savepoint_index(sid)) is not None:
                 _, position, scope = self._savepoints[index]
                 calls.roll_back_to(position)
                 if scope.has_foreign_work:  # otherwise it stays open, because Django can roll back to it again
@@ -157,7 +160,7 @@ class BlockConnection:
             self.wrapper.needs_rollback = True
             raise
 
-    def _index_of(self, sid: str) -> int | None:
+    def _find_savepoint_index(self, sid: str) -> int | None:
         """Return the index of the newest savepoint with this id. Ids repeat after ``clean_savepoints``."""
         return next((i for i in reversed(range(len(self._savepoints))) if self._savepoints[i][0] == sid), None)
 
@@ -180,7 +183,7 @@ class BlockConnection:
     def is_closed(self) -> bool:
         """Return whether the connection is closed or lost.
 
-        It counts as closed before it is enlisted, because then it is released only after a failure.
+        Also True if ``raw`` was never set, because that means that setting up the connection failed.
         """
         return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
 
@@ -239,7 +242,7 @@ class BlockConnection:
 
 
 def run_hooks(wrapper: Any, hooks: list[Any]) -> None:
-    """Run entries of ``run_on_commit`` as Django does."""
+    """Run ``hooks``, which are entries of Django's ``run_on_commit`` list. Awaitable results are awaited."""
     wrapper.run_on_commit = [(sids, _make_blocking(hook), robust) for sids, hook, robust in hooks]
     wrapper.run_and_clear_commit_hooks()
 
@@ -261,7 +264,7 @@ def _make_blocking(hook: Callable[[], object]) -> Callable[[], object]:
 
 @contextlib.contextmanager
 def patch_methods(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
-    """Replace methods of one object during the block."""
+    """Override ``methods`` on the instance ``wrapper`` for the duration of a ``with`` block."""
     try:
         vars(wrapper).update(methods)
         yield
@@ -275,4 +278,4 @@ def _restore(wrapper: Any, *methods: str) -> None:
 
 
 def _do_nothing(*_: object, **__: object) -> None:
-    """Stand in for a Django method whose statement is sent by raftcoord instead."""
+    """A no-op replacement for a method that must be skipped temporarily."""

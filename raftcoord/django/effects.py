@@ -38,7 +38,7 @@ class _BlockEffects:
 
 
 def watch(wrapper: Any) -> None:
-    """Observe all later statements on Django's connection."""
+    """Install an execute wrapper on a Django connection that records whether its atomic blocks do more than read."""
     if _execute not in wrapper.execute_wrappers:
         wrapper.execute_wrappers.insert(0, _execute)  # Django's execute_wrapper removes the last one
 
@@ -93,5 +93,5 @@ def has_effects(wrapper: Any, block: Any) -> bool:
 
 
 def forget(block: Any) -> None:
-    """Reset an Atomic that is about to begin another transaction."""
+    """Clear the effects recorded on an Atomic before it is reused for another transaction."""
     vars(block).pop(_EFFECTS_ATTRIBUTE, None)

@@ -66,7 +66,10 @@ def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool)
 
 
 def _reenter_block(wrapper: Any, block: Any) -> None:
-    """Re-enter the Atomic, which Django exits after the view. An outage must not replace the handler's response."""
+    """Re-enter the request's Atomic, so that Django can exit it after the view.
+
+    A database error only marks the connection as lost, so that an outage does not replace the handler's response.
+    """
     try:
         block.__enter__()
     except Error:

@@ -105,8 +105,10 @@ class _RequestTransaction:
             wrapper.settings_dict = {**own, "ATOMIC_REQUESTS": True}
 
     def error_to_render(self, error: Exception) -> Exception | None:
-        """Return the error to respond with if ``error`` is a refusal, a failed call or a lost connection, otherwise
-        None.
+        """Return the error to convert to an HTTP response, or None to leave ``error`` to Django.
+
+        Three kinds are converted: Refused, a NOT_COMMITTED error other than InDoubt that has this transaction's txid,
+        and a database error after a lost connection (returned as Unavailable).
         """
         if isinstance(error, Refused):
             return error
@@ -115,7 +117,7 @@ class _RequestTransaction:
         return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
 
     def end(self, error: BaseException | None, status: int) -> None:
-        """Commit or roll back, depending on the exception that reached the middleware and on the response status."""
+        """Roll back after an exception, or after an error ``status`` with ``needs_rollback`` set. Otherwise commit."""
         for wrapper, own in self._settings:
             wrapper.settings_dict = own
         error, self.error = error or self.error, None
@@ -130,7 +132,7 @@ class _RequestTransaction:
 
 
 class _Middleware:
-    """The middleware that Django calls."""
+    """The middleware instance behind AtomicRequests. Begins a transaction before each view and ends it afterwards."""
 
     def __init__(self, requests: AtomicRequests, get_response: Callable[[Any], Any]) -> None:
         self._requests = requests
@@ -175,7 +177,7 @@ class _Middleware:
         return None
 
     def process_exception(self, request: Any, error: Exception) -> JsonResponse | None:
-        """Record the view's exception, and convert it to a response if the transaction caused it."""
+        """Record the view's exception for the rollback, and return a response if ``error_to_render`` accepts it."""
         begun: _RequestTransaction | None = getattr(request, _TRANSACTION_ATTRIBUTE, None)
         if begun is None:
             return None

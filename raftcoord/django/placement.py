@@ -21,7 +21,10 @@ _OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
 
 
 class ViewCall:
-    """The role of ``function`` in handling ``request``. ``operation`` is django-ninja's Operation, or None."""
+    """One call of a decorated ``function`` during ``request``, and how that function relates to the resolved view.
+
+    ``operation`` is django-ninja's Operation, or None.
+    """
 
     def __init__(self, function: Callable[..., Any], request: Any, kwargs: Mapping[str, Any]) -> None:
         self.request = request
@@ -54,8 +57,10 @@ class ViewCall:
         return is_api_view or any(unwrap(each) is function for each in handlers)
 
     def request_blocks(self, aliases: Iterable[str]) -> dict[str, Any]:
-        """Return the ATOMIC_REQUESTS blocks, keyed by alias. Empty unless the function is a handler directly inside
-        them.
+        """Return the Atomic objects that ATOMIC_REQUESTS opened, keyed by alias, if they can be handed over.
+
+        The result is empty unless the function is the request's handler, no other block is open, and no connection
+        needs a rollback.
         """
         exempt = private.non_atomic_aliases(self._view)
         found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
@@ -71,7 +76,10 @@ class ViewCall:
         return {}
 
     def as_response(self, result: Any) -> Any:
-        """Serialise the result of a django-ninja handler, which is otherwise done after the commit."""
+        """Convert a django-ninja handler's result to a response, and return any other result unchanged.
+
+        django-ninja itself would do this only after the commit.
+        """
         if self.operation is None or not self.is_handler:
             return result
         given = self._kwargs.get(self.operation.signature.response_arg)

@@ -29,7 +29,10 @@ def has_test_environment() -> bool:
 
 
 def activated_time_zone() -> Any:
-    """Return the argument of ``timezone.activate``, or None. ``get_current_timezone`` fails with TIME_ZONE = None."""
+    """Return the time zone set by ``timezone.activate``, or None.
+
+    ``get_current_timezone`` is avoided because it fails with TIME_ZONE = None.
+    """
     return getattr(timezone._active, "value", None)
 
 
@@ -63,7 +66,7 @@ def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[
 
 
 def add_response_hook(hook: Callable[[Any, Any], None]) -> None:
-    """Pass each request and its final response to ``hook``."""
+    """Patch Django's BaseHandler to call ``hook(request, response)`` with every final response."""
     get, get_async = BaseHandler.get_response, BaseHandler.get_response_async
 
     @functools.wraps(get)
@@ -99,7 +102,7 @@ def mark_unread(request: Any) -> None:
 
 
 def parsed_files(request: Any) -> Any:
-    """Return the uploads, if they are parsed. ``request.FILES`` would consume a body that the view reads itself."""
+    """Return the uploads if they are already parsed. Unlike ``request.FILES``, this never consumes the body."""
     return getattr(request, "_files", None)
 
 
@@ -112,7 +115,7 @@ def http_request(request: Any) -> Any:
 
 
 def parsed_data(request: Any) -> Any:
-    """Return ``request.data`` if it has been parsed, otherwise a placeholder."""
+    """Return ``request.data`` without parsing: REST framework's ``Empty`` if unparsed, or None for an HttpRequest."""
     return vars(request).get("_full_data")
 
 
@@ -131,7 +134,10 @@ def result_to_response(operation: Any, request: Any, result: Any, response: Any)
 
 
 def run_checks(operation: Any, request: Any) -> Any:
-    """Run authentication and throttling. Returns a refusal or None, as an awaitable for an asynchronous handler."""
+    """Run django-ninja's authentication and throttling, and return an error response or None.
+
+    For an asynchronous handler, the result must be awaited.
+    """
     return operation._run_checks(request)
 
 

@@ -54,7 +54,10 @@ class RolledBackError(Exception):
 
 @dataclass(eq=False)
 class _RecordedJob:
-    """A step or task. It is also an ``on_commit`` hook, which Django drops at a rollback to an earlier savepoint."""
+    """A step call or scheduled task in a TestCase.
+
+    It is registered as an ``on_commit`` hook to detect rollbacks: Django drops hooks of rolled-back savepoints.
+    """
 
     function: Step[..., Any] | Task[...]
     key: str
@@ -65,7 +68,7 @@ class _RecordedJob:
     has_failed: bool = False
 
     def __call__(self) -> None:
-        """Do nothing."""
+        """Do nothing. The hook exists only so that its removal reveals a rollback."""
 
     def run(self) -> None:
         assert isinstance(self.function, Task)
@@ -88,10 +91,10 @@ class _RecordedJob:
 
 
 class _PreparedCallMarker:
-    """The ``on_commit`` hook of a successful call. It is missing after a rollback to an earlier savepoint."""
+    """An ``on_commit`` hook that marks a successful service call. Django drops it if its savepoint is rolled back."""
 
     def __call__(self) -> None:
-        """Do nothing."""
+        """Do nothing. The hook exists only so that its removal reveals a rollback."""
 
 
 class Rehearsal:
@@ -175,7 +178,7 @@ class Rehearsal:
     def _step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         arguments = dump_step_arguments(step, args, kwargs)
         self._operations.check()
-        earlier = self._earlier_call(step, arguments)
+        earlier = self._reuse_or_undo_earlier_call(step, arguments)
         work = self._add(step, arguments, earlier)
         work.has_failed = True
         try:
@@ -192,8 +195,11 @@ class Rehearsal:
         copy: _T = values.copy_value(work.result, stored)
         return copy
 
-    def _earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
-        """Return an identical rolled-back call to reuse. If there is none, undo the step's rolled-back calls first."""
+    def _reuse_or_undo_earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
+        """Return the step's first failed or rolled-back call if the new call can reuse it.
+
+        Otherwise undo that call, if any, and all later failed or rolled-back steps, and return None.
+        """
         taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._is_kept(work)]
         calls = [work for work in taken_back if work.function is step]
         for work in calls[:1]:
@@ -282,7 +288,10 @@ def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> No
 def run_once(
     alias: str, options: KeyOptions, block: contextlib.AbstractContextManager[Any], work: Callable[[], Any]
 ) -> Any:
-    """Call ``work`` in ``block``, unless this test has a result for the key already."""
+    """Emulate an idempotency key in a TestCase: run ``work`` in ``block`` once per key, and return its stored result.
+
+    Raises KeyReused if the key was used with a different fingerprint.
+    """
     of_test = [each for each in connections[alias].atomic_blocks if private.is_from_testcase(each)]
     results = vars(of_test[-1]).setdefault("_raftcoord_results", {})
     request, fingerprint = validate_request_id(options.key, options.scope), fingerprint_digests(options.fingerprint)[0]

@@ -17,7 +17,7 @@ _RENDERED_ATTRIBUTE: Final = "_raftcoord_rendered"
 
 
 def render_response(request: Any, response: Any) -> Any:
-    """Return the final response, after each middleware's ``process_template_response``."""
+    """Run each middleware's ``process_template_response`` hook, and return the rendered response."""
     for hook in vars(request).get(_HOOKS_ATTRIBUTE, ()):
         response = user_code.call(hook, request, response)
     response = response.render()
@@ -27,7 +27,7 @@ def render_response(request: Any, response: Any) -> Any:
 
 @functools.cache
 def skip_repeated_hooks() -> None:
-    """Give each request its handler's hooks, and keep Django from calling them again after ``render_response``."""
+    """Patch Django so that ``render_response`` can run the middleware's template hooks, and they do not run twice."""
     private.intercept_template_hooks(
         _skip_if_rendered, lambda request, hooks: setattr(request, _HOOKS_ATTRIBUTE, hooks)
     )

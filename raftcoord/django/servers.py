@@ -63,7 +63,10 @@ def start_worker_with_server() -> None:
 
 
 def stop_worker_with_uvicorn(**_: Any) -> None:
-    """Stop the worker in uvicorn's shutdown. uvicorn then re-raises the signal, which skips the exit hooks."""
+    """Patch uvicorn, if it is loaded, to stop the worker when the server shuts down.
+
+    An exit hook would not run, because uvicorn re-raises the signal after its shutdown.
+    """
     if server := getattr(sys.modules.get("uvicorn.server"), "Server", None):
         _wrap_shutdown(server)
 

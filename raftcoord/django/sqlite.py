@@ -15,7 +15,7 @@ from raftcoord.databases.sqlite.recorder import Recorder
 
 
 class RecordedConnection:
-    """Replaces Django's sqlite3.Connection in a block."""
+    """Adapts a SQLite branch's Recorder for Django, which uses it instead of the sqlite3 connection during a block."""
 
     def __init__(self, recorder: Recorder) -> None:
         self._recorder = recorder

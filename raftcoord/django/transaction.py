@@ -75,7 +75,7 @@ def atomic_without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
 
 @contextmanager
 def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> Iterator[None]:
-    """Refuse a step if the block needs a rollback, and warn if the step runs queries.
+    """Guard a step call: raise Aborted if the outermost block needs a rollback, and warn if the step runs queries.
 
     ``depths`` is the nesting depth of the outermost block, keyed by alias.
     """

@@ -1,7 +1,7 @@
-"""Keeps a request's background tasks until every service has committed.
+"""Defers a request's background tasks until every joined service has committed.
 
-They do not wait inside the request. Its dependencies would keep their connections, and a test client would not return
-the response that the commit depends on.
+The tasks cannot wait inside the request: its dependencies would keep their connections, and a test client would not
+return the response that the commit depends on.
 """
 
 from __future__ import annotations
@@ -54,9 +54,9 @@ class DeferredTasks(BackgroundTasks):
         self._dependency_commits = True
 
     def _run(self, loop: asyncio.AbstractEventLoop, objects: list[Any], is_committed: bool | None) -> None:
-        """After a commit, reattach the session's objects and run the tasks.
+        """If the transaction committed, reattach ``objects`` to the session, run the tasks and close the session.
 
-        Commit the session if its dependency did.
+        The tasks' changes are committed if the dependency that provides the session also committed it.
         """
         if not is_committed:
             return

@@ -64,5 +64,5 @@ def copy_response(response: Response) -> Response:
 
 
 def parsed_form(request: Request) -> FormData | None:
-    """Return the form, if it has been read."""
+    """Return the request's form data if Starlette has already parsed it, otherwise None."""
     return request._form

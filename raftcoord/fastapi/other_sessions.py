@@ -41,7 +41,7 @@ _ADVICE: Final = (
 
 
 class OtherSessionWatcher(ExitStack):
-    """A context manager that watches all sessions except ``own`` for changes while the endpoint ``name`` runs."""
+    """A context manager that tracks changes in ``sessions``, other than ``own``, while the endpoint ``name`` runs."""
 
     def __init__(self, name: str, request: Request, background: BackgroundTasks, own: Any, sessions: list[Any]) -> None:
         super().__init__()
@@ -127,9 +127,9 @@ class OtherSessionWatcher(ExitStack):
             other.info.setdefault(_REPORTS_KEY, []).append(weakref.finalize(other, _log.error, "%s", message))
 
     def roll_back(self) -> None:
-        """Roll back the other sessions.
+        """Roll back the other sessions that have changes.
 
-        Their dependencies do not see errors that become responses, and would commit.
+        Their dependencies would otherwise commit them, because they never see an error that became a response.
         """
         for other in self._others:
             if not self._has_changes(get_sync_session(other)):
@@ -140,7 +140,7 @@ class OtherSessionWatcher(ExitStack):
                 get_sync_session(other).rollback()
 
     def _is_saved(self, instance: Any) -> bool:
-        """Return whether the endpoint's session has the same changes, as it does after ``merge``."""
+        """Return whether the endpoint's session has the same changes to ``instance``, as it does after ``merge``."""
         own, state = get_sync_session(self._own), orm.attributes.instance_state(instance)
         assert state.session is not None
         try:

@@ -42,16 +42,19 @@ class SessionSource:
             )
 
     def parameters(self) -> list[inspect.Parameter]:
-        """Return the parameters that FastAPI fills.
+        """Return the parameters for FastAPI to fill: the endpoint's own, plus one for each session dependency.
 
-        It caches dependencies, so the added ones create no further sessions.
+        FastAPI caches dependencies per request, so the extra parameters do not create more sessions.
         """
         kind = inspect.Parameter.KEYWORD_ONLY
         own = [each.replace(kind=kind) for each in self._parameters if self._is_declared or each is not self._parameter]
         return own + [inspect.Parameter(name, kind, default=each) for name, each in self._hidden.items()]
 
     def choose(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
-        """Return the request's session, and whether it is new. Raises LocalProtocolError."""
+        """Return the session for the endpoint, and whether it was newly created by the factory.
+
+        Raises LocalProtocolError if there is no suitable session, or the choice is ambiguous.
+        """
         usable = [
             each for each in self.find_sessions(arguments) if isinstance(each, self._kind) and _can_continue(each)
         ]

@@ -38,9 +38,9 @@ class FailoverDetector:
         self._raise_if_replaced()
 
     def watch(self) -> None:
-        """Probe in the background, so that a hung host cannot delay a sweep.
+        """Start a background probe of the other hosts if one is due, so that a hung host cannot delay a sweep.
 
-        A later call raises the resulting error.
+        Raises ConnectionLost if an earlier probe found that the session's host has been replaced.
         """
         self._raise_if_replaced()
         if (

@@ -35,7 +35,10 @@ class ResolverClient(BroadcastClient, Protocol):
 
 
 class OutcomePollers:
-    """The polling threads for one resource. Once ``stop`` is set, each exits after its current request."""
+    """One thread per node that polls for the outcomes of a resource's joined branches and applies them.
+
+    Once ``stop`` is set, each thread acknowledges the branches that it has finished and exits.
+    """
 
     def __init__(self, resource: Resource, client: ResolverClient, stop: threading.Event) -> None:
         self._resource = resource
@@ -44,7 +47,7 @@ class OutcomePollers:
         self._threads: dict[Hashable, threading.Thread] = {}
 
     def start_missing(self) -> None:
-        """Start a thread for each member that needs one."""
+        """Start a polling thread for each node that lacks one, if the resource currently accepts outcomes."""
         self._threads = {link: thread for link, thread in self._threads.items() if thread.is_alive()}
         for link in self._nodes_to_poll() - self._threads.keys():
             name = f"raftcoord outcomes of {self._resource.name}"

@@ -39,7 +39,7 @@ class HolderTracker:
         self._tried_at = 0.0
 
     def observe(self, gid: Gid, holders: HoldingSessions, now: float) -> None:
-        """Record the server's current sessions. ``now`` must be taken after ``holders`` was read."""
+        """Update which session holds the branch. ``now`` must be taken after ``holders`` was read."""
         locking = holders.locking.get(gid)
         session = self.session if locking is None and self.session in holders.sessions else locking
         if (session, locking is not None) != (self.session, self.is_locked):
@@ -52,7 +52,7 @@ class HolderTracker:
         self._suspects &= holders.sessions
 
     def wait_s(self, now: float) -> float:
-        """Return the delay before the branch may be finished or must be checked again. 0 means that it is free."""
+        """Return 0 if the branch can safely be finished now, otherwise the seconds to wait before checking again."""
         if self.session is not None:
             return (self._bounds.every_ms if self.is_locked else self._bounds.settle_ms) / 1000
         if self._suspects and now < self._tried_at + self._bounds.retry_ms_max / 1000:
@@ -70,9 +70,10 @@ class HolderTracker:
         return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
 
     def record_failed_attempt(self, holders: HoldingSessions, now: float) -> bool:
-        """Record that the branch stayed prepared after an attempt.
+        """Record that an attempt to finish the branch left it prepared.
 
-        Returns whether one of ``holders`` is assumed to hold it.
+        If its named lock was never seen, one of the sessions in ``holders`` is suspected of holding it. Returns whether
+        there are such suspects.
         """
         if not self._had_lock:
             self._suspects, self._tried_at = self._suspects or holders.sessions, now

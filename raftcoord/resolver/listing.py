@@ -75,7 +75,7 @@ class SetupResult(NamedTuple):
 
 
 def named(config: Config, name: str | None = None) -> list[ResourceConfig]:
-    """Return the resource ``name``, or all resources. Raises ConfigError if there is none."""
+    """Return a list with the resource ``name``, or all resources if None. Raises ConfigError if none is found."""
     if name is not None:
         return [config.resource(name)]
     if config.url and not config.resources:
@@ -181,7 +181,10 @@ def roll_back(resource: ResourceConfig, branches: list[PreparedBranchInfo]) -> i
 
 
 def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
-    """Return the subset of ``gids`` that no other session holds (see holds.py)."""
+    """Return the ``gids`` whose named lock is free.
+
+    On servers that bind branches to sessions, this also sleeps so that closing sessions can detach (see holds.py).
+    """
     holders = session.run(session.dialect.holders(gids))
     if holders is None:
         return gids

@@ -140,7 +140,7 @@ ACTIONS: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "roll back", None: "l
 
 
 class Plan(NamedTuple):
-    """The action for one transaction, and the reason. Without a ``verdict`` its branches stay as they are."""
+    """The planned action for one transaction, and the reason. If ``verdict`` is None, its branches stay prepared."""
 
     txid: TxId
     evidence: Evidence
@@ -181,7 +181,10 @@ def chosen_txids(chosen: Choices) -> set[TxId]:
 
 
 def plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
-    """Plan each transaction, oldest first. Raises LocalProtocolError if a chosen outcome contradicts the evidence."""
+    """Return a Plan for each transaction, oldest first.
+
+    Raises LocalProtocolError if an outcome that the operator has ``chosen`` contradicts the evidence.
+    """
     for each, verdict in chosen.items():
         if isinstance(each, Gid):
             _check_branch_choice(survey.transactions[each.txid], each, verdict, chosen.get(each.txid))
@@ -262,7 +265,10 @@ class FinishResult(NamedTuple):
 def apply_plans(
     resources: Sequence[ResourceConfig], cluster: str, confirmed: Iterable[Plan], chosen: Choices
 ) -> Iterator[FinishResult]:
-    """Apply the confirmed plans. The evidence is read again, because it may have changed during the confirmation."""
+    """Finish the branches in the plans that the operator confirmed, and yield a result for each.
+
+    The evidence is collected again first, and a branch whose verdict has changed is reported as an error.
+    """
     wanted = {plan.txid: plan for plan in confirmed if plan.verdicts}
     for plan in (
         plans(EvidenceCollector(resources, cluster, {*wanted, *chosen_txids(chosen)}), chosen) if wanted else ()
@@ -300,7 +306,7 @@ def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
 def find_partly_committed(
     resources: Sequence[ResourceConfig], branches: Sequence[PreparedBranchInfo]
 ) -> dict[Gid, str]:
-    """Map each branch whose transaction has committed elsewhere to the names of the committed branches.
+    """Return the ``branches`` whose transaction has committed elsewhere, mapped to the committed branches' names.
 
     Raises Unavailable if a resource cannot be read, and LocalProtocolError if such a branch is a joined branch.
     """

@@ -54,7 +54,7 @@ class NameConflictDetector:
         return prefix + random_id[len(prefix) :]
 
     def compare(self, reports: Iterable[Mapping[str, Any]]) -> None:
-        """Look for other databases in the reports that a node has received."""
+        """Update ``conflict`` and ``served`` from the resolvers' status reports, and log new conflicts."""
         live = [each for each in reports if each["ago_ms"] < limits.REPORT_SILENT_MS]
         self.served = frozenset(each["branch"] for each in live) or self.served  # a restarted node has no reports yet
         if not self._own:

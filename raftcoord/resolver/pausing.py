@@ -35,7 +35,10 @@ _TAKEOVER_DELAY_RANGE_S: Final = (2.0, 20.0)
 
 
 class PauseController:
-    """Decides whether one resolver is needed. It performs no I/O. ``url`` must not contain a password."""
+    """Decides whether a resolver can pause because enough other resolvers serve its database.
+
+    Performs no I/O. ``url`` must not contain a password.
+    """
 
     def __init__(self, url: str, *, is_allowed: bool) -> None:
         digest, rank = zlib.crc32(ascii(url).encode()) & 0xFFFF, "f" if is_allowed else "0"
@@ -68,9 +71,10 @@ class PauseController:
             self._covered_until = now + _REPORT_TTL_S
 
     def _is_replaced_by(self, other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
-        """Return whether ``other`` can replace this resolver.
+        """Return whether the report ``other`` comes from a peer that can stand in for this resolver.
 
-        An active one yields only to better health or a lower id.
+        While this resolver is paused, any peer counts. Otherwise the peer must be healthier, or equally healthy with a
+        lower id.
         """
         other_id, own_id = other["reporter"], own["reporter"]
         is_peer = other["branch"] == own["branch"] and other_id[:_PEER_PREFIX_LENGTH] == own_id[:_PEER_PREFIX_LENGTH]

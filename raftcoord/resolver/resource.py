@@ -65,7 +65,10 @@ class _FailureKind(Enum):
 
 
 class Resource:
-    """Resolves one resource. Use it from one thread at a time; only ``report`` can be called from any thread.
+    """The resolver for one resource: connects to its database and finishes the prepared branches there.
+
+    Only one thread at a time may sweep. ``report``, ``takes_outcomes`` and ``compare_with_others`` may be used from
+    other threads.
 
     Args:
         resources: The names of all resources.
@@ -158,12 +161,12 @@ class Resource:
 
     @property
     def takes_outcomes(self) -> bool:
-        """Whether the resolver is connected to a joined service's database. Safe to read from any thread."""
+        """Whether the resolver is unpaused and connected to a joined service's database. Thread-safe."""
         sweep = self._sweep
         return sweep is not None and sweep.joins and not self.pause.is_on
 
     def carry_out(self, outcomes: Iterable[BranchOutcome]) -> list[TxId]:
-        """Finish branches whose outcomes a node has handed over, and return those that are finished."""
+        """Apply the joined branches' outcomes that a node has sent, and return the txids of the finished branches."""
         sweep = self._sweep
         if sweep is None or not sweep.joins:
             return []
@@ -172,9 +175,7 @@ class Resource:
         return [each.txid for each in done]
 
     def _release(self) -> float:
-        """Close the connection and discard the sweep state, which would be stale after the pause. Return the next
-        delay.
-        """
+        """Disconnect for a pause, and discard the sweep state, which would go stale. Return the time to sleep (s)."""
         self._tracker, self._latest = BranchTracker(self._bounds), SweepReport()
         self.trouble, self._trouble_kind = "", None
         self.close()
@@ -256,7 +257,7 @@ class Resource:
         return self._namesakes.reporter(self.pause.random_id)
 
     def compare_with_others(self) -> None:
-        """Read the reports of the resource's other resolvers. It can run during a sweep."""
+        """Fetch other resolvers' reports to detect name conflicts and to pause or resume. Safe during a sweep."""
         try:
             reports = self._ledger.node_info().get("reports", ())
         except RaftcoordError:
@@ -307,7 +308,10 @@ class Resource:
         return self._sweep
 
     def _claim_markers(self) -> None:
-        """Add the resource's owner row to the marker table. If the user lacks the privilege, only log a warning."""
+        """Add the resource's owner row to the marker table if it is missing, and identify the database by that row.
+
+        SQL errors, such as a missing privilege, are only logged.
+        """
         assert self._session is not None
         assert self._owner is not None
         self._identify_at = math.inf
@@ -326,7 +330,7 @@ class Resource:
             self._warn("the resource's name cannot be added to the marker table", error)
 
     def _clean_up(self) -> None:
-        """Every ``forget_ms``, forget branches that have ended and delete their markers."""
+        """Every ``forget_ms``, prune the branch tracker, recheck the owner row and delete expired markers."""
         now = self._now()
         if now < self._forget_at or self._sweep is None:
             return

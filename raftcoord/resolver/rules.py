@@ -174,7 +174,7 @@ class BranchTracker:
         self._branches = {key: branch for key, branch in self._branches.items() if branch.last_seen >= before}
 
     def retry_now(self, now: float) -> None:
-        """Retry all branches without delay, because the database or a node can be reached again."""
+        """Make all branches due now and reset their backoff and damage counters. Called after a reconnect."""
         for branch in self._branches.values():
             branch.next_at = now
             branch.tries = 0

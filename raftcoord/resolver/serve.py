@@ -92,10 +92,10 @@ class OnceResult(NamedTuple):
 
 
 def once(config: Config | Iterable[Config], *, safety_s: float | None = None) -> list[OnceResult]:
-    """Finish all branches that can be finished now, and return the results. Takes up to about ten seconds, and
-    logs nothing.
+    """Sweep all resources until their current branches are finished, and return a result for each resource.
 
-    Raises ConfigError if a cluster has no resources, or if one cannot be used.
+    By default this takes up to about ten seconds, and prints no logs. Raises ConfigError if a cluster has no resources
+    or an invalid one.
     """
     logging.getLogger("raftcoord").addHandler(logging.NullHandler())
     with ExitStack() as clients:
@@ -123,9 +123,10 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
 def _create_resources(
     clusters: tuple[Config, ...], clients: ExitStack, safety_s: float | None
 ) -> list[tuple[Resource, Client]]:
-    """Create a Resource and a client for each resource in ``clusters``.
+    """Create a Resource for each resource in ``clusters``, paired with its client. ``clients`` closes the clients.
 
-    With TLS and a cluster.yaml, each resource gets its own client, whose certificate covers only its branches.
+    A cluster's resources share one client, except with TLS and a cluster.yaml. Each resource then gets its own client,
+    whose certificate covers only that resource's branches.
     """
     made = []
     for config in clusters:

@@ -105,7 +105,7 @@ class ResolverLedger(Protocol):
 
 
 class BranchLeft(NamedTuple):
-    """A branch that the resolver left prepared or reported as damaged, and why."""
+    """A branch that the resolver could not finish or found damaged, and the reason."""
 
     gid: Gid
     why: str
@@ -159,7 +159,7 @@ class SweepReport:
         return ", ".join(f"{count} {action}" for action, count in actions.items() if count)
 
     def add(self, later: SweepReport) -> None:
-        """Add a later sweep: the actions are summed, the current state replaces the former one."""
+        """Merge a later sweep into this report: sum the action counts, and replace the remaining branches."""
         self.committed += later.committed
         self.rolled_back += later.rolled_back
         self.completed += later.completed
@@ -283,7 +283,7 @@ class Sweep:
         return report
 
     def carry_out(self, outcomes: Iterable[BranchOutcome]) -> list[BranchOutcome]:
-        """Finish branches between two sweeps, and return those that are finished. Raises ConnectionLost.
+        """Apply joined branches' outcomes between sweeps, and return those that took effect. Raises ConnectionLost.
 
         A branch that fails is left to the sweeps, which report the reason.
         """
@@ -349,9 +349,9 @@ class Sweep:
         return listed
 
     def _is_mine(self, each: PreparedBranchInfo) -> bool:
-        """Return whether this resource must finish the branch.
+        """Return whether this resolver is responsible for the branch, and update the sweep report.
 
-        Others are counted, and reported if no resource would finish them.
+        Other clusters' branches are counted. This cluster's are reported if no resolver appears to be responsible.
         """
         gid = each.gid
         if gid.cluster != self._cluster:
@@ -426,10 +426,10 @@ class Sweep:
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
     def _action_for_manual_commit(self, gid: Gid) -> Act:
-        """Return the action for a joined branch after a COMMIT that an operator recorded. Only such a COMMIT has a
-        reason.
+        """Return the action for a joined branch whose transaction was committed manually by an operator.
 
-        The nodes apply it to every branch. But a service may have prepared a request that its caller never accepted.
+        The nodes report such a COMMIT for every branch, and only such a COMMIT carries a reason. But a service may have
+        prepared a request that its caller never accepted, so a branch that the decision omits is rolled back.
         """
         row = self._ledger.ask(operations.SHOW, gid.txid)
         if row is None or row["state"] is not State.COMMITTED:  # the responding node lags behind
@@ -481,9 +481,9 @@ class Sweep:
             hold.observe(gid, self._holders, now)
 
     def _is_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
-        """Return whether a decided branch must wait for the end of its session.
+        """Return whether a decided branch is still held by the session that prepared it, and if so, postpone it.
 
-        If that takes too long, end the session.
+        If the branch has been held for too long, also try to terminate that session.
         """
         hold = self._holds.get(gid)
         if hold is None or not (wait_s := hold.wait_s(self._now())):
@@ -609,7 +609,7 @@ class Sweep:
 
     @contextlib.contextmanager
     def _report_branch_errors(self, gid: Gid, branch: TrackedBranch) -> Iterator[None]:
-        """Report an error that concerns this branch only, and continue with the next one."""
+        """Catch and report errors that affect only this branch. Database and node outages propagate."""
         try:
             yield
         except SqlError as error:
@@ -625,7 +625,7 @@ class Sweep:
             self._fail(gid, branch, str(error))
 
     def _fail(self, gid: Gid, branch: TrackedBranch, why: str) -> None:
-        """Report the branch, and try it again later."""
+        """Count a failed attempt, report the branch as unresolved with the reason ``why``, and schedule a retry."""
         self._report.failures += 1
         branch.reason = why
         branch.retry_later(self._now(), self._jitter())
@@ -635,7 +635,7 @@ class Sweep:
         self._report.left.append(BranchLeft(gid, why))
 
     def _postpone(self, gid: Gid, branch: TrackedBranch, seconds: float) -> None:
-        """Defer a branch that is not due yet, and keep reporting its last failure, if any."""
+        """Schedule a recheck of the branch in ``seconds`` or, if its last attempt failed, report that failure again."""
         if branch.reason:
             self._report_unresolved(gid, branch.reason)
         else:
@@ -654,7 +654,7 @@ class Sweep:
         self._ledger.complete(gid.txid, [gid.branch])
 
     def _record_damage(self, gid: Gid, branch: TrackedBranch, what: str) -> None:
-        """Record the damage once. The branch is still checked later, because an operator may repair it."""
+        """Report the branch's damage to the ledger once, and schedule a recheck in case an operator repairs it."""
         branch.retry_later(self._now(), self._jitter())
         if branch.recorded:
             return

@@ -1,4 +1,4 @@
-"""MariaDB and MySQL, which share their drivers and URLs. A session detects its server from the greeting."""
+"""Support for MariaDB and MySQL, which share drivers and URLs. Sessions tell them apart by the server's handshake."""
 
 from __future__ import annotations
 
@@ -108,16 +108,17 @@ DATABASE: Final = Database(
             number="BIGINT AUTO_INCREMENT PRIMARY KEY",
             body="`body`",  # a reserved word in sql_mode=ORACLE
             name="VARCHAR({}) CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
-            # It must change the row: after a crash, a prepared transaction keeps only the locks of changed rows.
+            # The statement must modify the row: after a crash, a prepared transaction only keeps locks on modified
+            # rows.
             in_turn="{} ON DUPLICATE KEY UPDATE at_ms = GREATEST(at_ms + 1, {at_ms})",
-            # A condition NOT EXISTS would lock the gap between ids, and consumers of different messages would deadlock.
-            # After INSERT IGNORE, aiomysql would show a warning about each repeated message.
+            # NOT EXISTS would take gap locks, so consumers of different messages would deadlock. INSERT IGNORE would
+            # make aiomysql warn about every duplicate message.
             once="INSERT INTO {table} (consumer, id, at_ms) VALUES ({consumer}, {id}, {at_ms})",
             alone="SELECT GET_LOCK(MD5(CONCAT('rc_outbox', DATABASE(), {})), 0)",
             idle_limit=(
                 "SET SESSION wait_timeout = {idle_s}, net_read_timeout = {idle_s}, net_write_timeout = {idle_s}",
             ),
-            # The server would scan a small table, and wait for each open or prepared transaction with a message.
+            # Without the hint, the server scans a small table and waits for every uncommitted message.
             delete="DELETE {0} FROM {0} FORCE INDEX (PRIMARY)",
             key_index=", INDEX by_key (topic, message_key)",
             writers=None,

@@ -111,7 +111,10 @@ def _to_str(value: object) -> str:
 
 
 def _check_marker_table() -> SqlProgram[list[Finding]]:
-    """Check the marker table. EXPLAIN needs the same privileges as the statement, and does not execute it."""
+    """Check that the marker table exists, uses InnoDB, and is readable and writable by this user.
+
+    Writes are tested with EXPLAIN, which needs the same privileges as the statement but does not execute it.
+    """
     try:
         yield Statement("SELECT 1 FROM raftcoord_marks LIMIT 0", reads=True, outside=True)
     except SqlError as error:
@@ -169,7 +172,7 @@ def _check_unlisted_transactions() -> SqlProgram[list[Finding]]:
 
 
 def _check_storage_engines() -> SqlProgram[list[Finding]]:
-    """Find tables whose engine cannot roll back."""
+    """Report tables whose storage engine does not support XA transactions."""
     result = yield Statement(
         "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t JOIN information_schema.ENGINES AS e "
         "ON e.ENGINE = t.ENGINE WHERE t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TYPE = 'BASE TABLE' AND e.XA <> 'YES' "

@@ -153,8 +153,9 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         """Open a driver connection. ``given`` contains the arguments common to all drivers."""
 
     def _check_encryption(self, tls: TlsOptions) -> None:
-        """Verify that required TLS is in use. MariaDB's C library can fall back to plain text unless it verifies the
-        server.
+        """Raise ConnectionLost if the URL requires TLS but the connection is not encrypted.
+
+        MariaDB's C library can fall back to plain text unless it verifies the server's certificate.
         """
         rows = self.execute(Statement("SHOW SESSION STATUS LIKE 'Ssl_cipher'", reads=True)).rows
         if tls.mode is not TlsMode.DISABLED and not any(cipher for _, cipher in rows):
@@ -290,11 +291,11 @@ class MySqlClientSession(_MariaDbSyncSession):
         return MySQLdb.connect(**given, charset=CHARSET)
 
     def is_closed(self) -> bool:
-        """Check the last error code too, because ``open`` stays true after the connection is lost."""
+        """Return whether the connection is closed or lost. The driver's ``open`` stays true after a loss."""
         return not self.connection.open or self.connection.errno() in _SERVER_GONE_CODES
 
     def is_lost(self) -> bool:
-        """Ping the server, because closing the failed statement's cursor has cleared ``errno``."""
+        """Ping the server and return whether the connection is lost. Closing the failed cursor cleared ``errno``."""
         with contextlib.suppress(Exception), within(self, CONNECT_TIMEOUT_S):
             self.connection.ping()
         return self.is_closed()
@@ -385,7 +386,10 @@ class ConnectorSession(_MariaDbSyncSession):
         return bool(self._inner._autocommit)  # the public property sends a query
 
     def commits_each_statement(self) -> bool:
-        """Query the server's autocommit mode, because the driver does not track ``SET autocommit``."""
+        """Return whether autocommit is on and no transaction is open.
+
+        The mode is read from the server, because the driver does not track ``SET autocommit``.
+        """
         return not self._inner.in_transaction and bool(self._inner.autocommit)
 
     def _session_id(self) -> object:
@@ -410,7 +414,7 @@ class ConnectorSession(_MariaDbSyncSession):
             raise BranchEnded("its connection was returned to the pool inside the block; return it after the block")
 
     def is_closed(self) -> bool:
-        """Inspect the socket directly, because ``is_connected`` would ping the server."""
+        """Return whether the connection is closed or back in its pool. Unlike ``is_connected``, this sends no ping."""
         inner = getattr(self.connection, "_cnx", self._inner)  # None after it was returned to its pool
         if (extension := getattr(inner, "_cmysql", None)) is not None:
             return not extension.connected()
@@ -523,7 +527,10 @@ class AsyncmySession(_AsyncSession):
         self._is_released, self._is_exclusive = True, False
 
     async def check_exclusive_use(self) -> None:
-        """Probe for another reader. Once the application has released the connection, one probe is enough."""
+        """Raise ConnectionLost if another task is reading from the connection.
+
+        Once the application has released the connection, one successful probe covers all later calls.
+        """
         if self._is_exclusive:
             return
         probe = secrets.token_hex(8)

@@ -85,9 +85,9 @@ class MariaDbRecipe:
 
 
 def find_mysql() -> str:
-    """Return the path of MySQL's server: on PATH, or in the folder "mysql" of the virtual environment.
+    """Return the path of MySQL's ``mysqld``. Raises ServerNotInstalled.
 
-    Raises ServerNotInstalled.
+    Searches PATH, /usr/sbin and ``<sys.prefix>/mysql/bin``, in that order.
     """
     own = Path(sys.prefix, "mysql")
     for directory in (*os.get_exec_path(), "/usr/sbin", str(own / "bin")):

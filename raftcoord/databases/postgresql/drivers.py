@@ -150,8 +150,9 @@ class _PostgreSqlBase(BaseSession):
         return bool(self.connection.autocommit)
 
     def check_not_released(self) -> None:
-        """Raise BranchEnded if the application closed the connection, since psycopg's ``with connection:`` commits
-        first.
+        """Raise BranchEnded if the application closed the connection.
+
+        The branch may then be committed, because psycopg's ``with connection:`` commits before closing.
         """
         if self.is_closed() and not self.is_broken():
             raise BranchEnded(CLOSED_IN_BLOCK_MESSAGE)
@@ -207,7 +208,7 @@ class _PsycopgBase(_PostgreSqlBase):
     """The base class for synchronous and asynchronous psycopg 3 sessions."""
 
     def check_fit(self) -> None:
-        """Skip the checks if the transaction status is IDLE, which implies an open, usable connection."""
+        """Check that a branch can begin. Status IDLE implies a usable connection, and needs no further checks."""
         if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
 
@@ -279,14 +280,17 @@ def _parse_command_tag(status: str | None) -> str | None:
 
 
 class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
-    """A psycopg 3 session. Uses prepared statements with parameters, except behind a pooler."""
+    """A synchronous psycopg 3 session. Binds values as parameters where that is safe, but never behind a pooler."""
 
     _prepared: dict[str, bytes] | None = None
     """Prepared statement names on a reserved connection, keyed by SQL. None if psycopg manages them."""
     _uses = 0
 
     def reserve(self) -> None:
-        """Turn the preamble into session settings, because parameterized statements cannot carry a preamble."""
+        """Enable prepared statements and apply the preamble as session settings. Does nothing behind a pooler.
+
+        The settings move to the session because a parameterized statement cannot be prefixed with a preamble.
+        """
         if not self.is_pooled():
             settings = self.preamble.replace("SET TRANSACTION", "SET SESSION CHARACTERISTICS AS TRANSACTION")
             self.execute(Statement(settings.replace("SET LOCAL", "SET")))
@@ -492,7 +496,8 @@ class Psycopg2Session(_PostgreSqlSyncSession):
     def execute(self, statement: Statement) -> Result:
         """Execute the statement.
 
-        If it is ``replicated``, any warning raises NotReplicated: psycopg2 hides the source.
+        For a ``replicated`` statement, any server warning raises NotReplicated, because psycopg2 does not report which
+        server function issued the warning.
         """
         if not statement.replicated:
             return self._execute(statement)
@@ -520,7 +525,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
                 conn.rollback()  # sends nothing, and delivers the notices
                 return Result([], None, -1)
             with conn.cursor(cursor_factory=psycopg2.extensions.cursor) as cursor:
-                if would_begin:  # autocommit would not prevent that inside `with connection:`
+                if would_begin:  # inside `with connection:`, psycopg2 sends BEGIN even in autocommit mode
                     cursor.execute("ROLLBACK")
                 after = ("BEGIN", statement.proof) if statement.proof and not conn.autocommit else ()
                 cursor.execute("; ".join((*statement.ahead, statement.sql, *after)))
@@ -591,7 +596,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
 
         is_joined = bool(
             _TRANSACTION_END_PATTERN.match(statement.sql)
-        )  # otherwise the rows matter, and pg8000 would merge them
+        )  # other statements are sent separately, because pg8000 would merge their result rows
         for sql in () if is_joined else statement.ahead:
             self.execute(Statement(sql))
         try:
@@ -666,7 +671,7 @@ class AsyncpgSession(AsyncDriverSession):
             raise _translate_error(error, getattr(error, "sqlstate", None)) from error
 
     async def execute(self, statement: Statement) -> Result:
-        self._check_held()
+        self._check_not_returned_to_pool()
         try:
             if statement.reads:
                 if statement.ahead:
@@ -687,9 +692,9 @@ class AsyncpgSession(AsyncDriverSession):
         number = status.rpartition(" ")[2]
         return Result([], _parse_command_tag(status), int(number) if number.isdigit() else -1)
 
-    def _check_held(self) -> None:
-        """Raise if the connection is back in its pool, either because the application released it or because it was
-        lost.
+    def _check_not_returned_to_pool(self) -> None:
+        """Raise BranchEnded if the application returned the connection to its pool, or NeverSent if the pool took it
+        back after it was lost.
         """
         if type(self.connection).__name__ == _POOL_PROXY_CLASS and self.connection._con is None:
             if self._inner.is_closed():
@@ -707,9 +712,9 @@ class AsyncpgSession(AsyncDriverSession):
 
 
 def forget_ended_transaction(connection: Any) -> bool:
-    """Drop asyncpg's transaction object if the server has ended the transaction. Returns whether it did.
+    """Discard asyncpg's transaction object if the server has ended the transaction, and return whether it had.
 
-    Its ``rollback`` would cost a round trip, and the server would log a warning.
+    Calling the object's ``rollback`` instead would cost a round trip and make the server log a warning.
     """
     if connection.is_in_transaction() or not hasattr(connection, "_top_xact"):
         return False

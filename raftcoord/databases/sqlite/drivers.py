@@ -117,7 +117,7 @@ class SqliteSession(DriverSession):
         return bool(self.connection.in_transaction)
 
     def check_fit(self) -> None:
-        """Also refuse autocommit=False, with which sqlite3 always has a transaction open."""
+        """Check that a branch can begin. Rejects autocommit=False, with which sqlite3 always has a transaction open."""
         if not self.is_closed() and getattr(self.connection, "autocommit", _LEGACY_TRANSACTION_CONTROL) is False:
             raise self.cannot_enlist_error("was opened with autocommit=False", "open it without that argument")
         super().check_fit()
@@ -223,7 +223,7 @@ class SqliteSession(DriverSession):
 
 
 def _file_identity(path: str) -> tuple[int, int] | None:
-    """Return the file's device and inode, or None if it does not exist."""
+    """Return the file's device and inode, or None if the file is missing or inaccessible."""
     try:
         found = Path(path).stat()
     except OSError:
@@ -232,7 +232,7 @@ def _file_identity(path: str) -> tuple[int, int] | None:
 
 
 def _open(path: str, mode: str = "rw", timeout_s: float = _BUSY_TIMEOUT_S) -> sqlite3.Connection:
-    """Open a connection with default settings and durable commits."""
+    """Open the SQLite file at ``path`` in autocommit mode, with durable commits."""
     place = path.replace("%", "%25").replace("?", "%3f").replace("#", "%23")
     made = sqlite3.connect(
         f"file:{place}?mode={mode}", timeout=timeout_s, uri=True, isolation_level=None, check_same_thread=False

@@ -118,10 +118,10 @@ def create_tables() -> SqlProgram[None]:
 
 
 def _keep_rowids(skipped: set[str]) -> SqlProgram[None]:
-    """Keep VACUUM from changing rowids, by which a prepared branch finds its rows.
+    """Prevent VACUUM from renumbering rowids, which a prepared branch uses to find its rows.
 
-    It changes them in tables without a primary key and without an index. So those get an index, which contains no rows
-    and needs no column.
+    VACUUM only renumbers tables that have neither a primary key nor an index. Each such table therefore gets an empty
+    partial index, unless it is in ``skipped``.
     """
     found = yield Statement(
         "SELECT t.name, 'raftcoord_rowids_' || hex(randomblob(8)) FROM main.sqlite_master AS t WHERE t.type = 'table' "

@@ -51,7 +51,7 @@ class ViolationCheck(NamedTuple):
 
 
 def list_deferred() -> SqlProgram[list[ForeignKey]]:
-    """Return the foreign keys that COMMIT would check. Call this inside the branch's transaction."""
+    """Return the foreign keys whose check may be deferred until COMMIT. Call this inside the branch's transaction."""
     if (yield Statement("PRAGMA foreign_keys", reads=True)).rows != [(1,)]:
         return []
     defer_all = (yield Statement("PRAGMA defer_foreign_keys", reads=True)).rows == [(1,)]
@@ -82,7 +82,7 @@ def find_existing_violations(work: ChangeSet, foreign_keys: Sequence[ForeignKey]
                 named = yield from _resolve_parent_columns(foreign_key)
                 child = yield from describe_table(foreign_key.child)
                 for keys in chunks(change.deleted, len(change.table.key)):
-                    if removed := (yield from _removed_parent_keys(change, keys, named)):
+                    if removed := (yield from _find_removed_parent_keys(change, keys, named)):
                         where, params = yield from _child_rows_condition(named, removed)
                         checks.append((yield from _build_check(named, child, where, params)))
     return checks
@@ -127,7 +127,7 @@ def _find_violations(query: Statement) -> SqlProgram[frozenset[tuple[Value, ...]
     return frozenset(tuple(decode_row(row)) for row in found.rows)
 
 
-def _removed_parent_keys(
+def _find_removed_parent_keys(
     change: TableChanges, keys: list[tuple[Value, ...]], foreign_key: ForeignKey
 ) -> SqlProgram[list[tuple[Value, ...]]]:
     """Return the referenced values that disappear from the parent table when the rows with ``keys`` are deleted."""
@@ -145,9 +145,9 @@ def _removed_parent_keys(
 def _child_rows_condition(
     foreign_key: ForeignKey, removed: list[tuple[Value, ...]]
 ) -> SqlProgram[tuple[str, tuple[object, ...]]]:
-    """Return a condition for the child rows that may reference ``removed``.
+    """Return a SQL condition, with parameters, for the child rows that may reference the ``removed`` parent keys.
 
-    For non-integer keys it matches all rows.
+    The condition matches all rows unless the foreign key is a single integer column.
     """
     if len(foreign_key.columns) > 1 or not all(type(values[0]) is int for values in removed):
         return "1", ()

@@ -35,7 +35,10 @@ _OR_FAIL_PATTERN: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 
 
 class Recorder:
-    """Replaces the application's sqlite3.Connection while a branch is open."""
+    """The connection wrapper that the application uses during a branch.
+
+    It rejects statements that cannot be prepared, and detects changes that the triggers did not record.
+    """
 
     def __init__(self, connection: sqlite3.Connection) -> None:
         self._connection = connection
@@ -62,7 +65,7 @@ class Recorder:
         self._ended = True
 
     def check(self) -> None:
-        """Raise CannotPrepare unless all changes of the branch were made here and recorded by triggers."""
+        """Raise CannotPrepare unless all of the branch's changes went through this wrapper and were recorded."""
         begun = self._fetch_one(
             "SELECT changes, schema = (SELECT schema_version FROM pragma_schema_version) FROM raftcoord_open"
         )
@@ -177,7 +180,10 @@ class Recorder:
         self._checked = sql
 
     def _count_failed_statement(self, changed: int, *, keeps_changes: bool) -> None:
-        """Count a statement that failed. SQLite counts its changes, and has undone them unless it ``keeps_changes``."""
+        """Update the change counters after a statement that failed after changing ``changed`` rows.
+
+        SQLite includes those rows in ``total_changes``, but has undone them unless ``keeps_changes`` is true.
+        """
         self._changes += changed
         if not self._connection.in_transaction:  # OR ROLLBACK has ended the branch, which its prepare reports
             return
@@ -198,7 +204,7 @@ class Recorder:
         return number
 
     def _fetch_one(self, sql: str) -> Any:
-        """Return the first row, as a plain tuple."""
+        """Run the query and return its first row as a plain tuple, or None if there are no rows."""
         cursor = self._connection.cursor()
         cursor.row_factory = None
         try:
@@ -208,7 +214,7 @@ class Recorder:
 
 
 class RecorderCursor:
-    """Replaces sqlite3.Cursor while a branch is open."""
+    """A sqlite3.Cursor wrapper that executes its statements through a Recorder."""
 
     arraysize = 1
 
@@ -281,7 +287,7 @@ class RecorderCursor:
 
 
 def _is_change(sql: str) -> bool:
-    """Return whether ``sql`` may change rows. Raises LocalProtocolError if it is not allowed in a branch."""
+    """Return True for a write or savepoint statement and False for a read. Raises LocalProtocolError for others."""
     rest = _strip_leading_comments(sql)
     word = re.match("[A-Za-z]*", rest)[0].upper()  # type: ignore[index]
     if word in _WRITE_KEYWORDS or _ROLLBACK_TO_PATTERN.match(rest):

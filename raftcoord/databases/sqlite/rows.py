@@ -60,8 +60,9 @@ class SqlTable(NamedTuple):
         return f"main.{quote_name(self.name)}"
 
     def sql_key_columns(self) -> tuple[str, ...]:
-        """Return the key columns as SQL. A rowid stays unquoted, because SQLite reads an unknown quoted name as a
-        string.
+        """Return the key columns as SQL identifiers.
+
+        A rowid stays unquoted, because SQLite treats an unknown quoted name as a string.
         """
         return self.key if self.by_rowid else tuple(map(quote_name, self.key))
 
@@ -129,9 +130,9 @@ class TouchedRows(NamedTuple):
 
 
 def read_touched_rows() -> SqlProgram[TouchedRows]:
-    """Read the touched rows, in the branch's transaction.
+    """Read the rows that the branch has touched. Call this inside the branch's transaction.
 
-    Raises CannotPrepare for a table that cannot be written again.
+    Raises CannotPrepare if some of those rows cannot be identified or read back.
     """
     names = yield Statement(
         "SELECT tbl, sum(o0 IS NULL) - sum(n0 IS NULL) FROM main.raftcoord_touched GROUP BY tbl ORDER BY tbl",
@@ -140,11 +141,11 @@ def read_touched_rows() -> SqlProgram[TouchedRows]:
     tables = []
     for name, more in names.rows:
         table = yield from describe_table(name)
-        keys = yield from _touched_keys(table)
+        keys = yield from _read_touched_keys(table)
         rows = yield from rows_with_keys(table, keys)
         counted = yield Statement(
             f"SELECT count(*) FROM {table.sql_name()} WHERE ({', '.join(table.sql_key_columns())}) IN "
-            f"({_recorded_keys(table)})",
+            f"({_recorded_keys_sql(table)})",
             (name,),
             reads=True,
         )
@@ -181,10 +182,10 @@ def compute_changes(end: TouchedRows) -> SqlProgram[ChangeSet]:
 
 
 def apply(work: ChangeSet) -> SqlProgram[None]:
-    """Write the rows as the branch left them, or raise SqlError; the caller then rolls back.
+    """Apply a prepared branch's changes. Raises SqlError on failure, after which the caller must roll back.
 
-    It runs in a transaction, with foreign keys and CHECK constraints off: they were checked when the branch
-    was prepared.
+    Call this in a transaction, with foreign keys and CHECK constraints off. They were checked when the branch was
+    prepared.
     """
     for change in work.changes:
         try:
@@ -239,8 +240,9 @@ def _replay_error(change: TableChanges, what: str) -> SqlError:
 
 
 def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlProgram[set[bytes]]:
-    """Return the existing rows with these keys, each packed as one value: first the key, then the columns, then the
-    derived ones.
+    """Return the existing rows with these keys.
+
+    Each row is a msgpack array of its key, its writable columns and its stored generated columns.
     """
     columns = table.columns + table.derived
     found: set[bytes] = set()
@@ -287,7 +289,7 @@ def describe_table(name: str) -> SqlProgram[SqlTable]:
     return SqlTable(name, (free,), True, columns, derived)
 
 
-def _recorded_keys(table: SqlTable) -> str:
+def _recorded_keys_sql(table: SqlTable) -> str:
     """Return a query for the distinct keys that the triggers recorded. Parameter ?1 is the table name."""
     sides = [", ".join(f"{side}{number}" for number in range(len(table.key))) for side in "on"]
     return " UNION ".join(
@@ -295,10 +297,10 @@ def _recorded_keys(table: SqlTable) -> str:
     )
 
 
-def _touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
+def _read_touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
     names = [f"o{number}" for number in range(len(table.key))]
     result = yield Statement(
-        f"SELECT {', '.join(map(raw_value_sql, names))} FROM ({_recorded_keys(table)})", (table.name,), reads=True
+        f"SELECT {', '.join(map(raw_value_sql, names))} FROM ({_recorded_keys_sql(table)})", (table.name,), reads=True
     )
     return [tuple(decode_row(row)) for row in result.rows]
 
@@ -334,7 +336,7 @@ def raw_value_sql(name: str) -> str:
 
 
 def decode_row(row: Sequence[Any]) -> list[Value]:
-    """Return the values of a row whose columns were selected with ``stored``."""
+    """Return the values of a row whose columns were selected with ``raw_value_sql``."""
     return [
         ExtType(_TEXT_EXT_TYPE, value) if is_text else value for value, is_text in zip(row[::2], row[1::2], strict=True)
     ]

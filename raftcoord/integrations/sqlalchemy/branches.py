@@ -30,7 +30,7 @@ _SESSIONS_KEY: Final = "raftcoord sessions"
 
 
 def sessions_using(connection: Connection) -> weakref.WeakSet[Any]:
-    """Return the sessions that use the pool's connection. Some pools give one connection to several sessions."""
+    """Return the ``Atomic`` of each session that uses this connection. Some pools share one between sessions."""
     found: weakref.WeakSet[Any] = connection.info.setdefault(_SESSIONS_KEY, weakref.WeakSet())
     return found
 
@@ -77,17 +77,17 @@ class _PooledSessionBase(DriverSession):
         return self._inner.lock_wait_s
 
     def enter(self) -> None:
-        """Mark the connection, so that the pool refuses it until ``clean``."""
+        """Flag the connection as having an open branch, so that the pool rejects its return until ``clean`` runs."""
         self._info[_OPEN_KEY] = self.branch
 
     def clean(self) -> None:
-        """Clean the connection and remove the mark."""
+        """Restore the connection's original state, and clear its open-branch flag."""
         self._clean()
         self._info.pop(_OPEN_KEY, None)
 
     @abc.abstractmethod
     def _clean(self) -> None:
-        """Let the driver's session clean the connection."""
+        """End any open transaction and restore the driver connection's original settings."""
 
     def is_closed(self) -> bool:
         """Return whether the connection is closed or has been invalidated by SQLAlchemy."""
@@ -200,7 +200,7 @@ class _PooledAsyncSession(_PooledSessionBase):
         self._inner.on_application_done()
 
     def run(self, steps: SqlProgram[_T]) -> _T:
-        """Check for concurrent use first, because protocols bypass SQLAlchemy's own one-task-at-a-time guard."""
+        """Run a SQL protocol after checking that no other task uses the connection. SQLAlchemy's guard is bypassed."""
         await_only(self._inner.check_exclusive_use())
         return super().run(steps)
 
@@ -222,7 +222,7 @@ class _PooledAsyncpgSession(_PooledAsyncSession):
         return bool(self._adapter.autocommit)
 
     def execute(self, statement: Statement) -> Result:
-        """Send the first statement, which names the branch, through SQLAlchemy."""
+        """Execute a statement. The first one goes through SQLAlchemy's adapter, so that it begins the transaction."""
         if self._begun:
             return super().execute(statement)
         self._begun = True

@@ -17,7 +17,11 @@ from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 def intercept_loads(
     kind: Any, before_execute: Callable[[Any, Any], Any], before_get: Callable[[Any, Any], None]
 ) -> None:
-    """Add hooks to a subclass of Session. ``before_execute`` returns the statement; ``before_get`` gets the entity."""
+    """Install two hooks on the Session subclass ``kind``.
+
+    ``before_execute(session, statement)`` returns the statement to execute. ``before_get(session, entity)`` is called
+    before each ``Session.get``.
+    """
 
     def execute(session: Any, statement: Any, *args: Any, **options: Any) -> Any:
         return super(kind, session)._execute_internal(before_execute(session, statement), *args, **options)
@@ -47,7 +51,7 @@ def set_block(session: orm.Session, block: Any) -> None:
 
 
 def redirect_block(block: Any, session: orm.Session) -> None:
-    """Make ``block`` end the transaction that ``session`` has at its exit, instead of its own."""
+    """Make the ``with session.begin()`` block end whichever transaction the session has when the block exits."""
     block._transaction_is_active = session.in_transaction
     block.commit, block.rollback = session.commit, session.rollback
 
@@ -91,7 +95,7 @@ def has_flushed_changes(transaction: SessionTransaction) -> bool:
 
 
 def prepare(transaction: SessionTransaction) -> None:
-    """Flush for the commit. If that fails, SQLAlchemy rolls back."""
+    """Run SQLAlchemy's pre-commit phase, which flushes the session. If the flush fails, SQLAlchemy rolls back."""
     transaction._prepare_impl()
 
 
@@ -121,7 +125,7 @@ def make_two_phase(transaction: SessionTransaction, connection: Connection, xid:
 
 
 def forget_asyncpg_transaction(adapted: Any, has_ended: Callable[[], bool]) -> None:
-    """Reset the adapter of asyncpg if its transaction has ended. Other adapters keep no such state."""
+    """Clear the transaction state of SQLAlchemy's asyncpg adapter if ``has_ended()``. Other adapters have none."""
     if hasattr(adapted, "_transaction") and has_ended():
         adapted._transaction = None
         if hasattr(adapted, "_started"):  # SQLAlchemy 2.0

@@ -54,7 +54,7 @@ class JoinTicket:
 
 
 def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket) -> _T:
-    """See Session.run_joined."""
+    """Run ``work`` in the HTTP caller's transaction and prepare it. Implements ``Session.run_joined``."""
     if not isinstance(ticket, JoinTicket):
         raise LocalProtocolError(f"the ticket must be JoinTicket(request.headers), but got {type(ticket).__name__}")
     join = ticket._use()
@@ -80,7 +80,10 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
 
 
 def _status(result: Any) -> int:
-    """Return the status of a response or of Flask's ``(body, status)``. An error missed here makes the caller abort."""
+    """Return the HTTP status of a response object or a Flask ``(body, status)`` tuple, and 200 for anything else.
+
+    Missing an error status here is safe, because the calling service then aborts the transaction.
+    """
     if type(result) is tuple and len(result) in (2, 3):
         if isinstance(result[1], str) and result[1][:3].isdecimal():  # such as "409 CONFLICT"
             return int(result[1][:3])

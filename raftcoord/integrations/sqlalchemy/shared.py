@@ -44,7 +44,8 @@ class SharedSession:
         self._is_committed = False
         self._has_deferred_commit = False
         self.defer: Callable[[Hook], None] | None = None
-        """Set if the request has succeeded, but a service may not have committed yet. See ClientCoordinator.defer."""
+        """Defers a hook until the joined branches have committed. None if none is pending. See ClientCoordinator.defer.
+        """
 
     def __enter__(self) -> Self:
         internals.set_block(self.session, None)
@@ -88,8 +89,9 @@ class SharedSession:
                 self.session.expire(each, inspect(each).mapper.column_attrs.keys())
 
     def _reload(self, entity: Any) -> None:
-        """Refresh the preloaded objects of ``entity``, because the endpoint may have acquired a lock since they were
-        read.
+        """Refresh the unmodified attributes of the ``entity`` objects that the dependencies loaded.
+
+        The endpoint may have acquired a lock since those objects were read.
         """
         loaded, self._loaded = self._loaded, []  # refresh() would otherwise re-enter this hook
         try:
@@ -130,7 +132,10 @@ class SharedSession:
             self._roll_back_dependency_transaction()
 
     def run(self, request: Request, work: Callable[[], _T], attempts: int, join: Join | None = None) -> _T:
-        """Like ``Session.run``. With ``join``, the transaction is only prepared."""
+        """Run ``work`` with retries, continuing the dependencies' transaction, and return its result.
+
+        With ``join``, the transaction is prepared for the HTTP caller instead of being committed.
+        """
         session, last = self.session, None
         if join is not None:
             self._join(request, join)
