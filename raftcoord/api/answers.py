@@ -169,7 +169,7 @@ class NodeStatus(TypedDict, total=False):
 
 
 def describe_pending_upgrade(answering: Mapping[str, NodeStatus]) -> str:
-    """Return a warning if every node supports a newer version than the cluster uses, or else ""."""
+    """Return a warning if all responding nodes support a newer version than the cluster uses, or else ""."""
     version = max((info.get("cluster_version", 0) for info in answering.values()), default=0)
     newest = min((info.get("newest_version", 0) for info in answering.values()), default=0)
     if newest <= version:

@@ -24,7 +24,7 @@ class ClusterSource(NamedTuple):
 
 
 def cluster_source() -> ClusterSource:
-    """Return the cluster that the environment names. Raises ConfigError."""
+    """Return the cluster URL or configuration path set in the environment. Raise ConfigError if both are set."""
     url, config = os.environ.get(URL, "").strip(), os.environ.get(CONFIG, "")
     if url and config:
         raise ConfigError(f"both {URL} and {CONFIG} are set, and could refer to different clusters; unset one of them")
@@ -32,14 +32,14 @@ def cluster_source() -> ClusterSource:
 
 
 def credentials_file() -> Path | None:
-    """Return the file in RAFTCOORD_CREDENTIALS. With a URL, it also turns TLS on."""
+    """Return the path in RAFTCOORD_CREDENTIALS, or None. Setting it also enables TLS for a cluster given by URL."""
     from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR  # it brings ssl, which most commands do not need
 
     return Path(named) if (named := os.environ.get(CREDENTIALS_ENV_VAR)) else None
 
 
 def resource_urls() -> dict[str, str]:
-    """Return the database URLs in the environment by resource name. Raises ConfigError."""
+    """Return the database URLs in RAFTCOORD_RESOURCES, keyed by resource name. Raise ConfigError for a bad entry."""
     found: dict[str, str] = {}
     for number, entry in enumerate(os.environ.get(RESOURCES, "").split(), 1):
         name, _, url = entry.partition("=")

@@ -107,7 +107,7 @@ class _ExplanationBuilder:
         self._traces = traces
         self._silent = silent
         self._answer = answer
-        # The traces show missing participants, and the overdue work that belongs to this transaction.
+        # Skip disconnected participants and overdue work: the traces already show those that affect this transaction.
         self._problems = [each for each in problems if each.kind is not ProblemKind.NOT_CONNECTED and not each.work]
         self._reference = max(traces, key=lambda trace: len(trace.clocks))  # the leader has every offset
         self._now_ms = self._reference.now_ms
@@ -321,7 +321,7 @@ class _ExplanationBuilder:
                 )
 
     def _describe_missing_start(self) -> Iterator[str]:
-        """Yield a note if no node has a record of how the transaction started."""
+        """Yield a note that explains why no node recorded the start of the transaction, if that is the case."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
         if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed_abort(row)):
@@ -397,7 +397,10 @@ class _ExplanationBuilder:
         return sorted(found, key=lambda moment: moment.at_ms)
 
     def _list_database_votes(self, at_ms: int) -> Iterator[Moment]:
-        """Yield a yes vote for each database. Nodes see only the COMMIT, so the votes use its timestamp."""
+        """Yield a yes vote for each database in a committed transaction.
+
+        Nodes do not see these votes, so each is given the time of the decision, ``at_ms``.
+        """
         if self._row is not None and self._row["state"] is State.COMMITTED:
             for name in self._row["branches"]:
                 if any(name in trace.resources for trace in self._traces):

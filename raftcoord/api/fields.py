@@ -105,7 +105,10 @@ def optional(field: WireField) -> WireField:
 
 
 def make_rows_field(kind: Any, most: int) -> WireField:
-    """Return a field for up to ``most`` rows of the NamedTuple ``kind``, which is annotated like a request."""
+    """Return a field for a list of up to ``most`` rows.
+
+    ``kind`` is the row type: a NamedTuple whose fields are each ``Annotated`` with a WireField.
+    """
     columns = [hint.__metadata__[0] for hint in get_type_hints(kind, include_extras=True).values()]
     width = len(columns)
 
@@ -360,7 +363,7 @@ CODE: Final = make_field(_validate_code, {"type": "string", "pattern": f"^{CODE_
 ACTOR_NAME: Final = make_field(_validate_operator_name, line_schema(limits.WHO_LENGTH_MAX))
 """The name of the person or program making the request."""
 OPERATOR_REASON: Final = make_field(_validate_operator_reason, line_schema(limits.REASON_LENGTH_MAX))
-"""An operator's reason."""
+"""The reason that an operator gives for an administrative action."""
 REASON: Final = WireField(_validate_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
 ERROR: Final = make_field(_read_reason, {"type": "string"})
 """An error message, truncated if it is too long."""

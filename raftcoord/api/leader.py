@@ -81,7 +81,7 @@ def voters(statuses: Mapping[str, Any]) -> list[str]:
 
 
 def _latest_membership(statuses: Mapping[str, Any]) -> dict[str, bool]:
-    """Return each member's voter flag from the newest reported membership."""
+    """Return whether each member is a voter, keyed by name, from the reported membership with the highest epoch."""
     sets = (status for status in statuses.values() if isinstance(status, dict) and status.get("members"))
     newest = max(sets, key=lambda status: status["epoch"], default=None)
     return {} if newest is None else {member["name"]: member["voter"] for member in newest["members"]}

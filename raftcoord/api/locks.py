@@ -181,9 +181,10 @@ class BreakLockRequest(NamedTuple):
 
 
 class LockAnswer(NamedTuple):
-    """The state of ticket ``number``.
+    """The state of the lock ticket ``number``.
 
-    ``token`` is set if the ticket holds its locks. Otherwise ``why`` names the holder or explains how they were lost.
+    ``token`` is the fencing token if the ticket holds its locks. Otherwise ``why`` names the current holder, or
+    explains how the ticket lost its locks.
     """
 
     number: int

@@ -1,7 +1,7 @@
 """Requests that look up a key or a txid in the home databases.
 
-Keys, steps and tasks are stored only there, and nodes have no database passwords. So the resolver of each home waits at
-the nodes for look-ups, and sends back the rows. A commit takes no part in this.
+Keys, steps and tasks are stored only in those databases, for which the nodes have no passwords. Each database's
+resolver therefore long-polls the nodes for lookups and returns the matching rows. Commits are not involved.
 """
 
 from __future__ import annotations

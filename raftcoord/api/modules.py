@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Final
 
 MAIN_MODULE_NAMES: Final = ("__main__", "__mp_main__")
-"""The names of the main script, in a process and in its children from ``multiprocessing``."""
+"""The main script's module name in the original process and in ``multiprocessing`` children."""
 
 
 def get_import_name(module: str) -> str:
@@ -24,7 +24,7 @@ def get_import_name(module: str) -> str:
 
 
 def is_loaded(module: str) -> bool:
-    """Return whether this process has run the module with this importable name."""
+    """Return whether ``module`` is loaded in this process, either by import or as the main script."""
     return module not in MAIN_MODULE_NAMES and (module in sys.modules or module == get_import_name("__main__"))
 
 
@@ -56,7 +56,10 @@ def find_loaded_names(path: Path) -> list[str]:
 
 
 def may_define(path: Path, name: str) -> bool:
-    """Return False if the source at ``path`` does not define ``name`` as a function, class or call result."""
+    """Return whether the file at ``path`` may define ``name`` as a function, class or call result.
+
+    This is a text search. Unreadable and non-source files count as a match; directories do not.
+    """
     if path.is_dir():
         return False
     pattern = rf"^[ \t]*(?:(?:async +def|def|class) +{re.escape(name)}\b|{re.escape(name)} *= *[\w.]+\()"
@@ -67,8 +70,10 @@ def may_define(path: Path, name: str) -> bool:
 
 
 def is_application_module(module: str, *known: str) -> bool:
-    """Return whether a loaded module shares its top package with one of ``known``, or is not part of an installed
-    library.
+    """Return whether a loaded module belongs to the application.
+
+    It does if it shares its top-level package with a module in ``known``, or is in neither the standard library nor
+    site-packages.
     """
     top = module.partition(".")[0]
     if any(top == each.partition(".")[0] for each in known):

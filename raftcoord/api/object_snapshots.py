@@ -32,10 +32,13 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
 
 EXACT_LEAVES: Final = frozenset(SCALAR_TYPES) - {bytearray, memoryview}
-"""The types that MessagePack restores."""
+"""The scalar types that keep their exact type in a MessagePack round trip."""
 
 _REPEATED_ITEMS_MAX: Final = 1 << 22
-"""Limits expansion: a sublist that is referenced many times uses little memory, but is stored once per reference."""
+"""The maximum number of items that repeated references can add to a snapshot.
+
+A sublist that is referenced many times uses little memory, but is stored once per reference.
+"""
 _REUSED_ITEMS_MIN: Final = 64
 
 _COLLECTIONS: Final[dict[str, type]] = {"list": list, "tuple": tuple, "set": set, "frozenset": frozenset}
@@ -63,7 +66,10 @@ The value is restored from the original payload.
 """
 
 _CLASS_OF_MEMBER: Final = ".__objclass__"
-"""The path "shop:Currency.EUR.__objclass__" names an enum's member, and release 0.3.0 follows it to the class."""
+"""The suffix after each member name in an enum's class path, as in "shop:Currency.EUR.__objclass__".
+
+It records the member's name in a path that release 0.3.0 can still resolve to the class.
+"""
 
 _Fallback = Callable[[], Any]
 """A callable that returns the corresponding value from the revalidated payload."""
@@ -106,7 +112,8 @@ class _CopiedValue:
 class SnapshotEncoder:
     """Encodes objects as snapshots.
 
-    If ``is_payload`` is true, unsupported values are omitted. Otherwise they are stored as their base type or rejected.
+    If ``is_payload`` is true, unsupported values are replaced with a placeholder. Otherwise they are stored as their
+    base type or rejected.
     """
 
     def __init__(
@@ -255,7 +262,11 @@ class SnapshotEncoder:
         return snapshot
 
     def _handle_lossy_value(self, value: object, snapshot: Payload, how: str) -> Payload:
-        """Handle a lossy ``snapshot``: keep the original value for Detail.COPY, and warn for Detail.TYPES."""
+        """Return what to store for a ``value`` whose ``snapshot`` loses information.
+
+        Detail.COPY keeps the original value, unless it is a memoryview. Detail.TYPES logs a warning that includes
+        ``how``.
+        """
         if self._detail is Detail.COPY and not isinstance(value, memoryview):
             return _CopiedValue(value)
         if self._detail is Detail.TYPES:
@@ -431,7 +442,7 @@ class Restorer:
         if is_struct(kind):
             import msgspec
 
-            # A Struct cannot be created without its __post_init__, which has accepted the payload as it was sent.
+            # Creating a Struct always runs __post_init__, so prefer the instance built from the original payload.
             made = fallback() if fallback else self._new_struct(kind, attributes, state[0])
             put: Callable[[Any, str, Any], None] = msgspec.structs.force_setattr
         else:
@@ -461,7 +472,10 @@ class Restorer:
             ) from None
 
     def _new_struct(self, kind: Any, attributes: dict[str, Any], snapshots: dict[str, Payload]) -> Any:
-        """Create a Struct for the caller to fill in. ``__post_init__`` gets copies, because it may mutate them."""
+        """Create a Struct for the caller to fill in.
+
+        ``__post_init__`` receives copies of the attributes, because it may mutate them.
+        """
         if hasattr(kind, "__post_init__") and not self._is_discarded:
             copier = Restorer(self._near, is_discarded=True)
             attributes = attributes | {name: copier.value(each, None) for name, each in snapshots.items()}
@@ -482,7 +496,10 @@ class Restorer:
         return subclasses.AttributeDict(content) if has_access else content
 
     def _resolve_class(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:
-        """Find the class for an instance with these ``attributes``, or the enum class if they are None."""
+        """Return the class stored as ``name``, even if it has moved. Raise DoesNotFit if it is not found.
+
+        ``attributes`` holds the stored attributes of the instance, or is None for an enum.
+        """
 
         def fits(kind: type) -> bool:
             if attributes is None or issubclass(kind, Enum):
@@ -512,7 +529,10 @@ class Restorer:
 
 
 def _is_renamed_member(found: Enum, number: int, names: list[str]) -> bool:
-    """Return whether ``found`` matches the stored ``number`` and ``names`` except for a renamed member."""
+    """Return whether ``found`` is the stored enum value under a new member name.
+
+    The result is False if ``auto()`` may have assigned ``number``, because it could then belong to a different member.
+    """
     known = type(found).__members__
     members: list[Enum] = list(found) if isinstance(found, Flag) else [found]
     kept = [known[each] for each in names if each in known]
@@ -566,7 +586,7 @@ def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
 
 
 def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
-    """Raise DoesNotFit if a stored field is gone, because its value may belong to the field ``new``."""
+    """Raise DoesNotFit if the class no longer has a stored field, which may have been renamed to ``new``."""
     # Release 0.3.0 did not record which attributes are fields, and __post_init__ can set others.
     stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
     fields = _get_field_defaults(kind)
@@ -587,7 +607,7 @@ def _is_named_tuple(kind: type) -> bool:
 
 
 def _has_fields(kind: type) -> bool:
-    """Return whether ``kind`` is stored as an "instance" or an "enum"."""
+    """Return whether ``kind`` is a dataclass, pydantic model, Struct, named tuple or enum."""
     return (
         dataclasses.is_dataclass(kind)
         or is_model(kind)
@@ -598,7 +618,7 @@ def _has_fields(kind: type) -> bool:
 
 
 def _find_class(name: str) -> type | None:
-    """Return the class ``module:name``, if its module is imported."""
+    """Return the class named ``module:qualname``, or None if it is not found. The module is never imported."""
     module, _, path = name.partition(":")
     is_script = module not in sys.modules and modules.is_loaded(module)
     found: Any = sys.modules.get("__main__" if is_script else module)
@@ -608,7 +628,12 @@ def _find_class(name: str) -> type | None:
 
 
 def _find_moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
-    """Find a class that has moved from ``module:name``: first in ``near``, then as a unique application match."""
+    """Return the class that was stored as ``name`` but is no longer at that path, or None.
+
+    If the original module is not loaded but its file may still define the class, only other names for that file are
+    searched. Otherwise the module ``near`` is tried, and then all loaded application modules, where the match must be
+    unique.
+    """
     module, _, path = name.partition(":")
     file = None if modules.is_loaded(module) else modules.find_module_path(module)
     if file and modules.may_define(file, path.partition(".")[0]):

@@ -1,7 +1,7 @@
-"""The payloads of transactions and sagas, checked by clients and nodes.
+"""Validation of transaction and saga payloads, shared by clients and nodes.
 
-A payload that passes can be encoded, and every node and participant can decode it. Its meaning is up to the
-participant. The functions for callers return the payload as plain values (plain.py).
+A valid payload can be encoded, and every node and participant can decode it. Only the participant interprets it.
+Payloads from callers are also converted to plain values (plain.py).
 """
 
 from __future__ import annotations
@@ -123,8 +123,8 @@ def _steps_to_dict(value: Iterable[object]) -> dict[Any, Payload]:
 def build_step_payload(step: str, payload: Payload, results: Mapping[str, Payload]) -> Payload:
     """Return ``payload`` with its references replaced by the results of earlier steps.
 
-    Raises NoSuchResult, or LocalProtocolError if it does not fit into a frame. The sizes are added up before anything
-    is built, because a short payload can refer to a long result ten thousand times.
+    Raises NoSuchResult for a bad reference, or LocalProtocolError if the expanded payload does not fit into a frame.
+    The size is checked before expansion, because a short payload can refer to a long result thousands of times.
     """
     pack, size = frames.packer(), 0
     for result in referenced_values(payload, results):

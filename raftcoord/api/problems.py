@@ -19,7 +19,7 @@ from raftcoord.api.overdue import OVERDUE, OverdueWork, WorkKind, describe_overd
 from raftcoord.api.times import format_duration
 
 DATABASE_TAG: Final = "da7aba5e"
-"""Distinguishes the reporter ids that identify a database from random ones."""
+"""The prefix of reporter ids that identify a database. Other reporter ids are entirely random."""
 
 _LISTED_NAMES_MAX: Final = 5
 

@@ -73,7 +73,7 @@ class LearnedMembers:
         self.stamp = object()
 
     def has_left(self, name: str) -> bool:
-        """Return whether the node has left the cluster but is still listed in cluster.yaml."""
+        """Return whether a node listed in cluster.yaml has left the cluster, so that clients can stop dialing it."""
         return bool(self._members) and name in self._droppable and name not in self._names
 
     def update(self, roster: object, host: str) -> None:

@@ -36,7 +36,10 @@ FACTORIES: Final[dict[str, type]] = {kind.__name__: kind for kind in _CONTENT_GE
 
 
 class AttributeDict(dict[Any, Any]):
-    """Replaces a dict with attribute access, such as an SDK's response, whose class cannot be restored."""
+    """A dict whose items can be read as attributes.
+
+    It stands in for a similar dict subclass, such as an SDK's response, when that class cannot be restored.
+    """
 
     def __getattr__(self, name: str) -> Any:
         try:
@@ -59,7 +62,7 @@ def find_builtin_base(kind: type) -> Any:
 
 
 def get_content(value: object) -> Any:
-    """Return the contents of ``value`` as an instance of its built-in base type."""
+    """Return the contents of ``value`` as a plain built-in value, such as a dict for any dict subclass."""
     return _CONTENT_GETTERS[find_builtin_base(type(value))](value)
 
 
@@ -76,7 +79,10 @@ def get_attributes(value: object) -> dict[str, Any]:
 
 
 def get_state(value: object) -> dict[str, Any] | None:
-    """Return the attributes of ``value``, including a defaultdict's factory, or None if it is its own ``__dict__``."""
+    """Return the attributes of ``value``, including a defaultdict's factory.
+
+    Return None for a dict that uses the ``self.__dict__ = self`` idiom.
+    """
     if namespace(value) is value:
         return None
     factory = {"default_factory": value.default_factory} if isinstance(value, defaultdict) else {}

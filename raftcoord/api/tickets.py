@@ -1,4 +1,4 @@
-"""The two HTTP headers between a caller and a joined service. See "Tickets and receipts" in the reference."""
+"""The two HTTP headers that a caller and a joined service exchange. See "Tickets and receipts" in the reference."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ _RECEIPT_PATTERN: Final = re.compile(
 
 @dataclass(frozen=True)
 class Ticket:
-    """Authorizes the service that owns ``resource`` to prepare a branch. ``used`` lists the names already taken."""
+    """A signed token that authorizes the service that owns ``resource`` to prepare a branch.
+
+    ``used`` lists the branch names that the transaction already uses.
+    """
 
     key_id: str
     txid: TxId
@@ -44,7 +47,7 @@ class Ticket:
 
     @classmethod
     def parse(cls, header: object) -> Ticket | None:
-        """Return None if the header is malformed. The signature is not checked."""
+        """Parse a ticket header, or return None if it is malformed. The signature is not verified."""
         if (found := _match(_TICKET_PATTERN, header)) is None:
             return None
         key_id, txid, call_id, resource, sent_ms, left_ms, used, signature = found.groups()
@@ -84,7 +87,7 @@ class ReceiptState(enum.StrEnum):
     INVALID = "invalid"
     """The caller must abort, and must not retry."""
     UNKNOWN_KEY = "unknown-key"
-    """Like FAILED, but the caller needs a new key."""
+    """Like FAILED, but the caller must first fetch a new signing key."""
 
 
 class Receipt(NamedTuple):
@@ -96,7 +99,7 @@ class Receipt(NamedTuple):
 
     @classmethod
     def parse(cls, header: object) -> Receipt | None:
-        """Return None if the header is malformed."""
+        """Parse a receipt header, or return None if it is malformed."""
         if (found := _match(_RECEIPT_PATTERN, header)) is None or found[2] not in tuple(ReceiptState):
             return None
         return cls(found[1], ReceiptState(found[2]), tuple(found[3].split()))

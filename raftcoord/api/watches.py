@@ -1,8 +1,8 @@
-"""Outcomes in the order in which they were recorded, as the operation ``watch`` returns them.
+"""The response types of the ``watch`` operation, which returns outcomes in log order.
 
-The log is the queue. All nodes have the same entries at the same indices. So a client can continue at any node after
-the last index that it has seen, and the nodes store nothing for it. If entries were already removed from the log, the
-answer names them.
+All nodes have the same entries at the same log indices. A client can therefore resume at any node from the last index
+that it received, and the nodes keep no per-client state. If entries were already removed from the log, the response
+shows the gap.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class WatchPosition:
 
     @contextmanager
     def annotate_errors(self) -> Iterator[None]:
-        """Add the cursor position to errors, so that the caller can resume without missing outcomes."""
+        """Add the cursor position to Unavailable and Overloaded errors, so that the caller can resume from it."""
         try:
             yield
         except (Unavailable, Overloaded) as error:

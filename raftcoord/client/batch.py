@@ -1,7 +1,7 @@
 """Implements ``submit_many``, which submits with bounded concurrency and yields results in input order.
 
-The next item is read from the caller's iterable when there is room for it, in the caller's thread. If the iterable
-raises an exception, the results of all items before it are yielded first.
+The input iterable is consumed lazily, in the caller's thread. If it raises an exception, the results of all earlier
+items are yielded first.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from raftcoord.types import NoOutcome, Outcome, Payload, TxId
 
 CONCURRENCY: Final = 64
 CONCURRENCY_MAX: Final = 1000
-"""A node allows a few thousand pending requests per connection, and rejects more with Overloaded."""
+"""The upper limit for ``concurrency``. A node accepts only a few thousand pending requests per connection."""
 
 Submittable = Mapping[str, Payload] | list[Mapping[str, Payload]]
 """The payloads for ``submit``, or a list of saga steps."""
@@ -92,7 +92,10 @@ class BatchSubmitter:
                 future.cancel()
 
     def _start_in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
-        """Start the items, and yield their futures oldest first. Each stays in ``begun`` until the caller resumes."""
+        """Start each item with ``begin``, and yield the futures in input order, within the concurrency limit.
+
+        ``begun`` holds the futures that the caller has not finished with, so that it can cancel them.
+        """
         failed = None
         try:
             for item in items:

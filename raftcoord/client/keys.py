@@ -1,14 +1,14 @@
 """Derives a txid from an application key, such as a message id.
 
-A txid contains a time, after which the ledger forgets finished transactions. So the time must be stored with the key,
-as queues do for each message:
+A txid contains a timestamp, which determines when the ledger may forget the transaction. The application must therefore
+store a creation time with the key, as message queues do.
 
-    the same key and time       always give the same txid, in every process, and a transaction runs once under it
-    older than the retention    the nodes refuse it or answer FORGOTTEN, because they no longer know whether it has run
-    ahead of the nodes' clocks  the nodes refuse it, and nothing is done
+- The same key and time give the same txid in every process, so the transaction runs at most once.
+- If the time is older than the retention period, the nodes reject the txid or return FORGOTTEN, because they cannot
+  tell whether it has run.
+- If the time is too far ahead of the nodes' clocks, the nodes reject the txid and run nothing.
 
-An abort is permanent as well. Another attempt needs another txid, and may start only when the previous one is
-recorded as ABORTED.
+An abort is permanent too. A retry needs a new txid, and may start only after the previous one is recorded as ABORTED.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TxId
 
 _TIMESTAMP_MS_MIN: Final = 100_000_000_000
-"""March 1973. A smaller value is probably in seconds, and would produce an expired txid."""
+"""The earliest accepted ``created_ms`` (March 1973). A smaller value is probably in seconds."""
 _TIMESTAMP_MS_MAX: Final = (1 << 48) - 1
 
 

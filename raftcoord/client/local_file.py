@@ -20,7 +20,7 @@ def local_credentials(config: Config) -> Path | None:
 
 
 def warn_of_expiry(config: Config) -> None:
-    """Log the certificates in the local node's directory that expire soon, such as those of its resolver."""
+    """Log a warning for each certificate in the local node's TLS directory that expires soon."""
     for each in expiring(config.tls):
         log.warning("%s; %s", each.what, each.fix)
 

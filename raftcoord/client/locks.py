@@ -196,7 +196,8 @@ class AsyncLock:
 class _ReleaseBatch(NamedTuple):
     """A batch of tickets to release in one request.
 
-    ``lost`` resolves to the reasons for already lost tickets, keyed by number, or to None if no node responded.
+    ``lost`` resolves to a dict that maps each already lost ticket's number to the reason, or to None if the request
+    failed.
     """
 
     numbers: list[int]
@@ -313,7 +314,10 @@ class _Lease:
             raise Unavailable("this client was closed while waiting for a lock; the lock was not acquired") from None
 
     async def close(self) -> None:
-        """Cancel the waiting tickets within ``_CLOSE_TIMEOUT_S``. Held locks are released when the lease expires."""
+        """Stop renewing the lease, after waiting up to ``_CLOSE_TIMEOUT_S`` to cancel the waiting tickets.
+
+        Held locks are released when the lease expires.
+        """
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
@@ -351,9 +355,9 @@ class _Lease:
             self._renewing = None
 
     def _apply_renewal(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
-        """Apply a renewal response.
+        """Extend the locks that a renewal confirmed, and mark those in ``lost`` as lost.
 
-        Tickets that are not in ``held`` may have been granted after the renewal was sent.
+        A loss applies only to tickets in ``held``, because the others may have been granted after the renewal was sent.
         """
         for number in numbers:
             lock = self._locks.get(number)  # None if the lock was released
@@ -372,7 +376,8 @@ class _Lease:
 class ClientLocks:
     """Manages a client's leases.
 
-    ``program`` is the client name shown to waiters. ``on_use`` is called before each lock request.
+    ``program`` is the client name shown to waiters. ``on_use`` is called whenever a lock object or a transaction with
+    locks is created.
     """
 
     def __init__(self, ask: SendRequest, env: Env, program: str, on_use: Callable[[], None]) -> None:
@@ -495,7 +500,7 @@ class Lock(ForkGuard):
         self._run_with_cleanup(lambda: self._lock.__aexit__(*raised), self._lock.release)
 
     def _run_with_cleanup(self, call: _Call, afterwards: _Call) -> None:
-        """Run ``call``. If Ctrl-C interrupts the wait, run ``afterwards`` to clean up.
+        """Run ``call``. After Ctrl-C or any other non-raftcoord exception, run ``afterwards`` and re-raise.
 
         Otherwise the lock could stay held, and be renewed, for as long as the client lives.
         """

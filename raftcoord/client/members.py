@@ -15,7 +15,10 @@ from raftcoord.tls.keyring import node_credentials
 
 
 def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any]:
-    """Refresh the record, and return each node's status or error. The result is empty without valid credentials."""
+    """Update the local membership record, and return each node's status or error.
+
+    The result is empty after a ConfigError, such as missing credentials.
+    """
     credentials = credentials or node_credentials(config.tls)
     with suppress(ConfigError), Client.from_config(config, name="members", credentials=credentials) as client:
         answers = client.nodes()

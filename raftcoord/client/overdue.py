@@ -1,6 +1,6 @@
 """Finds the decisions that have waited longest for an acknowledgement.
 
-Nodes list the newest first, so this is a binary search by time.
+Nodes list transactions newest first, so the oldest are found by a binary search on time.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ PAGE_SIZE: Final = 500
 
 
 class LateDecisions(NamedTuple):
-    """Late decisions, oldest first. If ``is_all`` is false, ``rows`` contains only the oldest and the newest."""
+    """Late decisions, oldest first. If ``is_all`` is false, ``rows`` holds only the oldest and the newest page."""
 
     rows: list[Row]
     is_all: bool
 
 
 async def find_late_decisions(client: AsyncClient, rows_max: int = PAGE_SIZE) -> LateDecisions:
-    """Return the unacknowledged decisions that are older than LATE_THRESHOLD_MS. Raises Unavailable."""
+    """Return the unacknowledged decisions that are older than LATE_THRESHOLD_MS. Raises Unavailable.
+
+    If there are ``rows_max`` or more, only the oldest and the newest page are returned.
+    """
     late_ms = TxId.new().ms - LATE_THRESHOLD_MS
     newest = await _list_open_before(client, late_ms, rows_max)
     is_all = len(newest) < rows_max

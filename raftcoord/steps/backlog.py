@@ -46,8 +46,9 @@ class _Sweep:
 
 
 class Backlog:
-    """Tracks the due rows of ``jobs`` in ``states``, for one thread. ``can_run`` tests whether a function is
-    registered.
+    """Tracks the due rows of ``jobs`` that are in one of ``states``. It is not thread-safe.
+
+    ``can_run(name, source)`` tests whether this process has a job's function.
     """
 
     def __init__(self, jobs: Jobs, states: Collection[JobState], can_run: Callable[[str, str | None], object]) -> None:
@@ -73,7 +74,7 @@ class Backlog:
         return [self.jobs.table.first_due(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states]
 
     def survey(self, now_ms: int) -> None:
-        """Look for rows that have become due."""
+        """Update the spans from the newest page of due rows, and start a sweep if the page is full."""
         for state in self._states:
             found = self.jobs.count_due(state, 0, now_ms, limits.JOB_PAGE_ROWS, newest=True)
             if self._update_spans(state, found, now_ms) < limits.JOB_PAGE_ROWS:
@@ -113,7 +114,10 @@ class Backlog:
         return sum(each.rows for each in found)
 
     def lease(self, span: Span, count: int, receive: Callable[[list[Job]], None]) -> bool:
-        """Lease the oldest tasks of ``span``, and pass them to ``receive`` at once. Returns whether it found any."""
+        """Lease up to ``count`` of the oldest tasks in ``span``, and pass them to ``receive``.
+
+        Return whether any task was leased.
+        """
         condition = self._remove(span)
         receive(leased := self.jobs.lease_oldest(condition, count))
         if len(leased) >= count and (following := self.jobs.oldest(condition, 1)):

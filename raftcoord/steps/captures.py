@@ -46,12 +46,12 @@ DEFINITIONS_MAX: Final = 1_024
 _DEPTH_MAX: Final = 6
 _HELPER_DEPTH_MAX: Final = 2
 _VALUES_MAX: Final = 2_000
-"""A captured object can refer to the whole application. Only the nearest values are read."""
+"""The maximum number of values to visit, since a captured object can refer to the whole application."""
 _USED_VALUES_MAX: Final = 16
 _CREDENTIAL_PATTERN: Final = re.compile(
     r"(api|access|private|signing|\b)_?keys?\b|secret|token|passw|credential", re.IGNORECASE
 )
-"""The names of values that a deploy may rotate."""
+"""Matches the names of credentials, which a deploy may rotate."""
 _COOKIE_SECRET: Final = "SECRET_KEY"
 """Flask signs cookies with this setting. Any other secret may select an account at a provider."""
 
@@ -145,9 +145,7 @@ class Captures:
 
 
 def _get_flask_extras(app: Any) -> list[tuple[str, str]]:
-    """Return the current plain values in a Flask application's extensions, and in the attributes that the program has
-    set.
-    """
+    """Return the plain values in a Flask application's extensions and custom attributes, as (path, text) pairs."""
     standard, visited = _flask_attributes(), dict[str, Any]()
     values = list(
         _iter_plain_values({at: each for at, each in _get_referents(app).items() if at not in standard}, None, visited)
@@ -182,7 +180,7 @@ def check_schedulable(function: _Registered) -> None:
 
 
 def update(function: _Registered) -> None:
-    """Register ``function`` again after its captured values were extended."""
+    """Refresh the identity of ``function`` from its captured values, and re-register it if their hash has changed."""
     definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
     function._identity = function._captures.extend_source(function._identity)
     if function._identity.captured == earlier[1]:
@@ -303,8 +301,9 @@ def hash_used_values(function: Callable[..., Any]) -> str:
 
 
 def wrapped_names(function: Any, depth: int = 0) -> set[str]:
-    """Return the top-level functions and methods that a local function has captured, directly or through other
-    wrappers.
+    """Return the qualified names of the non-local functions that ``function`` wraps, directly or indirectly.
+
+    For a non-local function, the result is its own name.
     """
     if type(function) is not FunctionType or depth == _DEPTH_MAX:
         return set()
@@ -321,7 +320,10 @@ def unwrap_callable(function: Any) -> Any:
 
 
 def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
-    """Return whether two functions have the same code, and have captured the same objects or equal plain values."""
+    """Return whether two functions have the same code, and have captured the same objects or equal plain values.
+
+    Functions with different globals always count as interchangeable, because their module was imported twice.
+    """
     if one is other:
         return True
     if depth == 0 and _get_globals(one) is not _get_globals(other):  # the module was imported twice
@@ -419,9 +421,9 @@ def _iter_symbols(code: CodeType) -> Iterator[object]:
 
 
 def _get_captured_values(function: Any) -> dict[str, Any]:
-    """Return the values that a factory gave to ``function``.
+    """Return the values bound to ``function`` by a closure, default, partial or instance, keyed by name.
 
-    Settings of decorators and defaults of top-level functions are left out, because deploys change them.
+    Decorator settings and the defaults of top-level functions are omitted, because deploys change them.
     """
     if isinstance(function, partial):
         return (
@@ -439,8 +441,9 @@ def _get_captured_values(function: Any) -> dict[str, Any]:
 
 
 def _get_referents(value: Any) -> dict[str, Any]:
-    """Return the values that ``value`` refers to. ``isinstance`` and ``getattr`` would load a lazy proxy, so avoid
-    them.
+    """Return the values that ``value`` refers to directly, keyed by variable, attribute, key or index.
+
+    ``isinstance`` and ``getattr`` are not used on ``value``, because they would load a lazy proxy.
     """
     kind = type(value)
     if kind is FunctionType:
@@ -482,9 +485,10 @@ def _iter_plain_values(
     *,
     with_properties: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """Yield the path and text of each reachable plain value, breadth first.
+    """Yield the path and text of each plain value reachable from ``roots``, breadth first, within the size limits.
 
-    If ``words`` is given, only those attributes and keys are followed. ``visited`` collects every value by path.
+    If ``words`` is given, only those attributes and keys are followed. Otherwise the type or function names of other
+    objects are yielded too. ``visited`` collects every value, keyed by path.
     """
     queue = deque((name, each, 1) for name, each in roots.items())
     seen: dict[int, object] = {}
@@ -509,7 +513,7 @@ def _iter_plain_values(
 
 
 def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
-    """Return a text for a plain value that is the same in every process; None for other values."""
+    """Return a string form of a plain value that is stable across processes, or None if the value is not plain."""
     kind = type(value)
     if value is None or issubclass(kind, bool | UUID | PurePath | date | timedelta):
         return str(value)

@@ -19,7 +19,10 @@ class DatabaseClock:
         return int(_steady_ms() + self._offset_ms)
 
     def measure(self, session: DriverSession) -> None:
-        """Query the clock and apply the smallest consistent correction, so that a slow response does not shift it."""
+        """Query the database's time, and adjust the offset just enough to be consistent with it.
+
+        A slow response therefore does not shift an offset that is already correct.
+        """
         before_ms = _steady_ms()
         ((found,),) = execute(session, f"SELECT {session.database.statements.steps.now_ms}", reads=True).rows
         self._offset_ms = min(max(self._offset_ms, int(found) - _steady_ms()), int(found) + 1 - before_ms)

@@ -1,10 +1,10 @@
 """Fetches due jobs for a worker's threads, and renews their leases until the results are recorded.
 
-Tasks are leased in batches. An undo is leased by the thread that runs it, after it has checked the claim and the order
-of the steps. So is a job whose earlier lease has expired, because that counts as a try.
+Tasks are leased in batches. An undo is leased by the thread that runs it, after that thread has checked the claim and
+the step order. A job with an expired lease is also leased by its own thread, because the takeover counts as an attempt.
 
-A lease also runs out while the database is locked or down. So before a worker takes an expired lease, it writes to the
-table, and then gives the owner time to renew it.
+A live worker's lease can expire while the database is locked or down. Before taking over an expired lease, a worker
+therefore checks that the table is writable, and then gives the owner time to renew it.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ _RESELECT_DELAY_S: Final = 0.2
 _DELAY_MS_MAX: Final = 60_000
 """The longest that a function's backoff may delay a retry, since only some of its jobs may be failing (ms)."""
 _RECORD_INTERVAL_S: Final = 0.05
-"""How long a busy worker collects finished tasks for one statement (s)."""
+"""How long completed tasks are batched before one statement records them (s)."""
 _LEASE_GRACE_FRACTION: Final = 0.1
 """The fraction of the lease duration that an owner gets to renew an expired lease once the table is writable."""
 _WORKER_STOPPED_MESSAGE: Final = "its worker was stopped during a try"
@@ -119,10 +119,11 @@ class Dispatcher(JobRunner):
             if not (count := self._scheduler.count_jobs_to_fetch(lane, can_pause=can_pause)):
                 continue
             if kind == "task" and span.stage is not Stage.EXPIRED:
-                has_more |= backlog.lease(span, count, partial(self._add_leased, lane))
+                has_more |= backlog.lease(span, count, partial(self._queue_leased_tasks, lane))
             else:
                 chosen = {
-                    _get_work_unit(job): job for job in backlog.choose(span, count, partial(self._is_known, kind))
+                    _get_work_unit(job): job
+                    for job in backlog.choose(span, count, partial(self._is_already_dispatched, kind))
                 }
                 self._chosen.update(dict.fromkeys(chosen, math.inf))
                 self._scheduler.add(lane, list(chosen.values()))
@@ -131,11 +132,11 @@ class Dispatcher(JobRunner):
             backlog.survey(store.now_ms())
         return has_more
 
-    def _add_leased(self, lane: Lane, jobs: list[Job]) -> None:
+    def _queue_leased_tasks(self, lane: Lane, jobs: list[Job]) -> None:
         self._leased["task"].update((job.id, job) for job in jobs)
         self._scheduler.add(lane, jobs)
 
-    def _is_known(self, kind: Kind, job: Job) -> bool:
+    def _is_already_dispatched(self, kind: Kind, job: Job) -> bool:
         return job.id in self._leased[kind] or _get_work_unit(job) in self._chosen
 
     def record(self, *, is_last: bool = False) -> None:
@@ -164,7 +165,7 @@ class Dispatcher(JobRunner):
             self.backlogs[kind].jobs.renew(jobs)
 
     def abandon(self, kind: Kind) -> None:
-        """Release the leases on a graceful shutdown, so that they do not count as crashes.
+        """Release the leases on a graceful shutdown, so that the jobs do not count as crashed.
 
         The jobs may run until the process exits, so their rows are not due before the leases would have expired.
         """
@@ -230,7 +231,7 @@ class Dispatcher(JobRunner):
                 super().run(jobs, job, call_with_lease)
 
     def _confirm_lease_expired(self, kind: Kind, job: Job) -> bool:
-        """Wait until the owner could have renewed an expired lease. Returns whether this worker may take it."""
+        """Give the owner of an expired lease time to renew it, and return whether this worker may take it over."""
         jobs, grace_ms = self.backlogs[kind].jobs, limits.JOB_LEASE_MS * _LEASE_GRACE_FRACTION
         if self._writable_ms[kind] < job.due_ms:  # one wait serves all leases of a dead worker
             jobs.touch(job)

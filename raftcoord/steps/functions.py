@@ -40,7 +40,7 @@ _Refusals = type[Exception] | Iterable[type[Exception]]
 
 STEPS: Final[Registry[Step[..., Any]]] = Registry()
 TASKS: Final[Registry[Task[...]]] = Registry()
-"""The registered functions, keyed by name."""
+"""The registered tasks, keyed by name."""
 
 
 class _Registered(DecoratedFunction):
@@ -103,7 +103,10 @@ class _Registered(DecoratedFunction):
         return (self.function,)
 
     def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Normalize the arguments after the key. Raises LocalProtocolError if they do not match the signature."""
+        """Return the normalized (args, kwargs) of a call, excluding the idempotency key.
+
+        Raises LocalProtocolError if the arguments do not match the signature.
+        """
         try:
             bound = self._signature.bind("key", *args, **kwargs)
         except TypeError as error:
@@ -141,7 +144,10 @@ class _Registered(DecoratedFunction):
         return bound.args[1:], bound.kwargs
 
     def _load_result(self, text: str) -> Any:
-        """Deserialize one of this function's stored values. Raises DoesNotFit."""
+        """Deserialize a stored result or argument list, looking for moved classes in this function's module first.
+
+        Raises DoesNotFit if the value is incompatible with the current classes.
+        """
         return values.load(text, near=self._identity.module)
 
     def __repr__(self) -> str:
@@ -236,7 +242,7 @@ class Task(_Registered, Generic[_P]):
 
 
 def _with_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> Callable[..., Any]:
-    """Pass the defaults of the step's ``signature`` to a lookup that cannot be called without them."""
+    """Wrap ``lookup`` so that it receives the step's default arguments if it cannot be called without them."""
     if all(each.default is each.empty for each in signature.parameters.values()):
         return lookup
 

@@ -27,7 +27,10 @@ DEFAULT_RETENTION_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
 
 
 class JobRow(NamedTuple):
-    """A step or task. ``id`` is its provider idempotency key. ``due_ms`` is its next run time, or None if finished."""
+    """A step or task, as shown to operators.
+
+    ``id`` is its provider idempotency key. ``due_ms`` is its next run time, or None if it is finished or held.
+    """
 
     id: str
     kind: str
@@ -68,9 +71,10 @@ class RequestHistory(NamedTuple):
         return any(each.state == "committed" for each in self.attempts)
 
     def infer_failure(self, attempt: AttemptRow) -> AttemptRow:
-        """Return ``attempt``, marked as failed if it stored no key and all its steps are being undone.
+        """Return ``attempt``, marked as failed if its state is unknown but its steps indicate an abort.
 
-        An outcome in the ledger has priority: a prepared transaction may have rolled its steps back to a savepoint.
+        They do if none is still open and at least one has reached its undo. An outcome in the ledger takes precedence,
+        because a prepared transaction may have rolled its steps back to a savepoint.
         """
         rows = [row for row in self.jobs if row.txid == attempt.txid]
         is_undone = any(
@@ -86,7 +90,10 @@ class RequestHistory(NamedTuple):
 
 
 def look_up(store: Store, text: str) -> list[HomeRow]:
-    """Return the rows of requests with this txid or key. Rows with the txid come first, then the newest."""
+    """Return up to ROWS_MAX attempts, steps and tasks of the requests whose txid or key is ``text``.
+
+    Rows with that txid come first, and the rest are sorted newest first.
+    """
     wanted: list[dict[str, Value]] = [{"request_key": text}] if text and is_printable(text) else []
     with suppress(LocalProtocolError):  # it is not a txid
         wanted += [request.columns() for request in store.find_requests(TxId.parse(text))]
@@ -108,7 +115,7 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
 
 
 def _apply_committed_claims(store: Store, jobs: list[Job]) -> list[Job]:
-    """Mark open steps with committed claims as committed, in case no worker has done so yet."""
+    """Return ``jobs``, showing open steps with a committed claim as committed. The database is not changed."""
     committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
 

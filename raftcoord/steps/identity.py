@@ -24,11 +24,11 @@ class Source(NamedTuple):
     captured: str = ""
     """A hash of the plain values that can be reached from the closure, defaults, bound object or partial."""
     used: dict[str, str] | None = None
-    """A hash of each captured value that the code names, such as ``account`` or ``self.account``."""
+    """A hash of each captured value that the code refers to, keyed by a path such as ``self.account``."""
     has_others: bool = False
-    """The process has another definition with this name."""
+    """Whether the process has another definition with this name."""
     has_twin: bool = False
-    """Another definition has the same ``used``, so only ``captured`` identifies this one."""
+    """Whether another definition has the same ``used``, so that only ``captured`` identifies this one."""
     is_named: bool = False
     is_script: bool = False
     is_strict: bool = False
@@ -67,7 +67,10 @@ class Source(NamedTuple):
         return [name for name, each in (self.used or {}).items() if (current.used or {}).get(name, each) != each]
 
     def is_same_program(self, current: Source, name: str) -> bool:
-        """Return whether ``current`` can be this function, named ``name``, possibly after a move to another module."""
+        """Return whether ``current`` may be the function that this stored Source describes, possibly in a new module.
+
+        ``name`` is the name under which the job is stored.
+        """
         if self.module == current.module or (self.is_named and current.is_named):
             return True
         if self.is_script and current.is_script and self.code == current.code:

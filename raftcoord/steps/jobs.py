@@ -106,7 +106,10 @@ class Jobs:
         return self._run(self.table.update, condition, *expressions, **columns)
 
     def apply(self, transition: Transition, rows: str, **columns: Value) -> int:
-        """Apply ``transition`` to the eligible rows, and return their count. ``rows`` must filter by id or request."""
+        """Apply ``transition`` to the eligible rows that match the SQL condition ``rows``, and return their count.
+
+        The condition must filter by id or request.
+        """
         now_ms, after = self._now_ms(), columns.get("state", transition.value.after)
         if after in FINISHED:
             columns["due_ms"] = now_ms + self._kept_ms
@@ -135,7 +138,7 @@ class Jobs:
         return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
 
     def take_over(self, step: Job, txid: str, due_ms: int, settled_ms: int) -> None:
-        """Give an open step to a retry, and restart the grace period of all steps of its request."""
+        """Assign an open step to the retry ``txid``, and restart the grace period of its request's open steps."""
         self.apply(Transition.RESTART_GRACE, self.table.where(**step.request.columns()), due_ms=due_ms)
         self.apply(Transition.TAKE_OVER, self.table.where(id=step.id), owner=txid, txid=txid, settled_ms=settled_ms)
 
@@ -144,7 +147,7 @@ class Jobs:
         return DUMPED_MESSAGE if job.is_dumped else self._origin.get_hold_reason(job.origin)
 
     def admit(self, job: Job) -> bool:
-        """Hold the row and return False if it came with a dump or copy."""
+        """Return whether the job may run in this database. A job that came from a dump or copy is held instead."""
         if reason := self.get_copy_reason(job):
             self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=ANY_ORIGIN)
             self.may_have_copies = True
@@ -164,7 +167,7 @@ class Jobs:
         return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has("source")
 
     def functions(self, condition: str) -> list[Function]:
-        """Return the functions of the rows that meet ``condition``."""
+        """Return the distinct (name, source) pairs of the rows that meet ``condition``."""
         return self.columns("DISTINCT name, source", condition)
 
     def where_due_between(self, state: JobState, first_ms: int, last_ms: int) -> str:
@@ -174,7 +177,10 @@ class Jobs:
     def count_due(
         self, state: JobState, first_ms: int, last_ms: int, count: int | None, *, newest: bool = False
     ) -> list[DueRows]:
-        """Group the oldest or newest ``count`` rows of a range by function and stage."""
+        """Count the rows due between ``first_ms`` and ``last_ms``, grouped by function and stage.
+
+        Only the oldest (or ``newest``) ``count`` rows are read, or all of them if ``count`` is None.
+        """
         columns, due = f"name, source, {STAGE} AS stage, due_ms", self.where_due_between(state, first_ms, last_ms)
         rows: list[Any] = self._run(
             self.table.select_due, columns, due, count, newest=newest, around=_GROUP_BY_FUNCTION_SQL
@@ -193,11 +199,11 @@ class Jobs:
         return sorted(leased, key=lambda job: job.at_ms)
 
     def count_expired_leases(self, job: Job) -> int:
-        """Return the number of consecutive expired leases, or 0 unless the current lease has expired."""
+        """Return how many of the job's leases have expired in a row, or 0 if it has no expired lease."""
         return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job) -> Job | None:
-        """Lease the row, unless it was leased or taken over since it was read. Returns the new row."""
+        """Lease the job and return its updated row, or None if its owner has changed or it is finished or held."""
         deaths, now_ms = self.count_expired_leases(job), self._now_ms()
         owner, unchanged = new_lease(deaths), self.where_unchanged(job)
         changes: dict[str, Value] = {}
@@ -209,11 +215,11 @@ class Jobs:
         return next(iter(self.select(self.where_unchanged(job._replace(owner=owner)))), None)
 
     def touch(self, job: Job) -> None:
-        """Write the row without changing it. This waits or fails whenever a renewal would."""
+        """Run a no-op update on the job's row, to check that its owner would be able to renew the lease."""
         self.update(self.table.where(id=job.id), "due_ms = due_ms")
 
     def renew(self, jobs: Collection[Job]) -> None:
-        """Extend the leases."""
+        """Extend the leases of ``jobs`` to JOB_LEASE_MS from now, unless their owner has changed."""
         self.apply(Transition.RENEW, self._where_still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
     def give_back(self, jobs: Collection[Job]) -> None:
@@ -221,7 +227,10 @@ class Jobs:
         self.apply(Transition.GIVE_BACK, self._where_still_leased(jobs))
 
     def end_leases(self, jobs: Collection[Job], **columns: Value) -> int:
-        """End the leases without counting a failure. By default, the rows are due when they would have expired."""
+        """Release the leases without counting a failure, and return the number of rows changed.
+
+        By default, each row becomes due when its lease would have expired.
+        """
         return self.apply(Transition.END_TRY, self._where_still_leased(jobs), **columns)
 
     def end_held_lease(self, job: Job) -> None:
@@ -232,7 +241,7 @@ class Jobs:
         return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})
 
     def fail(self, job: Job, error: str, transition: Transition = Transition.END_TRY) -> None:
-        """Record a failure of a leased row, and end its lease."""
+        """Record a leased job's failure, release its lease, and set its next due time with backoff."""
         pause_ms = backoff(job.failures, limits.JOB_RETRY_MS_MIN, limits.JOB_RETRY_MS_MAX)
         # Request retries bypass the backoff, so a high failure count does not imply a long outage.
         pause_ms = min(pause_ms, limits.JOB_RETRY_MS_MIN + max(0, self._now_ms() - job.at_ms))
@@ -250,7 +259,7 @@ class Jobs:
         return self.apply(Transition.FINISH, self.table.where(id=ids), state=state, **columns)
 
     def delete_expired(self) -> bool:
-        """Delete a page of old finished rows. Returns whether there may be more."""
+        """Delete a page of expired rows for each finished state. Return whether there may be more."""
         more = [delete_due(self._pool, self.table, self._now_ms(), self.table.where(state=state)) for state in FINISHED]
         return any(more)
 

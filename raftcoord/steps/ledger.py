@@ -20,7 +20,8 @@ _BACKOFF_S: Final = 5.0
 class Ledger:
     """A worker's access to the ledger.
 
-    If ``is_awaited`` is true, undos wait for a response. Single-database transactions can commit without the ledger.
+    If ``is_awaited`` is true, open steps are not undone while the cluster is unreachable. It is false for a client with
+    a single database, whose transactions can commit without the ledger.
     """
 
     def __init__(self, *, is_awaited: bool = False) -> None:
@@ -33,7 +34,7 @@ class Ledger:
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
 
     def state(self, txid: str) -> State | None:
-        """Fetch a transaction's state, blocking. Return None if the cluster does not respond."""
+        """Fetch a transaction's state, blocking. Return None if the request fails, or during the backoff after that."""
         if monotonic() < self._ask_at:
             return None
         try:

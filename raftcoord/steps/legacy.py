@@ -40,9 +40,10 @@ def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
 
 
 def first_undo_ms(step: Job, result: str | None) -> int | None:
-    """Return the earliest time at which an attempted undo without ``undo_ms`` may have been sent, or None.
+    """Estimate when an undo was first sent, for a step that lacks ``undo_ms``. Return None if it was never sent.
 
-    A storable ``result`` is always stored before the undo is sent.
+    A storable ``result`` is always stored before the undo is sent. If it is stored, the estimate is the step's creation
+    time, which is the earliest possible.
     """
     return step.at_ms if result == step.result else None
 
@@ -63,19 +64,23 @@ def add_origins(store: Store, jobs: Jobs) -> None:
 
 
 def link_journal(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
-    """Make ``former`` a symbolic link to the journal file at ``path``.
+    """Make ``former`` a symbolic link to the journal file at ``path``, merging any rows that it contains.
 
-    If ``home`` is a symbolic link, release 0.3 keeps that file next to it. Its running processes follow the new link.
+    If ``home`` is a symbolic link, release 0.3 keeps its journal at ``former``, next to that link. Running 0.3
+    processes follow the new link.
     """
     if not former.exists():
         with suppress(OSError):  # only those processes need it
             former.symlink_to(path)
     elif former.resolve() != path:
-        _merge(connect, home, former, path)
+        _merge_journal(connect, home, former, path)
 
 
-def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
-    """Copy the rows in ``former`` to ``path``, and replace it with a link while it is locked. This is idempotent."""
+def _merge_journal(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
+    """Copy the rows of the journal ``former`` to ``path``, and replace ``former`` with a link to ``path``.
+
+    ``former`` stays locked throughout. The merge is idempotent.
+    """
     link = Path(f"{former}.{secrets.token_hex(8)}")
     link.symlink_to(path)
     try:
@@ -98,7 +103,7 @@ def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, p
                 columns = [each for each in schema.read_columns(source, "", name) if each != "seal"]
                 for row in source.run(table.select(", ".join(columns), "1 = 1")) if columns else ():
                     target.run(table.insert_new(dict(zip(columns, row, strict=True))))
-            _check_open_steps(target, session)
+            _commit_or_hold_open_steps(target, session)
             execute(target, "COMMIT")
             link.replace(former)
     except ConnectionLost:
@@ -108,8 +113,8 @@ def _merge(connect: Callable[[Path], DriverSession], home: Path, former: Path, p
         link.unlink(missing_ok=True)
 
 
-def _check_open_steps(journal: DriverSession, home: DriverSession) -> None:
-    """Commit or hold the merged open steps.
+def _commit_or_hold_open_steps(journal: DriverSession, home: DriverSession) -> None:
+    """After a merge, mark open steps with a committed claim as committed, and hold those that may have committed.
 
     A worker that used another journal file may have deleted their claims, so a missing claim does not prove an abort.
     """

@@ -34,7 +34,10 @@ _LABEL_CHANGED_MESSAGE: Final = f"it was not stored with this value of {COPY_ENV
 
 
 class Origin:
-    """The origin of this process's jobs in the database of ``pool``. Raises SqlError or ConnectionLost."""
+    """Identifies the database in which this process stores jobs, and detects jobs copied from another one.
+
+    The constructor and methods may query ``pool``, and raise SqlError or ConnectionLost.
+    """
 
     def __init__(self, pool: SessionPool, file: Path | None) -> None:
         self._pool = pool

@@ -40,7 +40,7 @@ def is_overdue(now_ms: int) -> str:
 
 
 def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
-    """Count the rows that meet ``condition``, which must exclude finished ones."""
+    """Return per-function counts of the rows that meet ``condition``, which must exclude finished rows."""
     late_ms, overdue, held = now_ms - limits.OVERDUE_MS, is_overdue(now_ms), f"state = '{JobState.HELD}'"
     # An application attempts its own undos once, so only attempts on older rows indicate a running worker.
     tried = (
@@ -56,9 +56,10 @@ def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
 
 
 def count_pending_jobs(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[JobCounts], list[Job]]:
-    """Return one or more tallies for each function, and the open steps whose commit no worker has recorded.
+    """Return the pending job counts, and the overdue open steps that have in fact committed.
 
-    After ``committed_max`` of those, the remaining open steps are not counted.
+    A function can have several JobCounts. Open steps are counted only if they are overdue and uncommitted, and the scan
+    stops once it has found ``committed_max`` committed ones.
     """
     where, now_ms, after = jobs.table.where, store.now_ms(), ""
     found = tallies(jobs, where(state=_NON_OPEN_STATES), now_ms)
@@ -82,7 +83,10 @@ def last_error(jobs: Jobs, name: str) -> str:
 
 
 def is_catching_up(store: Store, jobs: Jobs, name: str) -> bool:
-    """Return whether a worker recently finished an old job of this function. Short leases can go unobserved."""
+    """Return whether a worker recently finished an overdue job of the function ``name``.
+
+    This detects an active worker whose leases are too short to be observed.
+    """
     finished = jobs.table.where(state=JobState.UNDONE if jobs is store.steps else JobState.DONE)
     rows = jobs.columns("name, at_ms, changed_ms", f"{finished} ORDER BY due_ms DESC LIMIT {limits.JOB_PAGE_ROWS}")
     late_ms = store.now_ms() - limits.OVERDUE_MS

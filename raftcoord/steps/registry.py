@@ -28,7 +28,11 @@ class Registry(dict[str, _F]):
     """
 
     def add(self, new: _F) -> _F:
-        """Register a function. Raises LocalProtocolError if a live function defined elsewhere has the same name."""
+        """Register and return ``new``.
+
+        Raises LocalProtocolError if a live function defined elsewhere has the same name, except in an interactive
+        session.
+        """
         if new.name in self and location(self[new.name].function) != location(new.function):
             reference = weakref.ref(self.pop(new.name))
             gc.collect()  # the earlier one may be a local function of a test that has ended

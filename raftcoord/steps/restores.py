@@ -70,7 +70,7 @@ def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple
 def hold_copied(store: Store) -> None:
     """Hold copied jobs before they are due, so that an operator sees all of them.
 
-    It reads the whole backlog, but only at the first call, and after a due job has turned out to be a copy.
+    This scans the whole backlog, so it runs only on the first call and again whenever a due job turns out to be a copy.
     """
     for jobs in (store.steps, store.tasks):
         if jobs.may_have_copies:

@@ -73,7 +73,10 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
 
 
 def create_missing_marks(resources: Iterable[ResourceConfig]) -> None:
-    """Create the marker tables on the servers that are running. A SQLite branch creates its own. Raises ConfigError."""
+    """Create the missing marker tables on reachable database servers. Raise ConfigError if privileges are missing.
+
+    Databases without a synchronous driver are skipped. So is SQLite, where the first branch creates the table.
+    """
     for resource in resources:
         database = resource.database()
         if database.server is not None and database.synchronous_driver() is not None:

@@ -87,12 +87,12 @@ _PAUSED: Final = "paused"
 _PAUSED_RECHECK: Final = "paused-recheck"
 _PAUSED_OPEN: Final = "paused-open"
 _LEASE_LENGTHS: Final = range(16, 32)
-"""A txid is longer than a lease, and every other owner must be shorter."""
+"""The ``owner`` lengths that identify a lease token. Txids are longer, and all other owners must be shorter."""
 _CALLED_TWICE: Final = 0
 
 HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]}"
 IS_ACTIVE: Final = "state <> 'open' AND (state <> 'recheck' OR owner <> '')"
-"""The condition that a pending row waits neither for its transaction nor for its next lookup."""
+"""The SQL condition for pending rows that are waiting neither for their transaction nor for their next lookup."""
 _UNTRIED: Final = f"owner IN (txid, '{_IN_LINE}')"
 _CAN_RECORD_RESULT: Final = "state <> 'held' OR owner <> ''"
 """The SQL condition for recording an attempt's result, even if an operator held the row during the attempt."""
@@ -112,7 +112,7 @@ _RELEASE: Final = (_CLEAR_HOLD, f"due_ms = {_JITTERED_NOW}")
 _ERASE: Final = (_NO_OWNER, "arguments = NULL", "changed_ms = {now}")
 
 CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
-"""The columns of a task that was rolled back inside its transaction. A worker deletes it."""
+"""The column values that cancel a task rolled back inside its transaction. A worker later deletes the row."""
 
 
 def first_owner(state: JobState, txid: str) -> str:
@@ -234,7 +234,7 @@ class Transition(enum.Enum):
     RELEASE_OPEN = Rule(
         _HELD, JobState.OPEN, (*_RELEASE, "owner = txid", "changed_ms = 0"), only=f"owner = '{_PAUSED_OPEN}'"
     )
-    """A worker checks the step against the ledger, and then claims it."""
+    """Reopens the step, so that a worker checks it against the ledger before claiming it."""
     RELEASE_NOT_DUE = Rule(
         _HELD, JobState.WAITING, (_CLEAR_HOLD,), only=f"({HAS_LEASE} OR {_UNTRIED}) AND due_ms > {{now}}"
     )
@@ -294,9 +294,10 @@ class RequestId(NamedTuple):
 
 
 class Job(NamedTuple):
-    """A step or a task. ``id`` is also its idempotency key, and ``txid`` the last attempt that ran or scheduled it.
+    """A row of the step or task table.
 
-    ``arguments`` and ``result`` are erased when it is finished. Only steps have the fields from ``number`` on.
+    ``id`` is also the job's idempotency key, and ``txid`` is the last attempt that ran or scheduled it. ``arguments``
+    and ``result`` are erased when the job finishes. The fields from ``number`` onward apply only to steps.
     """
 
     id: str
@@ -317,18 +318,18 @@ class Job(NamedTuple):
     """Distinguishes the job's function from others with the same name."""
     origin: str | None = None
     is_dumped: int = 0
-    """See origin.py for this field and ``origin``."""
+    """1 if the row was restored from a dump. See origin.py for this field and ``origin``."""
     context: str | None = None
-    """The values of ``job_context``."""
+    """The serialized ``job_context`` values."""
     branches: str | None = None
-    """The other databases of a task's transaction, separated by spaces."""
+    """The other databases in a task's transaction, separated by spaces, or ALL_BRANCHES."""
     number: int = 0
-    """The order within the request."""
+    """The step's sequence number within its request."""
     digest: str = ""
     """A hash of the arguments, by which release 0.3.0 compares them."""
     result: str | None = None
     settled_ms: int = 0
-    """An empty lookup is final after this time and after the lifetime of the key."""
+    """The earliest time at which an empty lookup result is final, provided that the key has also expired."""
     follows: int | None = None
     """The highest number among the steps that had ended when this one began, or 0."""
     undo_ms: int | None = None
@@ -394,7 +395,7 @@ class Job(NamedTuple):
 
     @property
     def was_called_twice(self) -> bool:
-        """Whether the step was repeated after its key had expired. It must have been read with its values."""
+        """Whether the step was repeated after its key had expired. The row must be loaded with ``has_values=True``."""
         return self.settled_ms == _CALLED_TWICE
 
     def is_in_grace_period(self, now_ms: int) -> bool:
@@ -409,6 +410,6 @@ class Job(NamedTuple):
         return other.number < self.number if self.follows is None else other.number <= self.follows
 
     def row(self, *, is_step: bool) -> dict[str, Value]:
-        """Return the columns for an INSERT."""
+        """Return the values to insert for this job, keyed by column name."""
         names = (STEP_COLUMNS if is_step else TASK_COLUMNS).split(", ")
         return {name: getattr(self, name) for name in names if name not in ("NULL", IS_DUMPED)}

@@ -45,7 +45,10 @@ class JobRunner:
         return False
 
     def run(self, jobs: Jobs, job: Job, call: Callable[[Job], bool]) -> None:
-        """Lease the row, and pass it to ``call``, which returns False after a failure."""
+        """Lease the job and pass it to ``call``, which returns False if the attempt failed.
+
+        Nothing runs if the lease cannot be acquired. After JOB_DEATHS_MAX expired leases in a row, the job is held.
+        """
         if jobs.count_expired_leases(job) >= limits.JOB_DEATHS_MAX:
             self.hold(jobs, job, _CRASH_LOOP_MESSAGE)
         elif (leased := jobs.lease(job)) is not None:
@@ -62,7 +65,10 @@ class JobRunner:
         jobs.fail(job, reason, Transition.HOLD_UNSAFE)
 
     def finish_task(self, store: Store, siblings: SiblingDatabases, job: Job) -> bool:
-        """Run a leased task, and record its result. Return False if it failed."""
+        """Run a leased task and record its result, or postpone it until its other databases have committed.
+
+        Return False only if the task failed and will be retried.
+        """
         if not siblings.have_committed(store, job, monotonic()):
             return True
         if (state := self.call_task(store.tasks, job)) is JobState.DONE:

@@ -1,16 +1,16 @@
 """Undoes a request's uncommitted steps, in the application or in a worker.
 
-The first tries go from the newest step to the oldest. A step waits a few seconds for a later one whose undo fails or
-hangs, and without limit if one of the two has ``strict_order``.
+Undos are first attempted from the newest step to the oldest. If an undo fails or hangs, earlier steps wait for it for a
+few seconds, or indefinitely if either step has ``strict_order``.
 
-An undo needs the step's result. If that is unknown, the provider is asked:
+An undo needs the step's result. If that is unknown, raftcoord calls the step's lookup, or else repeats the step:
 
-    the lookup finds nothing         it is repeated until the key's lifetime ends, because searches lag
-    the repeat fails or is refused   it is repeated and listed: a 429 shows nothing about the first call
-    the lookup finds another's call  the step is held, because the undo could refund a committed order
-    the key's lifetime has ended     the step is held, because the provider would treat a repeat as a new call
+- If the lookup finds nothing, it is retried until the key expires, because the provider's search may lag.
+- If the repeated call fails or is refused, it is reported and retried. A 429 proves nothing about the first call.
+- If the lookup may have found another step's call, the step is held, because the undo could refund a committed order.
+- If the key has expired and there is no lookup, the step is held, because a repeat would count as a new call.
 
-The undo's own key has the same lifetime, from its first use.
+The undo's own key has the same lifetime, counted from its first use.
 """
 
 from __future__ import annotations
@@ -66,7 +66,7 @@ class UnknownResult(Exception):
 
 
 class _NeedsOperator(Exception):
-    """No automatic action is safe."""
+    """Raised when an undo cannot continue safely, so that its step is held for an operator."""
 
 
 class Undoer:
@@ -102,7 +102,8 @@ class Undoer:
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
         """Make the first undo attempt for each step in ``ids``. A worker retries any that fail.
 
-        The steps of the txids ``attempts`` lose their grace period. Those that a duplicate has taken over keep it.
+        Steps still owned by a txid in ``attempts`` lose their grace period. Steps that a duplicate request has taken
+        over keep theirs.
         """
         jobs = [job for job in self._steps.list_unfinished(request) if job.id in ids]
         if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
@@ -132,7 +133,7 @@ class Undoer:
             job = listed if listed is jobs[-1] else self._steps.get(listed.id)  # the last undo took time
             if job and job.state in UNFINISHED and is_chosen(job) and not self._is_running(job):
                 now_ms = max(self._store.now_ms(), until_ms)
-                blockers = [each for each in later if self._blocks(each, job, now_ms, is_urgent=is_urgent)]
+                blockers = [each for each in later if self._blocks_undo(each, job, now_ms, is_urgent=is_urgent)]
                 if blockers:
                     self._postpone(job, blockers)
                 elif (step := self._find_step(job)) is not None:  # otherwise it stays due for another worker
@@ -142,7 +143,7 @@ class Undoer:
                 later.append(job)
         return later
 
-    def _blocks(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
+    def _blocks_undo(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
         if job.was_tried:
             return False
         if self._is_strict(later) or self._is_strict(job):
@@ -159,7 +160,10 @@ class Undoer:
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
     def _postpone(self, job: Job, blockers: list[Job]) -> None:
-        """Postpone ``job``, and report it to operators if one of its blockers is failing."""
+        """Postpone the undo of ``job`` behind ``blockers``, and name any failing blocker in its ``last_error``.
+
+        The row is left unchanged if a transaction may still commit all these steps.
+        """
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
         has_deferred_blocker = any(each.id in self._deferred for each in blockers)  # its thread continues here
         if (
@@ -267,7 +271,10 @@ class Undoer:
         self._steps.finish([job.id], JobState.UNDONE)
 
     def _record_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
-        """Store the result and the time before the undo is sent. Returns when it may have been sent before, or None."""
+        """Store the step's result and the time at which the undo's key is first used, before the undo is sent.
+
+        Return the time at which an earlier attempt may have sent the undo, or None if this is the first.
+        """
         if job.undo_ms is not None:
             return job.undo_ms
         stored = job.result
@@ -300,7 +307,10 @@ class Undoer:
         return result
 
     def _check_own_result(self, job: Job, step: Step[..., Any], result: Any) -> None:
-        """Hold the step if the result may belong to a retry, as when a lookup searches by order number."""
+        """Raise _NeedsOperator if the lookup's result may belong to another call of the step.
+
+        This can happen if the lookup ignores the key, and searches by order number instead.
+        """
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
             others, whose = [], "a later retry, whose records have expired"
         elif (other := self._find_similar_step(job)) is not None:
@@ -333,10 +343,10 @@ class Undoer:
 
 
 def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
-    """Return whether the lookup honors keys, by trying other steps' keys and an unused key.
+    """Return whether the lookup's result depends on the key, by calling it with ``others`` and with an unused key.
 
-    The other step's result comes from the lookup too: its stored one is erased, and may have had another form. Equal
-    results prove nothing, because two reservations can both return the same item and quantity.
+    The other steps' results are also fetched by lookup, because their stored results are erased and may have had
+    another form. Equal results prove nothing, because two reservations can return the same item and quantity.
     """
     own = _hash_result(result)
     for key in (*others, unused := str(TxId.new())):
@@ -395,11 +405,11 @@ def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
 
 
 def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
-    """Return whether the provider still has a key that was first used ``age_ms`` ago."""
+    """Return whether a key first used ``age_ms`` ago is still within the step's key lifetime, less a safety margin."""
     return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _MARGIN_MS_MAX)
 
 
 def store_result(store: Store, step_id: str, result: str) -> None:
-    """Store the result of a call. If a worker has stopped waiting for it, the step must be undone after all."""
+    """Store a step's result. If a worker had already given up on finding the result, schedule the undo again."""
     if not store.store_open_result(step_id, result):
         store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)

@@ -62,7 +62,7 @@ def fingerprints(value: object) -> tuple[str, ...]:
 
 
 def typed_digest(value: object) -> str:
-    """Return a hash of ``value`` that includes the classes that can be stored. Raises LocalProtocolError."""
+    """Return a hash of ``value`` that also covers its storable types. Raises LocalProtocolError."""
     return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
 
 

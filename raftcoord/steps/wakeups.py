@@ -26,7 +26,7 @@ _log: Final = logging.getLogger("raftcoord.steps")
 _EVENT_INTERVAL_S: Final = 0.05
 _BURST: Final = 4
 _LISTEN_TIMEOUT_S: Final = 0.5
-"""How long a thread waits before it checks whether it is still needed (s)."""
+"""How long the listener waits for a notification before it checks whether to stop (s)."""
 _RECONNECT_S: Final = 5.0
 
 
@@ -52,7 +52,7 @@ class Wakeups:
         self._is_closed = False
 
     def send(self) -> None:
-        """Notify the workers soon. It does not block."""
+        """Have a background thread notify the workers, if the database supports notifications. This does not block."""
         if not self._sql.notify:
             return
         if (pid := os.getpid()) not in self._wanted and self._wanted.setdefault(pid, new := threading.Event()) is new:
@@ -80,7 +80,10 @@ class Wakeups:
                 _log.debug("the workers were not notified, and find the task at their next poll: %s", type(error))
 
     def listen(self, wake: Callable[[], object], stopping: threading.Event, is_wanted: Callable[[], bool]) -> None:
-        """Call ``wake`` after each notification, until ``stopping`` is set or ``is_wanted`` returns False."""
+        """Call ``wake`` after each notification, until ``stopping`` is set or ``is_wanted`` returns False.
+
+        Return immediately if the database has no notifications, or is reached through a connection pooler.
+        """
         subscribed: DriverSession | None = None
 
         def wait(session: DriverSession) -> bool:

@@ -62,7 +62,7 @@ async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
 
 
 def _fill_batch(batch: Batch, queue: _Queue) -> Batch:
-    """Move as many reports from ``queue`` to the empty ``batch`` as one request can hold."""
+    """Move as many acknowledgements as fit into one request from ``queue`` to the empty ``batch``, and return it."""
     room = BRANCHES_SETTLED_MAX
     with contextlib.suppress(IndexError):  # another thread may empty the queue
         while True:
@@ -101,7 +101,7 @@ class AsyncAckBatcher:
         self._reporting: asyncio.Task[None] | None = None
 
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        """Report that ``branches`` have committed."""
+        """Queue an acknowledgement that ``branches`` have committed."""
         self._gathered.append((txid, branches))
         if not self._due:  # the flag is cleared before the queue is checked, so no entry is missed
             self._due = True
@@ -125,21 +125,21 @@ class AsyncAckBatcher:
         self._timer = self._loop.call_later(self._gather_s, self._report)
 
     def _report(self) -> asyncio.Task[None] | None:
-        """Start the sender task unless it is already running."""
+        """Start the sender task unless it is running or the batcher is closed. Return the latest task, if any."""
         if (self._reporting is None or self._reporting.done()) and not self._closed:
-            self._reporting = self._loop.create_task(self._report_all(), name="complete")
+            self._reporting = self._loop.create_task(self._send_queued_batches(), name="complete")
             self._reporting.add_done_callback(self._on_flush_done)
         return self._reporting
 
-    async def _report_all(self) -> None:
+    async def _send_queued_batches(self) -> None:
         self._gather_s = next_batch_delay_s(len(self._gathered), self._gather_s)
         while self._gathered:
             batches = [_fill_batch({}, self._gathered) for _ in range(_BATCHES_IN_FLIGHT_MAX)]
-            await asyncio.gather(*(self._report_batch(each) for each in batches if each))
+            await asyncio.gather(*(self._send_batch(each) for each in batches if each))
             if not batches[1] and not self._closing:  # no backlog, so wait for the next batch to fill
                 return
 
-    async def _report_batch(self, batch: Batch) -> None:
+    async def _send_batch(self, batch: Batch) -> None:
         with contextlib.suppress(RaftcoordError):  # the transactions stay open, and the resolver completes them
             await self._complete(batch)
 
@@ -166,7 +166,7 @@ class AckBatcher:
         self._thread: threading.Thread | None = None
 
     def add(self, txid: TxId, branches: tuple[str, ...]) -> None:
-        """Report that ``branches`` have committed."""
+        """Queue an acknowledgement that ``branches`` have committed, and start the sender thread if necessary."""
         self._gathered.append((txid, branches))
         if not self._sending.locked():
             asker = threading.get_ident()

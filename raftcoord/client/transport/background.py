@@ -1,6 +1,6 @@
-"""An event loop in a background thread, for the rare requests of the synchronous client.
+"""An event loop in a background thread, which runs the synchronous client's locks, batches and operator calls.
 
-The thread starts with the first request, and ends with ``close``.
+The thread starts on the first request and stops on ``close``.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class BackgroundLoop:
         return asyncio.run_coroutine_threadsafe(call(), loop)
 
     def close(self) -> None:
-        """Terminate the pending calls, and stop the thread."""
+        """Run ``on_close`` in the loop, wait for the pending calls to finish, and stop the thread."""
         call_with_lock(self._lock, partial(setattr, self, "_closed", True))
         if sys.is_finalizing():
             return  # the interpreter has frozen the thread, so a join would hang

@@ -1,7 +1,7 @@
 """The synchronous client's link to one node: a connection that all threads share.
 
-Threads that wait for a connection share one attempt to connect, which runs in its own thread. So none waits beyond its
-deadline, even while the system looks up a host name.
+Waiting threads share one connection attempt, which runs in a separate thread. A slow host name lookup therefore cannot
+block a caller beyond its deadline.
 """
 
 from __future__ import annotations
@@ -117,7 +117,10 @@ def add_link(
 
 
 def spawn(work: Callable[[], None], name: str) -> threading.Thread | None:
-    """Run ``work`` in a new thread, or inline if the interpreter is shutting down and cannot start one."""
+    """Run ``work`` in a new daemon thread, and return the thread.
+
+    If no thread can start, as during interpreter shutdown, run ``work`` inline and return None.
+    """
     thread = threading.Thread(target=work, name=name, daemon=True)
     try:
         thread.start()
@@ -153,7 +156,10 @@ class ThreadRuntime:
         return timer
 
     async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Run each coroutine in its own thread. Unfinished coroutines keep running until their own deadlines."""
+        """Run each coroutine in its own thread, and collect results until one satisfies ``is_enough``.
+
+        Unfinished coroutines keep running until their own deadlines.
+        """
         ended: SimpleQueue[tuple[_T | None, BaseException | None]] = SimpleQueue()
 
         def run(one: Coroutine[Any, Any, _T]) -> None:

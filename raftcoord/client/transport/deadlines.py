@@ -91,7 +91,7 @@ class Deadlines:
             self._timer.cancel()
         if self._listener is not None:
             self._listener.cancel()
-        self._time_out(tuple(self._waiting))
+        self._time_out_calls(tuple(self._waiting))
 
     def _arm(self, due: float) -> None:
         if self._timer is not None:
@@ -102,7 +102,7 @@ class Deadlines:
     def _sweep(self) -> None:
         self._timer, self._due = None, math.inf
         now = self._loop.time()
-        self._time_out([exchange for exchange in self._waiting if exchange.deadline <= now])
+        self._time_out_calls([exchange for exchange in self._waiting if exchange.deadline <= now])
         if self._waiting:
             self._arm(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_INTERVAL_S))
 
@@ -119,10 +119,10 @@ class Deadlines:
                 keepalive.asked_at = now
             if keepalive.is_unresponsive(now, began, conn.heard_at, exchange.mute_s):
                 mute.append(exchange)
-        self._time_out(mute)
+        self._time_out_calls(mute)
         self._listener = self._loop.call_later(_KEEPALIVE_INTERVAL_S, self._check_keepalives) if self._waiting else None
 
-    def _time_out(self, exchanges: list[PendingCall] | tuple[PendingCall, ...]) -> None:
+    def _time_out_calls(self, exchanges: list[PendingCall] | tuple[PendingCall, ...]) -> None:
         for exchange in exchanges:
             exchange(SILENT, None)
 

@@ -1,21 +1,17 @@
-"""The rules for retrying one request at the nodes of the cluster.
+"""The rules for retrying one request across the nodes of the cluster.
 
-The error from an attempt shows whether the request may have taken effect:
+After these errors, the request had no effect:
 
-    unavailable, or never sent    no: try another node. If the node names a step for the operator, stop after
-                                  a few seconds
-    overloaded                    no: retry a few times with backoff
-    in the future                 no: the clock of that node may be wrong; if a majority agrees, raise the error
-    silent, connection lost,
-    in doubt, internal error      unknown
-    bad request, txid used        no: raise the error
+- Unavailable, or never sent: try another node. If operator action is needed, stop after a few seconds.
+- Overloaded: retry a few times with backoff.
+- Txid in the future: that node's clock may be wrong, so raise the error only if a majority reports it.
+- Bad request, or txid already used: raise the error.
 
-If it is unknown, a repeatable request (status, resolve, decide) is sent to another node. A submit is never sent twice,
-and raises FateUnknown. From then on a later "no" does not help: the request ends with an answer or InDoubt, never with
-Unavailable.
+After a timeout, a lost connection, an in-doubt response or an internal error, the request may have taken effect. An
+idempotent request (status, resolve, decide) is then sent to another node. If it can decide a transaction, it now either
+succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises FateUnknown.
 
-A request that no node has carried out is tried until ``deadline``. One that may have been is tried for ``grace``
-seconds more.
+Retries continue until ``deadline``, or for ``grace`` seconds longer if the transaction is in doubt.
 """
 
 from __future__ import annotations
@@ -157,7 +153,10 @@ class Failover:
         self._why[str(link)] = self._doubts[str(link)] = why
 
     async def run(self) -> tuple[Link, Any]:
-        """Return the responding link and its result. Raises the final error, or FateUnknown."""
+        """Try the nodes in turn, and return the first successful link and its result.
+
+        Raises a RaftcoordError when no more retries are allowed, or FateUnknown if the request cannot be resent.
+        """
         position = -1
         for tried in itertools.count():
             self._links += [link for link in self._nodes.links if link not in self._links]  # newly found members
@@ -212,7 +211,10 @@ class Failover:
             )
 
     async def _try_node(self, link: Link, left: int) -> Any:
-        """Make one attempt. The ``left`` links that remain in this round share the remaining time."""
+        """Send the call over ``link`` once, and return the result or an RpcError.
+
+        ``left`` is the number of links remaining in this round, which share the remaining time.
+        """
         now = self._time()
         opened_by = now + split_timeout(self._deadline - now, left)
         conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)

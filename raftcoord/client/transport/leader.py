@@ -80,7 +80,10 @@ class LeaderTracker:
         self._cancel_timer()
 
     def _set_leader(self, leader: Leader, link: Link) -> None:
-        """Record a new leader. Use ``link`` until the switch, because the previous leader may have failed."""
+        """Record a new leader, as reported by the node at ``link``.
+
+        After a leader change, requests go to ``link`` until the switch, because the previous leader may have failed.
+        """
         if self._leader is not None and link.ready is not None:
             self._nodes.is_round_robin, self._nodes.in_use = False, link
         self._leader = leader

@@ -94,7 +94,7 @@ class Link(ABC):
 
     @property
     def offered_cluster_id(self) -> str:
-        """The cluster id in a hello that is neither accepted nor rejected yet, or ""."""
+        """The cluster id in the node's deferred hello, or "" if no handshake is deferred."""
         offer = self._offer
         return str(offer[1]["cluster"]) if offer is not None and not offer[0].closed else ""
 
@@ -184,7 +184,7 @@ class Link(ABC):
             raise codes.unknown_method(method)
         if (
             self.conn is None or self.offered_cluster_id
-        ):  # it arrived before the hello was accepted, and is not repeated
+        ):  # the hint arrived before the hello was accepted, and is not resent
             self._early = conn, params
         elif conn is self.conn:
             self._listener.on_leader_hint(self, params)

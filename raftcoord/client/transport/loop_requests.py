@@ -47,7 +47,10 @@ class LoopRequests(ClusterRequests):
         return self._executor
 
     def bind(self) -> asyncio.AbstractEventLoop:
-        """Return the running loop. Raises LocalProtocolError if the client is closed or belongs to another loop."""
+        """Bind the client to the running event loop on first use, and return that loop.
+
+        Raises LocalProtocolError if the client is closed or bound to another loop.
+        """
         loop, settings = asyncio.get_running_loop(), self._settings
         if self.loop is loop:
             return loop
@@ -117,7 +120,7 @@ class _LoopRuntime:
         task.add_done_callback(self._begun.discard)
 
     async def close(self) -> None:
-        """Cancel all tasks."""
+        """Cancel the running tasks that ``call_later`` started, and wait for them to exit."""
         for task in self._begun:
             task.cancel()
         await asyncio.gather(*self._begun, return_exceptions=True)

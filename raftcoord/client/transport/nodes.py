@@ -17,7 +17,7 @@ from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
 
 DISCOVERY_TIMEOUT_S: Final = 3.0
-"""How long to wait for silent addresses if the cluster that responded is too small to include them (s)."""
+"""How long to wait for unresponsive addresses that may belong to a larger cluster than the one that responded (s)."""
 
 
 def _ignore_change() -> None:
@@ -56,7 +56,10 @@ class Nodes:
         self.rng = rng or settings.env.rng
 
     def begin(self, new_link: Callable[[NodeAddress], Link], runtime: Runtime) -> None:
-        """Start with a random configured node. The caller must close the links that ``new_link`` creates."""
+        """Create the links, and make a random configured node the active one.
+
+        The caller must close the links that ``new_link`` creates.
+        """
         self._new_link = new_link
         self.runtime = runtime
         self.in_use = self.rng.choice([self._get_or_create_link(each) for each in self._settings.endpoints])
@@ -102,7 +105,9 @@ class Nodes:
     async def _choose_cluster(self, until: float) -> None:
         """Adopt the cluster id that a majority of the addresses report, or else the only id reported.
 
-        If neither exists, the connections are closed, and the next attempt asks again.
+        The choice is deferred for up to DISCOVERY_TIMEOUT_S while unresponsive addresses may belong to a larger
+        cluster. If the ids conflict and none has a majority, the connections are closed and the next attempt starts
+        over.
         """
         links, now = self.links, self.runtime.time()
         self._asking_since = min(self._asking_since, now)
@@ -118,7 +123,7 @@ class Nodes:
         ids = majority() or sorted(set(offers.values()))
         if len(ids) == 1:
             is_small = not majority() and all(link.offered_members * 2 <= len(links) for link in offers)
-            # Addresses that refuse the connection do so at once.
+            # A refused connection fails immediately, so a long wait means that some addresses are unresponsive.
             if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < DISCOVERY_TIMEOUT_S:
                 return
             self.cluster.choose(ids[0])

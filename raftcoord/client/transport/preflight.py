@@ -17,7 +17,7 @@ from raftcoord.rpc.codes import RpcError
 from raftcoord.types import State, TxId
 
 PROBE_TIMEOUT_S: Final = 2.0
-"""How long to look for a node that can decide (s). An election takes less."""
+"""How long to look for a node that can record a decision (s). This is longer than a leader election takes."""
 
 _RETRY_DELAY_S: Final = 0.1
 
@@ -32,7 +32,10 @@ def admit_from_cache(nodes: Nodes, txid: TxId) -> str:
 
 
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
-    """Return the cluster id. Raises Unavailable, FutureTxid or ForgottenTxid if ``txid`` cannot be decided now."""
+    """Check that a node is ready to decide ``txid``, and return the cluster id.
+
+    Raises Unavailable, FutureTxid or ForgottenTxid if the check fails.
+    """
     if cluster_id := admit_from_cache(nodes, txid):
         return cluster_id
     deadline = nodes.runtime.time() + min(timeout, PROBE_TIMEOUT_S)
@@ -108,7 +111,10 @@ def _make_recovery_error(link: Link, txid: TxId, wall_ms: int) -> RaftcoordError
 
 
 async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> bool:
-    """Confirm that ``txid`` has expired. A lagging node may report a horizon that has since been lowered."""
+    """Return whether a status request confirms that ``txid`` has expired.
+
+    The reported horizon is not enough, because a lagging node may report one that has since been lowered.
+    """
     status = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
     return type(status) is list and status[:1] == [State.FORGOTTEN]
 

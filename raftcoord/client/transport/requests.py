@@ -88,7 +88,7 @@ class RequestExecutor:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
                 return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
-            if status.state is State.FORGOTTEN:  # from a node of an earlier release: it may have been committed before
+            if status.state is State.FORGOTTEN:  # sent by older nodes; the transaction may have committed
                 raise _make_forgotten_error(checked, status)
             return _to_outcome(checked, status)
 
@@ -202,7 +202,7 @@ class RequestExecutor:
         return self._nodes.cluster.id
 
     async def ask(self, operation: Operation[R, A], args: tuple[Any, ...], timeout: float) -> A:
-        """Send any operation to the nodes."""
+        """Validate ``args``, send ``operation`` with failover, and return the decoded response."""
         seconds = fields.seconds(timeout)
         at = operation.timeout_at
         values = args if at < 0 else (*args[:at], fields.to_milliseconds(seconds), *args[at:])
@@ -220,7 +220,10 @@ class RequestExecutor:
             ) from None
 
     async def ask_another(self, operation: Operation[R, A], seconds: float) -> A | None:
-        """Try each node that is not in use, for ``seconds`` each. Returns the first answer, or None."""
+        """Send ``operation`` to each node except the active one in turn, with a timeout of ``seconds`` per node.
+
+        Return the first successful response, or None.
+        """
         nodes = self._nodes
         for link in nodes.failover_order(last=nodes.in_use)[:-1]:
             try:

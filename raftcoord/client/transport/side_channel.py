@@ -1,12 +1,11 @@
-"""Requests that a transaction block sends in the background, whatever its own thread or task is doing.
+"""Background requests that are sent independently of a transaction's own thread or task.
 
-Heartbeats. A block that has had prepared branches for a while reports to every node that it is alive, until it ends or
-reaches its timeout. The resolver and the participants then do not abort it. A quick block sends none.
+- Heartbeats: once a transaction has had prepared branches for one heartbeat interval, it sends heartbeats to every node
+  until it ends or times out. They keep the resolver and the participants from aborting it.
+- Releases: a transaction that is cancelled, or that cannot wait, must still release its participants and locks.
 
-Releases. A block that is cancelled, or that cannot wait, still has to release its calls and locks.
-
-The requests have their own connections, which are opened on first use, and their own threads. So they are also sent
-while a large SQLite transaction blocks the event loop, and a cancellation does not reach them.
+These requests use dedicated threads and lazily opened connections. They are therefore unaffected by cancellation, and
+are sent even while a large SQLite transaction blocks the event loop.
 """
 
 from __future__ import annotations
@@ -104,11 +103,14 @@ class SideChannel:
         self._nodes.runtime.call_later(0, run)
 
     def state(self, txid: str, seconds: float) -> State:
-        """Return the state of a transaction, for the threads that undo steps."""
+        """Fetch a transaction's state from the nodes. This blocks, and is used by the threads that undo steps."""
         return run_now(self._executor.status(txid, seconds)).state
 
     def outstanding(self, txid: str, seconds: float) -> list[str] | None:
-        """Return the branches that have yet to apply a COMMIT, or None if the node is lagging."""
+        """Return the branches that have not acknowledged the decision, or None if the node has not applied it yet.
+
+        An undecided transaction is aborted, and the result is then empty.
+        """
         row = self.ask(SHOW, txid, seconds=seconds)
         if row is not None and row["state"] is not State.UNDECIDED:
             return list(row["outstanding"])
@@ -116,11 +118,14 @@ class SideChannel:
         return None if self.ask(RESOLVE, txid, seconds=seconds).state is State.COMMITTED else []
 
     def ask(self, operation: Operation[Any, A], *args: Any, seconds: float) -> A:
-        """Send an operation to the nodes."""
+        """Send ``operation`` with failover, block for the response, and return it."""
         return run_now(self._executor.ask(operation, args, seconds))
 
     def ask_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
-        """Query all nodes until a response satisfies ``is_enough``, which also receives late responses."""
+        """Send ``operation`` to all nodes, and block until a response satisfies ``is_enough`` or all have finished.
+
+        ``is_enough`` is also called for responses that arrive after this method has returned.
+        """
         deadline, is_done = self._runtime.time() + seconds, threading.Event()
 
         async def ask(link: Link) -> None:

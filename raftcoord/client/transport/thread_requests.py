@@ -1,7 +1,7 @@
-"""The connections of the synchronous client. All its threads share them (rpc/blocking.py).
+"""The synchronous client's connections, which all its threads share (rpc/blocking.py).
 
-Ctrl-C ends the wait of one thread, and the others keep their connections. Over TLS one connection may be closed, and
-their requests are then sent again.
+Ctrl-C interrupts only one thread's wait, and the connections normally stay open. A TLS connection may be closed, in
+which case the other threads' requests fail over.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ _POLL_S: Final = 0.05
 class ThreadRequests(ClusterRequests):
     """Runs requests in the calling thread. Its coroutines block, so ``run_now`` can run them.
 
-    A signal handler or a finalizer can send a request while it interrupts another one of the same thread. That request
-    cannot use the shared connections, so it goes to ``fallback``, which runs in ``background``.
+    A signal handler or finalizer can start a request while the same thread is in the middle of another. The nested
+    request cannot use the shared connections, so it is sent through ``fallback`` in the ``background`` loop.
     """
 
     def __init__(self, settings: ClientSettings, background: BackgroundLoop, fallback: ClusterRequests) -> None:

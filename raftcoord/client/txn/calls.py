@@ -183,7 +183,7 @@ class ParticipantCalls:
                 return vote
 
     async def _handle_external_abort(self, used: TxidUsed) -> Aborted:
-        """Return the exception for a transaction that was decided elsewhere.
+        """Mark the transaction rollback-only after it was decided elsewhere, and return the Aborted error to raise.
 
         Only this block can propose COMMIT, so the decision is ABORT.
         """

@@ -158,7 +158,7 @@ class TransactionBlock:
             await self._coordinator.fence(branch, lock)
 
     async def _commit(self) -> None:
-        """Commit, resolving an in-doubt result if requested so that the framework sees the real outcome."""
+        """Commit the transaction. If ``_resolves_doubt`` is set, resolve an InDoubt error to get the real outcome."""
         try:
             await self._coordinator.commit()
         except InDoubt as doubt:
@@ -167,7 +167,10 @@ class TransactionBlock:
             await self._coordinator.resolve(doubt)
 
     async def _end(self, is_ok: bool, error: BaseException | None) -> None:
-        """Commit or roll back a transaction that uses the home database. Without a Request, also undo its steps."""
+        """Commit (if ``is_ok``) or roll back a transaction that uses the home database.
+
+        Uncommitted steps are then undone, unless the caller supplied the Request or has deferred the undo.
+        """
         home = self._home_branch()
         request, failure = home.request, error
         try:
@@ -213,7 +216,7 @@ class TransactionBlock:
                 _block.reset(token)
 
     def _check_open(self) -> None:
-        """Raise LocalProtocolError outside of the block."""
+        """Raise LocalProtocolError unless the block has been entered and is still open."""
         if not self._entered or self._coordinator.is_over:
             raise LocalProtocolError("this operation must run inside the block of `with client.transaction() as tx`")
         self._operations.check()

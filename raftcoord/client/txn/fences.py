@@ -1,4 +1,4 @@
-"""The fences of a transaction block: ``tx.fence``. The SQL is in databases/fences.py."""
+"""Implements ``tx.fence``, which rejects writes from a stale lock holder. The SQL is in databases/fences.py."""
 
 from __future__ import annotations
 

@@ -40,7 +40,7 @@ from raftcoord.types import Payload, TxId
 
 _FIRST_SAMPLES: Final = 16
 _SAMPLE_EVERY: Final = 251
-"""The search_path is read for a connection's first jobs and then rarely, because the query is slow."""
+"""After a connection's first _FIRST_SAMPLES jobs, the slow search_path check runs once per this many jobs."""
 
 
 @dataclass(eq=False)
@@ -75,9 +75,9 @@ class Claim(Row):
     step_id: str
     owner: str
     is_first: bool
-    """The transaction has no older claim of the same step."""
+    """Whether this is the transaction's first claim on the step."""
     is_received: bool = False
-    """The step has returned its result."""
+    """Whether the step has returned its result."""
 
 
 @dataclass(eq=False, kw_only=True)
@@ -91,7 +91,10 @@ class _Message(Row):
 
 
 class HomeBranch:
-    """Implements HomeHooks. All coroutines except ``write_now`` require the caller to hold the connection lock."""
+    """Manages one transaction's rows in the home database, and implements HomeHooks.
+
+    All coroutines except ``write_now`` require the caller to hold the connection lock.
+    """
 
     def __init__(self, coordinator: ClientCoordinator, services: ClientServices, request: Request) -> None:
         self._coordinator = weakref.proxy(coordinator)  # a cycle would keep the connections of a dropped block open
@@ -129,12 +132,15 @@ class HomeBranch:
     # -- tasks and messages -------------------------------------------------------------------------------------------
 
     def new_job(self, function: Step[..., Any] | Task[...], arguments: str, saved: str | None, state: JobState) -> Job:
-        """Create a job row. Its timestamps are set later from the database's clock."""
+        """Return a new, unsaved Job for a step or task. Its timestamps are set later from the database's clock."""
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
     async def check_context(self, branch: EnlistedBranch, jobs: Jobs, saved: str | None) -> None:
-        """Refuse a job whose context cannot be stored, and warn if it would lose its ``search_path``."""
+        """Raise ConfigError if a job's context cannot be stored, and warn about a changed ``search_path``.
+
+        The ``search_path`` is checked only for a sample of jobs.
+        """
         if not jobs.table.has("context") and context.required_values(saved):
             raise ConfigError(
                 "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
@@ -248,7 +254,7 @@ class HomeBranch:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
             await self._set_up(store, branch, self._rows)
-            # The limit was set with the key. Only a joined transaction can have an older savepoint.
+            # Inserting the key set the idle timeout. Only a joined transaction can roll back to before that point.
             branch.has_idle_limit |= self.request.has_key and not branch.session.joined
 
     async def before_prepare(self) -> None:
@@ -276,7 +282,10 @@ class HomeBranch:
             self._record_key_ownership(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
 
     def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
-        """Store the result, and return whether this transaction owns the key. Also check if ``claim`` is kept."""
+        """Store the result in the key row, and return whether this transaction owns the key.
+
+        If ``claim`` is given and no savepoint rollback has removed it, add its step to ``request.kept_steps``.
+        """
         request, keys = self.request, store.in_branch(tables.KEYS)
         key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
         writing = keys.put(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
@@ -322,10 +331,10 @@ class HomeBranch:
             if (branch := self._coordinator.find_branch(store.resource.name)) is not None:
                 await self._set_up(store, branch, ())  # a savepoint may be open that is newer than the rows
             else:
-                await self._enlist_own(store)
+                await self._enlist_internal_session(store)
         return store
 
-    async def _enlist_own(self, store: Store) -> None:
+    async def _enlist_internal_session(self, store: Store) -> None:
         name = store.resource.name
         while True:
             session, was_idle = await self.call_outside_transaction(store.branches.take)
@@ -343,7 +352,7 @@ class HomeBranch:
                     session.close()
 
     async def _set_up(self, store: Store, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
-        """Verify the home's branch, and write the key and ``rows``."""
+        """Verify that ``branch`` is connected to the home database, then write the key (if any) and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
             identity = await self._coordinator.run_in(branch, identity_of(store.database)) if is_same_kind else ""

@@ -84,9 +84,9 @@ class BlockIO(ForkGuard, abc.ABC):
             await self.close(session)
 
     async def close_all(self, sessions: Iterable[Any]) -> None:
-        """Close each connection, even if that is interrupted several times.
+        """Close every connection despite Ctrl-C or cancellations, then re-raise the first such interruption.
 
-        Raises the first interruption at the end.
+        Each connection gets at most CLOSE_TRIES_MAX attempts.
         """
         left = list(sessions)
         first: BaseException | None = None
@@ -133,7 +133,7 @@ class ThreadIO(BlockIO):
         """The running coroutines. With SQLAlchemy's greenlets, there can be several."""
 
     def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Run a coroutine over this I/O, and return its result."""
+        """Run ``work`` to completion in the calling thread, and return its result. A forked child is rejected."""
         try:
             self.check_process()
             self._driven.append(work)
@@ -195,7 +195,7 @@ class LoopIO(BlockIO):
         """Sessions that were disconnected after a timeout, even if the response arrived later."""
 
     async def drive(self, work: Coroutine[Any, Any, _T]) -> _T:
-        """Await a coroutine over this I/O."""
+        """Await ``work``, and return its result. A forked child is rejected."""
         try:
             self.check_process()
             return await work

@@ -1,11 +1,11 @@
-"""The locks of a transaction: ``client.transaction(locks=["order:4711"])`` and ``client.submit(..., locks=[...])``.
+"""Locks held by a transaction: ``client.transaction(locks=["order:4711"])`` and ``client.submit(..., locks=[...])``.
 
-They are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py). So
-the client neither renews nor releases them. If the transaction is not committed, the client records an abort, which
-releases them at once. If the program dies, the leader does that after the timeout of the transaction.
+The locks are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py),
+so the client neither renews nor releases them. If the transaction does not commit, the client records an abort, which
+releases them immediately. If the application dies, the leader records the abort after the transaction's timeout.
 
-A flow is a thread or task. If it does not know the outcome of its transaction, it continues under another number:
-otherwise it would seem to wait for itself when it wants the same locks again.
+A flow is a thread or task. A flow gets a new id when its transaction's outcome is unknown. Otherwise it would appear to
+deadlock with itself when it requests the same locks again.
 """
 
 from __future__ import annotations

@@ -139,7 +139,10 @@ class Operations:
         self._still_running = ""
 
     def track(self, name: str, work: Callable[[], Awaitable[_T]]) -> Coroutine[Any, Any, _T]:
-        """Return a coroutine for ``work`` that must finish before the commit. ``name`` is a label such as "tx.step"."""
+        """Wrap ``work`` in a tracked coroutine, which must finish before the transaction can commit.
+
+        ``name`` is the label for error messages, such as "tx.step".
+        """
 
         async def running() -> _T:
             task = current_task()
@@ -168,13 +171,17 @@ class Operations:
         return found if found is not None and found.owner is self.owner else Operation(self.owner, self.last_step)
 
     def check(self, *, is_work: bool = True) -> None:
-        """Raise LocalProtocolError if the caller cannot continue. Pass ``is_work`` if it may use the connections."""
+        """Raise LocalProtocolError if the transaction is closed or was misused, and then call ``check_scopes``."""
         if self.is_closed or self._usage_error:
             raise LocalProtocolError(ENDED if self.is_closed else self._usage_error)
         self.check_scopes(is_work=is_work)
 
     def check_scopes(self, *, is_work: bool = True) -> None:
-        """Check the caller's savepoint scopes. Unlike ``check``, this also applies to the application's own SQL."""
+        """Raise LocalProtocolError if the caller runs inside a block or savepoint that was rolled back.
+
+        If ``is_work`` is true, also set ``has_foreign_work`` on each open savepoint that the caller is outside of.
+        Unlike ``check``, this method is also called for the application's own SQL.
+        """
         scopes = _scopes.get()
         if scopes and any(each.is_rolled_back and each.owner is self.owner for each in scopes):
             raise LocalProtocolError(ENDED)
@@ -182,7 +189,7 @@ class Operations:
             savepoint.has_foreign_work |= savepoint not in scopes
 
     def savepoint_set(self) -> Scope:
-        """Return the scope of a new savepoint, which its task must enter."""
+        """Register a new savepoint, and return the Scope that the calling task must enter."""
         self.savepoints.append(scope := Scope(self.owner))
         return scope
 
@@ -250,7 +257,10 @@ class Operations:
 
 
 def track_operation(subject: str) -> Callable[[_Method], _Method]:
-    """Track an async method in its object's ``_operations``. ``subject`` names the object in error messages."""
+    """Return a decorator that registers each call of an async method with ``self._operations``.
+
+    ``subject`` is the object's name in error messages, such as "tx".
+    """
 
     def decorate(method: _Method) -> _Method:
         name = f"{subject}.{method.__name__}"

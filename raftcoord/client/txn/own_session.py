@@ -1,4 +1,4 @@
-"""The session with which raftcoord enlists the home database if the program does not."""
+"""Adapts the internal session that raftcoord enlists when the application does not enlist the home database."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ from raftcoord.databases.timeouts import shut_down
 
 
 def adapt_session(session: DriverSession, services: ClientServices) -> BaseSession:
-    """Wrap ``session`` so that waiting for a key does not block the caller's event loop.
+    """Return ``session``, wrapped to run its statements in threads if the caller is in an event loop.
 
-    SQLite does not wait in its statements, so it needs no thread.
+    Waiting for a locked key row would otherwise block the loop. SQLite statements do not wait, so need no wrapper.
     """
     if not services.in_loop or session.freezes:
         return session

@@ -1,22 +1,20 @@
 """The retry loop shared by all entry points. It runs a function in a transaction until the transaction commits.
 
-The end of the transaction decides whether the function is retried:
+What happens after a failed attempt depends on the error:
 
-    aborted or declined                  retry with backoff, if the cause is retryable
-    unavailable, overloaded              retry with backoff
-    a transient error of a database      retry with backoff; everything is rolled back by then (databases/failures.py)
-    in doubt                             resolve the transaction. Committed: return. Aborted: retry. Unknown:
-                                         raise InDoubt
-    the function took too long           raise: it would take as long again
-    the same, after a step               retry once with the step's stored result: it may have waited for a row
-    with a key: another attempt has it   return its result, or retry with backoff while it is in progress
-    a service sent no receipt            raise: its view may have committed alone
-    any other exception                  raise
+- Aborted or Declined: retry with backoff if the cause is retryable.
+- Unavailable, Overloaded, or a transient database error (databases/failures.py): retry with backoff.
+- InDoubt: resolve the transaction. Return if it committed, retry if it aborted, and otherwise raise InDoubt.
+- The function exceeded the timeout: raise, because a retry would take as long. If it has steps whose results can be
+  reused, retry once, because the time may have been spent waiting for a row lock.
+- Another attempt owns the key: return its result, or retry with backoff while it is in progress.
+- A service sent no receipt: raise, because its view may have committed independently.
+- Any other exception: raise.
 
-The next attempt starts when the called participants have released the reservations of the last one. Otherwise it could
-be refused because of these. A wait that reaches the timeout counts as an attempt.
+A retry starts only after the called participants have released the previous attempt's reservations, which could
+otherwise make them refuse it. A wait that times out counts as an attempt.
 
-Only an InDoubt of this transaction is resolved. The function may also raise one of another transaction.
+Only this transaction's InDoubt is resolved, not one that the function raises for another transaction.
 """
 
 from __future__ import annotations
@@ -183,7 +181,7 @@ def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait
 def run_request(
     request: Request, once: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
 ) -> _T:
-    """Run ``_run_request`` synchronously."""
+    """Run the retry loop in the calling thread, and return the request's result. See ``_run_request``."""
 
     async def attempt() -> _T:
         try:
@@ -293,7 +291,7 @@ async def _resolve_failure(request: Request, error: Exception) -> tuple[Exceptio
 
 
 def _expects_client_retry(request: Request, error: Exception) -> bool:
-    """Return whether the web client is expected to retry. If so, undos wait for their grace period."""
+    """Return whether a keyed HTTP request failed temporarily, so that the web client is expected to retry."""
     # After a slow step, the retry gets its stored result at once.
     can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
     return request.is_http and request.has_key and can_pass

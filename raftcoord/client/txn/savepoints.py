@@ -19,10 +19,10 @@ _INTERRUPTED: Final = CannotPrepare(
 
 
 class Savepoints:
-    """The savepoints of one transaction. Each is set in every branch, under the same name.
+    """A transaction's savepoint stack. Each savepoint is set in every branch under the same name.
 
-    A branch that begins later gets the open ones, so that its work is undone with the others'. If a savepoint was not
-    set or undone everywhere, the transaction cannot be committed: the branches would disagree.
+    The open savepoints are also set in any branch that begins later, so that a rollback covers its work too. If a
+    savepoint statement fails in any branch, the transaction becomes rollback-only, because the branches would diverge.
     """
 
     def __init__(
@@ -32,7 +32,7 @@ class Savepoints:
         mark: Callable[[], Callable[[], None]],
         rollback_only: RollbackOnly,
     ) -> None:
-        """``branches`` is the coordinator's live list, and ``mark`` is ``ClientCoordinator.mark``."""
+        """Create an empty stack. ``branches`` is the coordinator's live list, and ``mark`` is its ``mark`` method."""
         self._io = io
         self._branches = branches
         self._mark = WeakMethod(mark)  # a reference cycle would keep the connections of a dropped transaction open

@@ -1,4 +1,4 @@
-"""The client interface used by transactions and snapshots. Nothing else in this package refers to a client."""
+"""The interface through which transactions and snapshots use their client."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from raftcoord.telemetry.events import Observers
 from raftcoord.types import Outcome, TxId, Verdict
 
 Decide = Callable[..., Coroutine[Any, Any, Outcome]]
-"""Takes the arguments of ClusterRequests.decide, except ``grace``."""
+"""A function that proposes an outcome. It takes the arguments of ``ClusterRequests.decide``, except ``grace``."""
 
 
 class ClientServices(NamedTuple):
@@ -27,7 +27,7 @@ class ClientServices(NamedTuple):
     events: Observers
     complete_later: Callable[[TxId, tuple[str, ...]], None]
     in_loop: bool = False
-    """The caller runs in an event loop, which must not be blocked."""
+    """Whether the caller runs in an event loop, which must not be blocked."""
     wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
     """Awaits a coroutine for a synchronous transaction in an event loop, as SQLAlchemy's greenlet does."""
 
@@ -42,7 +42,7 @@ class ClientServices(NamedTuple):
 
 
 class BlockClient(Protocol):
-    """Client or AsyncClient."""
+    """The part of Client and AsyncClient that transactions and snapshots need."""
 
     def _services(self) -> ClientServices: ...
 

@@ -1,22 +1,22 @@
-"""``client.snapshot(billing=..., orders=...)``: reads over several databases that see a transaction in all of
-them, or in none.
+"""Implements ``client.snapshot``: multi-database reads that see each transaction in all databases or in none.
 
-Each database takes its snapshot at a different moment. If one of them shows a transaction T and another does not, T was
-committed in the first before that one's moment, and in the other after its own. T was decided before it was committed
-anywhere, and its last branch was acknowledged after it was committed everywhere. So if the nodes are asked before the
-first snapshot and after the last one, T is
+Each database takes its snapshot at a different moment, so a transaction T may be visible in one but not in another. T
+is decided before any branch commits, and stays open in the ledger until every branch has committed. The client queries
+the nodes before the first snapshot and after the last, so a partially visible T must be either:
 
-    open in the first answer              it was decided before, and a branch had not acknowledged
-    or recorded between the two answers   the second answer has all decisions that were made before the request
+- open in the first response, because it was decided but not fully acknowledged, or
+- decided between the two responses.
 
-These are few. Each branch leaves a mark in its own transaction, so a snapshot shows the mark if and only if it shows
-the branch. If the snapshots agree about these transactions, they agree about all. Otherwise new ones are taken.
+There are few such transactions. Each branch writes a marker row, so a snapshot contains the marker if and only if it
+contains the branch. If the snapshots agree on these transactions, they agree on all. Otherwise the client takes new
+snapshots.
 
-Transactions that a recovery of the cluster has lost (core/tables/lost_range.py) may never be decided. There the
-prepared branches are listed before the snapshots: a branch that is still prepared then is missing in them.
+Transactions lost in a cluster recovery (core/tables/lost_range.py) may never be decided. After a recovery, the client
+therefore lists their prepared branches before it takes the snapshots, and compares those transactions too.
 
-Where a transaction is always in progress, the nodes are asked to pause the commits (node/commit_pauses.py). The
-comparison stays the same, so a pause that fails costs one more try, and no read depends on it. No locks are taken.
+If concurrent commits keep invalidating the snapshots, the client asks the nodes to pause commits
+(node/commit_pauses.py). Correctness does not depend on the pause: if it fails, the cost is another attempt. No locks
+are taken.
 """
 
 from __future__ import annotations
@@ -93,8 +93,8 @@ class SnapshotCoordinator:
     async def end(self) -> None:
         """Validate and release the snapshots after the block succeeds.
 
-        Raises LocalProtocolError if the block has ended a snapshot itself, Unavailable if a later commit was
-        visible in one.
+        Raises LocalProtocolError if the block committed or rolled back a connection, or Unavailable if a snapshot
+        became invalid or its connection was lost.
         """
         self._io.answer_by = self._io.time() + _VALIDATION_TIMEOUT_S  # the reads may have taken all of the time
         await self._run_with_cleanup(self._finish())
@@ -104,7 +104,7 @@ class SnapshotCoordinator:
         await self._run_with_cleanup(self._clean())
 
     async def _run_with_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
-        """Run ``work``. If it raises, every connection is clean or closed afterwards."""
+        """Run ``work``. Reset every connection if it fails, or close them all if it is interrupted."""
         try:
             try:
                 await work
@@ -142,9 +142,10 @@ class SnapshotCoordinator:
             torn_before = torn
 
     async def _take_snapshots(self) -> tuple[TxId | None, str]:
-        """Take a snapshot of each database.
+        """Take a snapshot of each database, and compare them.
 
-        Return a partially visible transaction and the reason to retry, or (None, "") if the snapshots are consistent.
+        Return (None, "") if they are consistent. Otherwise return the txid of a partially visible transaction (None if
+        they could not be compared) and the reason to retry.
         """
         open_before: WatchPage = await self._fetch_in_flight(None)
         wanted = await self._find_lost_branches() if self._lost_until_ms() else {}

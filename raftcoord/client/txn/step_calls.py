@@ -114,7 +114,11 @@ class StepCalls:
         self._coordinator.check_can_commit()
 
     async def _prepare(self) -> Store:
-        """Write the key, and then read the steps of earlier attempts."""
+        """Prepare the transaction for a step, and return the home Store.
+
+        This checks the step limit, sets up the home branch and the idle timeouts, and loads the steps of earlier
+        attempts on first use.
+        """
         if self._count >= limits.STEPS_MAX:
             raise LocalProtocolError(
                 f"this step was not called, because a transaction can run at most {limits.STEPS_MAX} steps; split the "
@@ -144,7 +148,7 @@ class StepCalls:
     # -- choosing the intent ------------------------------------------------------------------------------------------
 
     async def _reuse(self, store: Store, call: _Call) -> tuple[Claim, Job] | None:
-        """Claim an open intent for the same call, if there is one."""
+        """Claim a reusable intent with the same function and arguments. Return the claim and the intent, or None."""
         for found in (*self._own.values(), *self._earlier.values()):
             if not (self._matches_call(found, call) and self._has_same_predecessors(found)):
                 continue
@@ -194,7 +198,10 @@ class StepCalls:
         return not intent.follows or any(each.number == intent.follows for each in own)
 
     def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
-        """Restart the grace period of the request's steps. Return the intent, or None if it cannot be reused."""
+        """Assign the intent ``found`` to this transaction, and restart the grace period of the request's steps.
+
+        Return the reloaded intent, or None if it cannot be reused.
+        """
         due_ms = self._due_ms(store)
         store.steps.take_over(found, self._txid, due_ms, legacy.final_lookup_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
@@ -206,7 +213,7 @@ class StepCalls:
         return intent if intent.result is not None or may_repeat(step, store.now_ms() - intent.at_ms) else None
 
     async def _begin(self, store: Store, call: _Call, follows: int) -> tuple[Claim, Job]:
-        """Claim and store a new intent."""
+        """Undo the steps that a new call supersedes, then store and return the call's claim and intent."""
         step, request = call.step, self._request
         await self._undo(store, [*self._earlier.values(), *await self._find_superseded(step)], step)
         self._check_can_commit()
@@ -258,7 +265,11 @@ class StepCalls:
         return [each for each in self._own.values() if claims[each.id].is_rolled_back and each.id in open_steps]
 
     async def _find_superseded(self, step: Step[..., Any]) -> list[Job]:
-        """Return the rolled-back calls of ``step``, and any later steps that were also rolled back."""
+        """Return the rolled-back steps to undo before ``step`` is called.
+
+        These are earlier calls of ``step`` or of a ``strict_order`` step, and all rolled-back steps after them. If
+        ``step`` itself has ``strict_order``, all rolled-back steps are returned.
+        """
         own, known = list(self._own.values()), self._request.known
         related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
         if not related and not step._is_strict:
@@ -269,7 +280,7 @@ class StepCalls:
         return [each for each in rolled_back if numbers and each.number >= min(numbers)]
 
     async def _undo(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
-        """Undo ``jobs`` before a call of ``step``. Raises Unavailable if one of them prevents that call."""
+        """Undo ``jobs`` before a call of ``step``. Raise Unavailable if a required undo does not finish in time."""
         if not jobs:
             return
         known, needs_all = self._request.known, step is not None and step._is_strict
@@ -348,7 +359,7 @@ class StepCalls:
     async def _send(
         self, store: Store, call: _Call, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
     ) -> Any:
-        """Call the provider, and record its response."""
+        """Call the step function, store its result or refusal in the intent, and return a copy of the result."""
         step, known, ended = call.step, self._request.known[intent.id], threading.Event()
         try:
             known.calls.append(ended)  # before the check, so that either this call or its undo notices the other
@@ -378,7 +389,10 @@ class StepCalls:
             ended.set()
 
     def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
-        """Mark the step as refused. On failure, or if a retry or worker has taken over, its result stays unknown."""
+        """Mark the step as refused, so that it needs no undo.
+
+        If the update fails, or a retry or worker has taken over the step, it stays unchanged.
+        """
         untouched = store.steps.where_owned_by([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
             if store.steps.apply(Transition.REFUSE, untouched, last_error=format_error(refusal)):

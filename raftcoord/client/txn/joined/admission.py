@@ -97,7 +97,10 @@ class Admission:
             return False
 
     def _fetch_reports(self) -> list[Any]:
-        """Return the recent reports that identify their database, from the first node that has any."""
+        """Return the recent resolver reports for this resource name, from the first node that has any.
+
+        Reports whose reporter id does not identify a database are skipped.
+        """
         found: list[Any] = []
 
         def store(node: Any) -> bool:

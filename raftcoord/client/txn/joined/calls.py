@@ -70,17 +70,23 @@ class ServiceCalls:
 
     @property
     def taken(self) -> set[str]:
-        """The names that may be prepared, and cannot be called again."""
+        """The branch names that services may have prepared, which therefore cannot be called again."""
         calls = (call for call in self._calls if call.state is not ReceiptState.DECLINED)
         return {name for call in calls for name in (call.ticket.resource, *call.branches)}
 
     def check_unused(self, name: str) -> None:
-        """Reject a branch name that a service has used. Even a declined request's duplicate can still prepare."""
+        """Raise LocalProtocolError if a service call has used the branch name.
+
+        Declined calls count too, because a duplicate of the request can still prepare.
+        """
         if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
             raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
 
     async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
-        """Create the ticket for one request. ``others`` names the transaction's other branches."""
+        """Register a new call to ``service``, and return it with a signed ticket.
+
+        ``others`` names the transaction's other branches, and ``left`` returns its remaining seconds.
+        """
         name, shared = checked_branch(service), get_join_state(self._services)
         shared.hooks.check_capacity()
         key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
@@ -117,7 +123,7 @@ class ServiceCalls:
             raise self._fail(call, f"{reason}; a view that lacks join=True may have committed alone")
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
-            self._succeed(call, receipt.state)
+            self._record_receipt_state(call, receipt.state)
             raise make_declined_error(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
             get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
@@ -131,7 +137,7 @@ class ServiceCalls:
             raise self._fail(call, f"the service cannot take part in this transaction (status {status}); see its log")
         if receipt.state is ReceiptState.FAILED or status >= 400:
             raise self._fail(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
-        self._succeed(call, receipt.state)
+        self._record_receipt_state(call, receipt.state)
 
     def end_with_error(self, call: ServiceCall, error: Exception) -> RaftcoordError:
         """Return the exception to raise when the HTTP client raised ``error``, for example in ``raise_for_status``."""
@@ -142,14 +148,17 @@ class ServiceCalls:
                 return judged
         return self._fail(call, f"the service did not respond: {type(error).__name__}", AbortCause.NO_ANSWER)
 
-    def _succeed(self, call: ServiceCall, state: ReceiptState) -> None:
+    def _record_receipt_state(self, call: ServiceCall, state: ReceiptState) -> None:
         with self._lock:
             if self._is_closed:
                 raise LocalProtocolError(ENDED)
             call.state = state
 
     def _fail(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
-        """Mark the transaction rollback-only. Return a separate exception, since raising it keeps frames alive."""
+        """Mark ``call`` as failed and the transaction as rollback-only, and return the Aborted error to raise.
+
+        A separate instance is stored, because a raised exception keeps its frames alive.
+        """
         if not cause.retryable:  # `|=` could overwrite another thread's True
             self.forbids_retry = True
         self._rollback_only.set(Aborted(self._txid, reason, call.ticket.resource, cause))
@@ -185,7 +194,7 @@ class ServiceCalls:
                 self._fail(call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches")
 
     async def finish(self, seconds: float) -> None:
-        """Have the resolvers apply the decision immediately, and wait for them."""
+        """Have the services' resolvers apply the decision immediately, and wait for them. Log a warning on timeout."""
         names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
         while names and not self.are_finished:
             if self._io.time() >= until:
@@ -203,7 +212,10 @@ class ServiceCalls:
             failures += 1
 
     def finish_later(self) -> None:
-        """Finish the branches in the background, aborting if undecided. Resolver sweeps are the fallback."""
+        """Send a background request to finish the services' branches, which aborts the transaction if it is undecided.
+
+        If the request fails, the resolvers' periodic sweeps finish the branches.
+        """
         txid, names = self._txid, tuple(self.taken)
 
         async def finish(executor: RequestExecutor) -> None:

@@ -1,4 +1,4 @@
-"""Runs a request's hooks once every branch has committed. Hooks are not persisted."""
+"""Runs a request's hooks once every branch has committed or its work is rolled back. Hooks are not persisted."""
 
 from __future__ import annotations
 
@@ -62,7 +62,10 @@ class WaitingHooks:
             )
 
     def add(self, txid: TxId, branch: str, hook: Hook) -> None:
-        """Call ``hook`` once. The request's work is committed if the COMMIT names ``branch``."""
+        """Queue ``hook`` to run once the outcome of ``txid`` is known.
+
+        The hook receives True only if the COMMIT includes ``branch``, and only after every branch has applied it.
+        """
         with self._changed:
             self._waiting.setdefault((txid, branch), _HookEntry()).hooks.append(hook)
             self._is_watching = self._is_watching or _start_thread(self._watch)
@@ -71,7 +74,7 @@ class WaitingHooks:
                 atexit.register(self.close)
 
     def wait(self, seconds: float) -> bool:
-        """Wait until all hooks have run, and return whether they have."""
+        """Wait up to ``seconds`` for all hooks to run. Return False on timeout."""
         with self._changed:
             return self._changed.wait_for(lambda: not (self._waiting or self._ready or self._runners), seconds)
 

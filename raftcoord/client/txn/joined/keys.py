@@ -58,7 +58,10 @@ class TicketKeys:
         return key if monotonic() < expires_at else None
 
     def fetch(self, key_id: str) -> str | None:
-        """Fetch the keys from all nodes, unless another thread just did. This method blocks."""
+        """Fetch the signing keys from the nodes, and return the one with ``key_id``, or None.
+
+        This method blocks. The request is skipped if another thread has just fetched the keys.
+        """
 
         def store(answer: Any) -> bool:
             now = monotonic()
