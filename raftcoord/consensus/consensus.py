@@ -143,10 +143,8 @@ class Consensus:
             db, self._directory, name, lambda: self._group, self._on_snapshot_installed
         )
         self._unread_bytes = 0  # size of the entries queued since the last step, while the disk was busy
-        self._reported_leader: tuple[int | None, int] = (
-            None,
-            0,
-        )  # the leader and its term, as last reported to the listeners
+        # The leader and term that were last reported to the listeners.
+        self._reported_leader: tuple[int | None, int] = (None, 0)
         self.on_leader_change: list[Callable[[], None]] = []
         """Callbacks for a change of leader or term."""
         self.on_bound: list[Callable[[], None]] = []
@@ -196,9 +194,10 @@ class Consensus:
         self._host.start()
 
     async def _check_config_matches_members(self) -> None:
-        """Raise ConfigError if cluster.yaml does not name the members.
+        """Raise ConfigError if the nodes in cluster.yaml conflict with the stored membership.
 
-        The members may have changed while this node was down. Then a peer reports the new ones in a moment.
+        On a conflict, first wait up to ``ask_members_ms`` for a peer to report a newer membership, because it may have
+        changed while this node was down.
         """
         end = self._loop.time() + self._bounds.ask_members_ms / 1000
         while self._identities.config_conflict and self._peers.has_others:
@@ -290,7 +289,7 @@ class Consensus:
         self._host.wake()
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
-        """Call ``done((term, index))`` when this node has applied everything that was committed before this call.
+        """Read barrier: call ``done((term, index))`` once everything committed before this call is applied here.
 
         Errors are reported as by ``propose``.
         """
@@ -309,7 +308,10 @@ class Consensus:
         self._host.wake()
 
     def store_soon(self) -> Callable[[], bool]:
-        """Store the applied changes early. Returns a function that tells whether they are stored."""
+        """Request an early write of the applied changes to node.db.
+
+        Returns a predicate that is true once they are stored, or this node has stopped.
+        """
         index = self._group.store_soon()
         if self._group.stored_index < index:
             self._host.wake()
@@ -322,7 +324,7 @@ class Consensus:
     # -- events of the peers --------------------------------------------------------------------------------------
 
     def on_message(self, node: int, message: Message) -> None:
-        """Queue a validated peer message for the next host iteration."""
+        """Queue a validated peer message for the next host iteration. It is dropped if the backlog is too large."""
         if self._host.busy and not self._may_enqueue(message):
             return
         group = self._group
@@ -331,7 +333,7 @@ class Consensus:
             self.events.tell(MessageReceived(node, message))
 
     def _may_enqueue(self, message: Message) -> bool:
-        """Return whether a message may be queued while the disk is busy.
+        """Count ``message`` against the backlog limit that applies while the disk is busy, and return whether it fits.
 
         A disk that hangs must not fill the memory. Raft tolerates lost messages.
         """
@@ -341,13 +343,12 @@ class Consensus:
         return True
 
     def after_messages(self, then: Callable[[], None]) -> None:
-        """Call ``then`` after the messages that are queued now."""
+        """Call ``then`` once the currently queued messages have been processed."""
         self._host.enqueue(lambda now: then())
 
     def _receive(self, group: Group, node: int, message: Message, now: float) -> None:
-        if (
-            group is not self._group
-        ):  # stale group: the sender's id came from cluster.yaml and may now belong to another node
+        # In a replaced group, the sender's id came from cluster.yaml and may now belong to another node.
+        if group is not self._group:
             return
         try:
             group.receive(node, message, now)
@@ -490,7 +491,7 @@ class Consensus:
             self._group.raft.measured(node, self._peers.round_trip_s(node))
 
     def after_step(self) -> None:
-        """Update the connections if the members in the log have changed."""
+        """Update the peer connections if the membership or a member's addresses have changed."""
         members, applied = self._group.members, self._group.ledger.members
         if members is None:
             return
@@ -527,7 +528,7 @@ class Consensus:
 
     @property
     def leader(self) -> NodeName | None:
-        """The leader, if a proposal could be handed to it now."""
+        """The leader's name if it is this node or is connected, otherwise None."""
         leader = self._group.reachable_leader
         return None if leader is None else self._peers.name_of(leader)
 
@@ -557,7 +558,7 @@ class Consensus:
         )
 
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
-        """Return the term and the commands of an applied entry, or None if it is compacted."""
+        """Return the term and commands of the entry at ``index``, or None if it is compacted or not yet applied."""
         group = self._group
         if not group.log.first_index < index <= group.applied_index:
             return None

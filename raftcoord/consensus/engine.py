@@ -50,7 +50,7 @@ class EngineTiming(NamedTuple):
 
 
 class StoredLog(NamedTuple):
-    """The log on disk. ``entries`` begins with the anchor. Everything up to ``applied_index`` is applied."""
+    """The Raft state loaded from disk. ``entries`` starts with the last compacted entry (the anchor)."""
 
     entries: list[Entry]
     term: int
@@ -196,7 +196,7 @@ class Engine(Protocol):
 
     @property
     def due_at(self) -> float:
-        """The monotonic time (s) at which a heartbeat, an election or deferred entries next require a step.
+        """The monotonic time (s) of the next heartbeat, election or deferred send.
 
         Periodic steps are enough if this time is infinite or precedes the last step.
         """
@@ -217,7 +217,7 @@ class Engine(Protocol):
         """Record the round-trip time to ``node``."""
 
     def follow(self, in_force: CurrentMembers) -> None:
-        """Use these members from now on."""
+        """Adopt ``in_force`` as the current membership."""
 
     def delay_first_election(self) -> None:
         """Delay the first election by a random time, because all nodes of a new cluster start at the same moment."""
@@ -259,8 +259,7 @@ class Engine(Protocol):
         """Return the entries that were committed since the last call, in order. Each one is returned once."""
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
-        """Drop entries that are far enough below ``applied_index``. Returns the new first index, or None if nothing was
-        dropped.
+        """Drop applied entries beyond the retained tail. Return the new first index, or None if none were dropped.
 
         ``has_room`` indicates whether the disk has room for entries that are kept only for a peer that is getting a
         snapshot.
@@ -271,9 +270,9 @@ class Engine(Protocol):
 
 
 def check_term(term: int, ours: int) -> None:
-    """Raise RemoteProtocolError if a peer's term is further ahead of ours than elections could have brought it.
+    """Raise RemoteProtocolError if a peer's term is more than TERM_LEAP_MAX ahead of ours.
 
-    A node that accepted such a term could never return to a lower one.
+    Elections cannot cause such a jump, and a node that adopted the term could never return to a lower one.
     """
     if term > ours + limits.TERM_LEAP_MAX:
         raise RemoteProtocolError(
@@ -283,7 +282,7 @@ def check_term(term: int, ours: int) -> None:
 
 
 def check_snapshot_position(term: int, index: int, index_term: int, our_term: int, applied_index: int) -> None:
-    """Raise RemoteProtocolError if no leader in ``term`` could have a ledger up to (index, index_term)."""
+    """Raise RemoteProtocolError if a snapshot's (index, index_term) or its sender's ``term`` is implausible."""
     check_term(term, our_term)
     if index_term > term or index > applied_index + limits.INDEX_LEAP_MAX:
         raise RemoteProtocolError(

@@ -64,9 +64,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
 
 
 def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
-    """Decode an entry that was in the log when this node started, or that was not kept. Raises Halt if it cannot be
-    applied.
-    """
+    """Decode an entry of the local log that is not in the cache. Raises Halt if it cannot be applied."""
     sealed = open_entry(data[1:])
     batch = own.batch_of(sealed)
     if batch is None:
@@ -94,7 +92,7 @@ class DecodedEntries:
         horizon_ms_max: int,
         members_before: Callable[[int], Members | None],
     ) -> list[tuple[int, int, Members]]:
-        """Decode the new entries of a message. Returns the memberships among them as (index, term, set).
+        """Validate and cache a message's new entries. Return the memberships among them as (index, term, members).
 
         ``members_before(index)`` returns the members before that entry, if they are known. Raises RemoteProtocolError
         as ``decode_received`` does.
@@ -106,12 +104,12 @@ class DecodedEntries:
             if entry is not None:
                 self.put(index, entry)
             elif data[:1] == MEMBERS:
-                before = _next_members(data, before)
+                before = _decode_next_members(data, before)
                 sets.append((index, term, before))
         return sets
 
     def put(self, index: int, entry: DecodedEntry) -> None:
-        """Cache ``entry`` for ``index``, where the log has it or will have it unless the message is rejected."""
+        """Cache ``entry`` under its log ``index``, unless the cache is full. The log need not contain the entry yet."""
         if len(self._opened) >= DECODED_CACHE_MAX:  # entries that were rejected or truncated are never taken
             self._opened = {at: kept for at, kept in self._opened.items() if self._is_in_log(at, kept)}
         if len(self._opened) < DECODED_CACHE_MAX:
@@ -138,7 +136,7 @@ def _open(entry: bytes) -> RawEntry:
     return sealed
 
 
-def _next_members(data: bytes, before: Members | None) -> Members:
+def _decode_next_members(data: bytes, before: Members | None) -> Members:
     """Decode a membership entry, and check that it directly follows ``before``, if that is known."""
     members = decode(data[1:])
     if members is None:

@@ -68,9 +68,7 @@ A node that restarts without a quorum applies nothing, so it has only the cluste
 """
 
 UNSTORED_DECISIONS_MAX: Final = 512
-"""The number of applied decisions that may wait. Storing many at once writes each page of the ledger once instead of
-many times.
-"""
+"""The number of unstored decisions that triggers a ledger write. Batching avoids rewriting the same pages."""
 
 
 class InitialState(NamedTuple):
@@ -188,11 +186,11 @@ class Group:
     # -- proposing ------------------------------------------------------------------------------------------------
 
     def propose(self, command: Command, deadline: float, done: Done) -> None:
-        """See ``Proposals.propose``.
+        """Queue a proposal (see ``Proposals.propose``). A LowerHorizon command is valid only in the current term.
 
-        A lowered horizon is above the txids that exist when the leader computes it. A later txid must not be answered
-        with FORGOTTEN before the command is applied, so no later read barrier may overtake the command in the log.
-        Therefore the leader appends it before the entries that peers forwarded, and in this term or never.
+        The leader computes a lowered horizon from the txids that exist at that moment. A later txid must not be
+        reported as FORGOTTEN before the command is applied, so no later read barrier may overtake the command in the
+        log. The leader therefore appends it ahead of forwarded entries, and does not resend it in a later term.
         """
         self.proposals.propose(command, deadline, done, self.raft.term if type(command) is LowerHorizon else None)
 
@@ -203,8 +201,8 @@ class Group:
     def change_members(self, members: Members, deadline: float, done: MembersDone) -> None:
         """Propose the next membership, on the leader only.
 
-        ``done`` gets the set when it is committed. It gets NotKnown at ``deadline``, or if the entry may be lost.
-        Raises Unavailable if nothing was proposed.
+        ``done`` receives the new members when they are committed, or NotKnown at ``deadline`` or if the entry may be
+        lost. Raises Unavailable if nothing was proposed.
         """
         before = self.members
         check(before is not None and is_valid_successor(before, members), "members would change in more than one step")
@@ -257,7 +255,7 @@ class Group:
         self._update_members(sets)
 
     def _update_members(self, arrived: list[tuple[int, int, Members]]) -> None:
-        """Update the members after the engine has truncated and appended, or rejected the message."""
+        """Sync the membership history with the log: drop truncated memberships, and add those that were appended."""
         before = self._sets.newest
         self._sets.drop_truncated(self.log)
         for index, term, members in arrived:
@@ -316,7 +314,7 @@ class Group:
         return Write(changes=changes, applied=applied, drop_log_before=drop_before, synced=False)
 
     def store_soon(self) -> int:
-        """Store the waiting changes early. Returns the ``stored_index`` at which the disk has all applied changes."""
+        """Request an early ledger write. Return the ``stored_index`` that covers all applied changes."""
         if not self._unstored:
             return self._storing_index
         self._store_delay = URGENT_STORE_DELAY_S
@@ -363,7 +361,7 @@ class Group:
         self.raft.follow(self._sets.newest)
 
     def take_over(self, waiting: Group) -> None:
-        """Take the open proposals of ``waiting``, a group that never took part."""
+        """Adopt the open proposals of ``waiting``, the placeholder group from before this node became a member."""
         self.proposals.take_over(waiting.proposals)
 
     def fail_all(self, error: Unavailable) -> None:
@@ -383,7 +381,10 @@ class Group:
         )
 
     def _dispatch_batches(self) -> list[tuple[int, Message]]:
-        """Send each batch to the current leader, unless it was already sent over this connection."""
+        """Append pending batches if this node leads; otherwise return the messages that forward them to the leader.
+
+        A batch is dispatched once per leader, term and connection.
+        """
         leader = self.reachable_leader
         if leader is None or (self._leaving and self.raft.is_leader):
             return []

@@ -59,7 +59,7 @@ class Transport(Protocol):
 
 
 class HostOwner(Protocol):
-    """The owner of the group. If one of its methods raises, the host halts."""
+    """The hooks that Host calls around each step, implemented by Consensus. If one raises, the host halts."""
 
     @property
     def has_work(self) -> bool:
@@ -163,7 +163,7 @@ class Host:
             self._set_timer(now)
 
     def halt(self, error: BaseException) -> None:
-        """End the loop because of ``error``."""
+        """Stop the loop and report ``error`` to the owner. Does nothing if the loop has already stopped."""
         if self.running:
             self.stop()
             self._owner.halted(error)
@@ -302,7 +302,7 @@ class Host:
             self.halt(caught)
 
     def _store_ledger(self, now: float) -> None:
-        """Store the ledger changes that are due. This happens when no client and no peer waits for the disk."""
+        """Write due ledger changes in the disk thread. Called when the disk is idle or they are overdue."""
         write = self.group.ledger_write(now)
         if write is not None:
             self._write_in_thread(partial(self._write, write), partial(self.group.stored, write))

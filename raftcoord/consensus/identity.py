@@ -139,7 +139,7 @@ def find_legacy_data_conflict(stored: Stored, own: NodeName, file: Iterable[Node
 
 
 class Identities:
-    """The identities known to one node, and the peers that it has met since it started.
+    """Tracks the identities of this node and its peers, and decides which peers are accepted as members.
 
     Args:
         own: This node's identity (32 hex digits).
@@ -190,7 +190,7 @@ class Identities:
 
     @property
     def waiting_for(self) -> list[NodeName]:
-        """The peers that this node must meet before the cluster is founded."""
+        """The peers with which this node must still exchange identities before it can found the cluster."""
         return [] if self.members is not None else sorted(self._others - self._met)
 
     @property
@@ -278,7 +278,7 @@ class Identities:
 
     @property
     def peer_addresses(self) -> dict[NodeName, str]:
-        """The address of every other node: the one in cluster.yaml, or else the one that it has reported last."""
+        """Each other node's peer address, from cluster.yaml if it is listed there, otherwise from ``addresses_of``."""
         if self.members is None:
             return {name: place.peer for name, place in self._file.items() if name != self.name}
         return {
@@ -323,7 +323,7 @@ class Identities:
         return "" if name in self._unsaved else self._known.get(name, "")
 
     def refused(self, name: str) -> NonMember | None:
-        """Return the node that was rejected under this name in the last seconds.
+        """Return the non-member that was rejected under ``name`` within NON_MEMBER_TTL_S, or None.
 
         A node that still runs retries every second.
         """
@@ -392,7 +392,10 @@ class Identities:
             )
 
     def _accept_reported_members(self, intro: Introduction) -> bool:
-        """Adopt a newer membership from a hello if the peer may report it. Returns whether it was adopted."""
+        """Adopt the membership in a hello if it is newer and trustworthy, and return whether it was adopted.
+
+        It must include the sender. If the sender is not a known member, it must also include this node.
+        """
         newest = self.reported or self.members
         later = intro.members is not None and newest is not None and intro.members.epoch > newest.epoch
         if not later or intro.members is None or intro.members.with_identity(intro.identity) is None:

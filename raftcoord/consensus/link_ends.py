@@ -53,7 +53,7 @@ class Inbound:
 
     @property
     def is_open(self) -> bool:
-        """Whether the connection is not closed."""
+        """Whether the peer's hello was accepted and the connection is still open."""
         return self._conn is not None and not self._conn.closed
 
     def fault(self, why: str) -> None:
@@ -96,7 +96,7 @@ class Inbound:
                 raise RemoteProtocolError(f"a malformed notification {method[:60]!r} on the peer port")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Implement ``Handler.on_closed``."""
+        """Unregister this connection from Peers."""
         self._peers.inbound_closed(self)
 
     def _check_confirmed(self) -> None:
@@ -115,7 +115,7 @@ def _check_certificate(conn: Connection, name: object) -> None:
 
 
 class Outbound:
-    """A connection that this node dialed. The peer only responds."""
+    """The handler for a connection that this node dialed. The peer may send only responses and liveness probes."""
 
     def on_open(self, conn: Connection) -> None:
         """Do nothing, because the dialer sends the hello."""

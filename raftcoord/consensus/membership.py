@@ -38,7 +38,7 @@ class LeaderView(NamedTuple):
 def plan_change(step: str, name: NodeName, members: Members, view: LeaderView) -> Members:
     """Return the members after ``step`` ("add", "remove" or "replace") of the node ``name``.
 
-    Returns ``members`` itself if that is already done. Raises LocalProtocolError if the step makes no sense, and
+    Returns ``members`` itself if the change was already made. Raises LocalProtocolError if the change is invalid, and
     Unavailable if it is not possible yet.
     """
     match step:
@@ -63,9 +63,8 @@ def _plan_add(name: NodeName, members: Members, view: LeaderView) -> Members:
     if non_member is not None and non_member.identity == member.identity:
         return members
     if non_member is not None and not member.voter and member.id not in view.linked:
-        return members.replaced(
-            name, *non_member
-        )  # the learner was wiped again before it became a voter, so no vote depends on its data
+        # The learner was wiped again before it became a voter, so no vote depends on its data.
+        return members.replaced(name, *non_member)
     if non_member is not None:
         raise LocalProtocolError(
             f"node {name} is a member with other data than the node that was started under its name; if the data of "
@@ -121,10 +120,11 @@ def not_leader_error(name: NodeName, leader: NodeName | None) -> Unavailable:
 
 
 class LearnerProgress:
-    """Decides when a learner may vote: when it gets all entries of a round within an election timeout.
+    """Decides when a learner has caught up and may be promoted to a voter.
 
-    A round is everything that the log has when the round begins. This is the last of Ongaro's rounds (section 4.2.1). A
-    member that is slower than the log grows would delay every commit that needs it.
+    Replication is measured in rounds, each up to the log's last index at its start. The learner qualifies by finishing
+    a round within an election timeout (Ongaro's dissertation, section 4.2.1). A slower member would delay every commit
+    that needs it.
     """
 
     def __init__(self, patience: Callable[[int], float]) -> None:
@@ -167,7 +167,7 @@ class MembershipRequest(NamedTuple):
 
 
 class MembershipChanges:
-    """Processes the requests, and proposes the leader's own changes.
+    """Proposes membership changes: those that operators request, learner promotions and the founding confirmation.
 
     ``group`` returns the current group. ``patience(node)`` returns the time limit (s) for the last round of that
     learner, and for handing leadership over.
@@ -195,11 +195,11 @@ class MembershipChanges:
         return bool(self._asked)
 
     def ask(self, asked: MembershipRequest) -> None:
-        """Process this request in the next iteration."""
+        """Queue a membership request for the next host iteration."""
         self._asked.append(asked)
 
     def turn(self, now: float) -> None:
-        """Process the requests, and propose the leader's own changes that are due."""
+        """Process the queued requests, then propose any due learner promotion or founding confirmation."""
         asked, self._asked = self._asked, []
         for each in asked:
             self._change(each, now)
@@ -233,9 +233,8 @@ class MembershipChanges:
             view = LeaderView(group.node, linked, linked & group.raft.answering(now), non_members)
             after = plan_change(asked.step, asked.name, members, view)
             if after is members:
-                if (
-                    not group.raft.may_change_members
-                ):  # not committed yet: an operator who reads "removed" may delete the data
+                # Report success only after the commit: an operator who reads "removed" may delete the data.
+                if not group.raft.may_change_members:
                     raise Unavailable("this change was proposed, and is not committed yet; try again in a moment")
                 asked.done(members)
             elif group.node not in after.voters and (

@@ -73,9 +73,9 @@ class Clocks:
     def offset_ms(self, name: NodeName) -> int | None:
         """Return how far the peer's clock is ahead of ours (ms), or None without a valid measurement.
 
-        The time since the measurement is added to what the clock showed. So if our own clock is set to another time,
-        all offsets change. A delayed message makes the peer's clock look late by the delay. If that clock was set back
-        meanwhile, the offset describes its former setting until the next heartbeat arrives.
+        The peer's last timestamp is extrapolated by the elapsed time and compared with the local wall clock, so a local
+        clock jump changes all offsets immediately. A jump of the peer's clock shows only after its next heartbeat.
+        Network delay makes the peer's clock appear to be behind.
         """
         at, showed_ms = self._heard.get(name, (-math.inf, 0))
         age_s = self._now() - at
@@ -102,7 +102,7 @@ FRAME_BATCH_BYTES = 256 << 10
 
 
 class Peers:
-    """The connections of one node.
+    """Manages this node's inbound and outbound connections to the other nodes.
 
     ``boot`` is a random number, different after each start. ``ledger`` returns the current ledger. ``keyring`` holds
     this node's certificates, or None for plain text.
@@ -214,7 +214,7 @@ class Peers:
     def _renumber(self) -> None:
         """Update the ids of connected peers.
 
-        A peer's id changes if it came from cluster.yaml or from a set that was never committed.
+        A peer's id can change if it came from cluster.yaml or from a membership that was never committed.
         """
         moved: list[tuple[int, NodeName]] = []
         for number, name in tuple(self._up.items()):
@@ -308,7 +308,7 @@ class Peers:
                     conn.close(str(error))
 
     def hang_up(self, node: int, why: str) -> None:
-        """Close the connections on which the peer sends, and log ``why``, because a message was invalid."""
+        """Close the inbound connections from ``node`` after an invalid message, and log ``why``."""
         for inbound in tuple(self._inbound):
             if self._identities.id_of(inbound.name, inbound.identity) == node:
                 inbound.fault(why)
@@ -385,8 +385,9 @@ class Peers:
         return intro
 
     def _check_recovery(self, name: NodeName, details: dict[str, Any]) -> None:
-        """Raise Superseded if that node missed the latest recovery. Checked first, because only this error makes the
-        node halt.
+        """Raise Superseded if peer ``name`` missed the latest cluster recovery.
+
+        This precedes the release and identity checks, because only this error makes the peer halt.
         """
         theirs, ours = details.get("recovery"), self._ledger().recovery
         if theirs is None:  # from an earlier release
@@ -437,7 +438,10 @@ class Peers:
         return intro, may_send
 
     def _check_alive(self, inbound: Inbound) -> None:
-        """Close the connection if its peer does not respond: a machine that lost power never closes its connections."""
+        """Start a background probe that closes ``inbound`` if its peer does not respond.
+
+        A machine that lost power never closes its connections.
+        """
         if inbound.asked:
             return
         inbound.asked = True
@@ -511,7 +515,7 @@ class Peers:
             self._listener.after_messages(lambda: self._record_clock(inbound, at, wall_ms))
 
     def _record_clock(self, inbound: Inbound, at: float, wall_ms: int) -> None:
-        """Store the measurement, unless the messages that came with it were invalid and closed the connection."""
+        """Record the peer's clock reading, unless the connection was closed, as it is after an invalid message."""
         if inbound.is_open:
             self._clocks.record(inbound.name, at, wall_ms)
 

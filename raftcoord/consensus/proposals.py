@@ -150,7 +150,10 @@ class Proposals:
         self._track_deadline(batch, deadline)
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
-        """Call ``done`` when the entry of a batch was applied. Raises as ``propose``."""
+        """Add a read barrier to the next batch, and call ``done((term, index))`` when that batch is applied.
+
+        Raises Overloaded if too many proposals are open.
+        """
         batch = self._reserve_batch(1, 0)
         batch.barriers.append((deadline, done))
         self._track_deadline(batch, deadline)
@@ -184,7 +187,10 @@ class Proposals:
         self.gathering.clear()
 
     def hand_over(self, place: tuple[int, int, int]) -> list[Batch]:
-        """Return the batches that the leader of ``place`` (leader, term, link generation) does not have."""
+        """Return the sealed batches not yet sent to ``place`` (leader, term, link generation), and mark them as sent.
+
+        Batches that are restricted to another term are omitted.
+        """
         batches = self._unplaced if place == self._placed_all else list(self.flying.values())
         self._placed_all, self._unplaced = place, []
         return [batch for batch in batches if batch.only_term in (None, place[1])] if batches else batches
@@ -203,7 +209,7 @@ class Proposals:
     # -- answering ------------------------------------------------------------------------------------------------
 
     def batch_of(self, entry: RawEntry) -> Batch | None:
-        """Return the batch that waits for ``entry``, or None.
+        """Return the in-flight batch from which ``entry`` was made, or None.
 
         The node's current id is not compared: a joining node proposes before its log has reached the entry with its id.
         """

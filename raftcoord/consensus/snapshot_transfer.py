@@ -62,9 +62,10 @@ class SnapshotSender:
         self._logged: dict[int, str] = {}  # the reason of the last failure that was logged
 
     def serve(self, behind: set[int], term: int | None) -> None:
-        """Start a snapshot for each connected peer in ``behind``, and empty the set.
+        """Start a snapshot transfer to each connected peer in ``behind``, and empty the set.
 
-        ``term`` is None if this node is not the leader.
+        Peers with a transfer in progress or in backoff are skipped. ``term`` is None if this node is not the leader,
+        and nothing is sent then.
         """
         if not behind:
             return
@@ -100,7 +101,7 @@ class SnapshotSender:
             del self._sending[node]
 
     async def _send(self, node: int, conn: Connection, term: int) -> int:
-        """Send a snapshot over ``conn`` and return its index. Raises the error that interrupted it."""
+        """Create a snapshot, send it over ``conn``, and return its index once the peer has accepted it."""
         peer = self._peers.name_of(node)
         # A new node that replaces another has its name, but not its id. Both may be getting a snapshot.
         path = self._directory / f"copy-for-{node}.tmp"
@@ -122,7 +123,7 @@ class SnapshotSender:
             path.unlink(missing_ok=True)
 
     def _log_failure(self, node: int, why: str) -> None:
-        """Log each failure reason once. Messages that differ only in their numbers count as the same reason."""
+        """Count a failed transfer, and log it unless the previous reason was the same apart from its numbers."""
         self._failures[node] = self._failures.get(node, 0) + 1
         reason = _NUMBERS.sub("", why)
         if self._logged.get(node) != reason:
@@ -167,7 +168,7 @@ class SnapshotReceiver:
         self._received = 0
 
     def begin(self, sender: int, params: list[Any], check: Callable[[int, int, int], None]) -> None:
-        """Start a new snapshot, and drop an unfinished one.
+        """Handle ``copy_begin``: discard any unfinished snapshot and create an empty file for the new one.
 
         ``check(term, index, index_term)`` may raise first; then nothing changes.
         """
@@ -205,7 +206,7 @@ class SnapshotReceiver:
         return self._path, info
 
     def drop(self) -> None:
-        """Delete the file."""
+        """Abandon the current transfer and delete its temporary file."""
         self._info = None
         self._path.unlink(missing_ok=True)
 

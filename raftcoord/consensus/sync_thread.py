@@ -48,7 +48,7 @@ class SyncThread(Runner):
         self._thread.start()
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
-        """See ``Runner.run``."""
+        """Queue ``work`` for the thread. ``done(result, error)`` is then called in the event loop."""
         self._work.put((work, done))
 
     @property
@@ -57,7 +57,7 @@ class SyncThread(Runner):
         return self._last_s < FAST_SYNC_S_MAX
 
     def timed(self, sync: Callable[[], Any]) -> Any:
-        """See ``Runner.timed``."""
+        """Call ``sync()`` in the current thread, and record its duration for ``is_quick``."""
         began = time.perf_counter()
         try:
             return sync()
@@ -65,7 +65,7 @@ class SyncThread(Runner):
             self._last_s = time.perf_counter() - began
 
     def close(self) -> None:
-        """See ``Runner.close``."""
+        """Wait for the queued work to finish, and stop the thread."""
         self._work.put(None)
         self._thread.join()
 

@@ -69,7 +69,7 @@ def size_of(message: Message) -> int:
 
 
 def is_heartbeat(message: Message) -> bool:
-    """Return whether this is one of the messages that a leader and its followers exchange continuously."""
+    """Return whether ``message`` is an append_entries or its response, which serve as heartbeats."""
     return message["type"] in ("append_entries", "next_node_idx")
 
 

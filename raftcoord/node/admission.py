@@ -57,10 +57,10 @@ class Admission:
         replica.on_bound.append(self._on_bindings_changed)
 
     def check(self, name: str, value: object) -> str:
-        """Return the identity in ``value`` if the participant ``name`` may connect with it.
+        """Check that participant ``name`` may connect with the identity ``value``. Return it, or "" if none was sent.
 
-        Raises LocalProtocolError if it may not, and Unavailable while the name is being bound; the participant
-        reconnects.
+        Raises LocalProtocolError if the participant is refused. Raises Unavailable while the name is being bound, and
+        the participant then reconnects.
         """
         if value is None or value == "":
             self._check_without_identity(name)
@@ -152,9 +152,10 @@ class Admission:
         return ParticipantRow(*binding, len(self._sessions.of(name)), refused)
 
     def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
-        """Bind a name to the identity ``new_identity``, or to the one that was refused here. Returns the new binding.
+        """Bind ``name`` to ``new_identity`` (default: the only identity that this node refused) and return the binding.
 
-        Raises LocalProtocolError if the binding cannot be replaced, and Unavailable if no identity was refused here.
+        Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if there is no refused identity
+        to default to, or if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
         identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity
@@ -164,9 +165,10 @@ class Admission:
         return (yield from self._rebind(Bind(name, identity, binding.identity, who, self._env.wall_ms())))
 
     def forget(self, name: str, who: str) -> Query[dict[str, Any]]:
-        """Remove the binding of a name.
+        """Remove the binding of ``name``, so that it is bound to the next identity that connects.
 
-        The next state that connects gets the name. Raises the same errors as ``replace``.
+        Raises LocalProtocolError if the name is not bound or its participant is connected to this node, and Unavailable
+        if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
         self._check_disconnected(binding)

@@ -63,7 +63,10 @@ def _format_raise_version(_: Any, result: Any, ledger: Ledger) -> str:
 
 
 def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
-    """Describe a membership change only once, because clients retry after removing the leader or losing a reply."""
+    """Return the audit text for a membership change, or "" if it is already logged.
+
+    Clients repeat the request after removing the leader or losing a response.
+    """
     what = f"members: {request.step} of node {request.node} (epoch {result['epoch']})"
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
@@ -86,7 +89,9 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.FORGET_PARTICIPANT: lambda request, *_: f"participant {request.name} forgotten",
     operations.BREAK_LOCK: lambda request, *_: f"lock {request.name!r} broken",
 }
-"""Formatters keyed by operation. Each takes the request and its result, and returns "" if nothing changed."""
+"""Audit text formatters, keyed by operation. Each takes the request, its result and the ledger, and returns "" if there
+is nothing to record.
+"""
 
 
 def get_audit_formatter(operation: Operation[Any, Any]) -> Callable[[Any, Any, Ledger], str] | None:

@@ -84,7 +84,9 @@ def get_operator_name(caller: Caller) -> str:
 
 
 def format_actor(caller: Caller, claimed: str) -> str:
-    """Return the name for the audit log: the authenticated name, plus the claimed one in parentheses if it differs."""
+    """Return the name for the audit log: ``claimed``, or "operator (claimed)" if the caller is authenticated as an
+    operator with another name.
+    """
     proven = get_operator_name(caller)
     return f"{proven} ({claimed})"[: limits.WHO_LENGTH_MAX] if proven and proven != claimed else claimed
 

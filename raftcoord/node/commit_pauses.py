@@ -33,7 +33,7 @@ _Done = Callable[[Result | RaftcoordError], None]
 
 
 class CommitPauses:
-    """The commit pauses of one node, and the decisions held back."""
+    """Holds back this node's COMMIT proposals while a reader takes a snapshot of several databases."""
 
     def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, bounds: NodeBounds) -> None:
         self._replica = replica
@@ -67,14 +67,14 @@ class CommitPauses:
 
     @property
     def is_paused(self) -> bool:
-        """Whether there is a pause, so that a COMMIT may have to wait."""
+        """Whether a commit pause is in progress."""
         return bool(self._readers)
 
     def _has_room(self, now: float) -> bool:
         return 0 < len(self._readers) < self._readers_max and now <= self._began + self._length_s / 2
 
     def propose(self, command: Decide, deadline: float, done: _Done) -> None:
-        """Call ``ReplicatedLedger.propose``, immediately or after the pause."""
+        """Propose ``command`` now, or queue it until the current pause ends if the pause applies to it."""
         if self._readers and self._must_wait(command, deadline):
             self._held.append((command, deadline, done))
         else:

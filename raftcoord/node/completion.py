@@ -23,13 +23,13 @@ from raftcoord.types import TxId
 _DEADLINE_MS: Final = 5_000
 _RETRY_MS: Final = 500
 _URGENT_DELAY_MS: Final = 50
-"""How long an acknowledgement is held if tasks may be waiting for it (ms)."""
+"""The longest batching delay for an acknowledgement that tasks may be waiting for (ms)."""
 
 Acks = dict[TxId, set[str]]
 
 
 class Completion:
-    """The acknowledgements collected by one node."""
+    """Collects branch acknowledgements and proposes them to the ledger in batches."""
 
     def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, bounds: NodeBounds) -> None:
         self._bounds: Final = bounds
@@ -48,7 +48,7 @@ class Completion:
         return len(self._gathered)
 
     def add(self, txid: TxId, branch: str, *, is_urgent: bool = False) -> None:
-        """Record that ``branch`` acknowledged the outcome of ``txid``. Ignored unless the ledger waits for it."""
+        """Queue ``branch``'s acknowledgement of ``txid``, if the ledger lists the branch as outstanding."""
         decision = self._replica.ledger.decision(txid)
         if decision is None or branch not in decision.outstanding:
             return

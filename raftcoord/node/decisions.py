@@ -202,10 +202,13 @@ class DecideHandler:
         return outcome_queries.status_of_decision(decision)
 
     def _on_recorded(self, decision: Decision | None) -> None:
-        """Record the block's duration and notify locally connected participants. The leader notifies the rest."""
+        """Record the duration of a newly decided transaction, and deliver its outcome to participants connected here.
+
+        The leader delivers it to the other participants.
+        """
         if decision is None or not (decision.branches or decision.cause):
             return
-        # The txid has the time at which the block began, by the program's clock.
+        # The txid contains the transaction's start time, taken from the client's clock.
         took_s = max(0, self._env.wall_ms() - decision.txid.ms) / 1000
         self._durations.add(took_s)
         if self._events.transactions_wanted:
@@ -216,16 +219,16 @@ class DecideHandler:
 
 
 def _make_proposal_error(txid: TxId, result: object) -> RaftcoordError:
-    """Return the error for a proposal without a result from the ledger."""
+    """Return the error for a failed proposal: ``result`` itself if nothing was attempted, otherwise InDoubt."""
     return (
         result if isinstance(result, (Unavailable, Overloaded)) else InDoubt(txid, outcome_queries.UNCONFIRMED_REASON)
     )
 
 
 def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[Decide], int] | None:
-    """Return the commands for ``requests``, and their timeout (ms).
+    """Return the Decide commands for ``requests`` and their shortest timeout (ms).
 
-    None unless all are valid (api/fields.py) and have no reason.
+    Returns None if a request is invalid (api/fields.py) or has a reason, or if the timeouts differ too much.
     """
     try:
         raw, verdicts, names, reasons, timeouts = zip(*map(_params, requests), strict=True)

@@ -73,7 +73,7 @@ class _Outcome:
 
 
 class Delivery:
-    """The outcomes that this node delivers, keyed by participant."""
+    """Sends outcomes to participants until they are acknowledged, with one queue per participant."""
 
     def __init__(
         self,
@@ -96,7 +96,10 @@ class Delivery:
         sessions.on_connected.append(self._on_connected)
 
     def deliver(self, txid: TxId, verdict: Verdict, branch: str, on_acknowledged: OnAcknowledged | None = None) -> None:
-        """Deliver ``verdict`` to ``branch`` until it acknowledges. Has no effect if this is already in progress."""
+        """Send ``verdict`` to ``branch`` until it acknowledges, then call ``on_acknowledged``.
+
+        If this delivery is already in progress, only the callback is added.
+        """
         route = self._routes.get(branch)
         if route is None:
             route = self._routes[branch] = _DeliveryQueue(self, branch)
@@ -287,15 +290,15 @@ class _DeliveryQueue:
     # -- clean-up -------------------------------------------------------------------------------------------------
 
     def _is_forgotten(self, txid: TxId) -> bool:
-        """Return whether ``txid`` is behind the horizon. The branch then belongs to a COMMIT that was completed and
-        forgotten.
+        """Return whether the ledger has forgotten ``txid``.
 
-        This happens if a program reuses an old txid at a node that lags behind. It is not damage.
+        A branch that responds "already_committed" to the ABORT of such a txid belongs to an earlier, completed COMMIT,
+        so this is not damage. It happens if a program reuses an old txid at a lagging node.
         """
         return self._delivery.replica.ledger.state(txid) is State.FORGOTTEN
 
     def _is_acknowledged(self, outcome: _Outcome) -> bool:
-        """Return whether the branch has already acknowledged to another node."""
+        """Return whether the ledger no longer waits for this branch, as after a delivery by another node."""
         decision = self._delivery.replica.ledger.decision(outcome.txid)
         return decision is not None and self._name in decision.branches and self._name not in decision.outstanding
 

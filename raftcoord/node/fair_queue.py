@@ -49,7 +49,10 @@ _LOG_INTERVAL_S: Final = 60.0
 
 
 class QueuedRequest(NamedTuple):
-    """A queued request. ``since`` and ``until`` are loop times, and ``kib`` is the request size."""
+    """A queued request, with its size (``kib``), arrival time (``since``) and queueing deadline (``until``).
+
+    The times are event loop times.
+    """
 
     handler: OperationHandler
     request: Any
@@ -92,22 +95,25 @@ class Tenant:
         self.waiting: deque[QueuedRequest] = deque()
         self.last_request_at = float("-inf")
         self.in_progress = 0
-        """Counted requests that are not answered yet."""
+        """The number of requests that the queue has started and that have no response yet."""
         self.started = 0
-        """Counted requests started since the last rebalance."""
+        """The number of requests that the queue has started since the last rebalance."""
         self.kib = 0
-        """The size of the counted and waiting requests."""
+        """The total size of the requests in progress and waiting (KiB)."""
         self.logged_at = float("-inf")
         self.demand = 0.0
         """The tenant's recent number of open requests."""
         self.share = share
-        """The tenant's limit on concurrent counted requests."""
+        """The value of ``in_progress`` at which further requests are queued."""
         self.is_greedy = False
-        """Whether the tenant has so many open requests that its decisions are counted too."""
+        """Whether ``decide`` requests also go through the queue, because the tenant or the node has too many open."""
 
 
 class FairQueue:
-    """Schedules the tenants of one client port. ``resting`` returns how many open requests merely await an event."""
+    """Shares a node between tenants (clients) by queueing the requests of those that exceed their share.
+
+    ``resting`` returns the number of open requests that only wait for an event, and so do not count as load.
+    """
 
     def __init__(self, timers: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
         self._loop = asyncio.get_running_loop()
@@ -138,7 +144,7 @@ class FairQueue:
         tenant = self._tenants.get(caller.principal or conn)
         if tenant is not None:
             tenant.callers.pop(conn, None)
-            self._forget_idle(tenant)
+            self._remove_tenant_if_idle(tenant)
 
     def refuse_waiting(self) -> None:
         """Refuse all waiting requests, because the node is stopping."""
@@ -146,7 +152,7 @@ class FairQueue:
             while tenant.waiting:
                 self._refuse(tenant, tenant.waiting.popleft(), Unavailable("this node is stopping; ask another one"))
 
-    def _forget_idle(self, tenant: Tenant) -> None:
+    def _remove_tenant_if_idle(self, tenant: Tenant) -> None:
         if not tenant.callers and not tenant.in_progress:
             self._tenants.pop(tenant.key, None)
             tenant.counted.clear()  # breaks a reference cycle; a node rarely collects garbage
@@ -156,7 +162,11 @@ class FairQueue:
     def _admit(
         self, tenant: Tenant, handler: OperationHandler, request: Any, caller: RpcCaller, answer: OnAnswer
     ) -> None:
-        """Start or queue a request. Unless the tenant is greedy, only one decision per rebalance takes this path."""
+        """Start a request, queue it if the tenant's share is used up, or raise Overloaded.
+
+        Unless the tenant is greedy, a ``decide`` request starts immediately, and its connection bypasses the queue
+        until the next rebalance.
+        """
         now = tenant.last_request_at = self._loop.time()
         if self._rebalance_timer is None:
             self._rebalance_timer = self._timers.after(_REBALANCE_INTERVAL_MS, self._rebalance)
@@ -190,7 +200,7 @@ class FairQueue:
             )
 
     def _start(self, tenant: Tenant, work: QueuedRequest) -> None:
-        """Start ``work``. Raises what its handler raises."""
+        """Count ``work`` as in progress and call its handler. Exceptions from the handler propagate."""
         tenant.in_progress += 1
         tenant.started += 1
         try:
@@ -206,7 +216,7 @@ class FairQueue:
     def _release(self, tenant: Tenant, work: QueuedRequest) -> None:
         tenant.in_progress -= 1
         tenant.kib -= work.kib
-        self._forget_idle(tenant)
+        self._remove_tenant_if_idle(tenant)
         if tenant.waiting and not self._is_start_due:
             self._is_start_due = True
             self._loop.call_soon(self._start_waiting)
@@ -239,7 +249,7 @@ class FairQueue:
         work.answer(error)
 
     def _rebalance(self) -> None:
-        """Compute the shares. Repeats while any tenant has new work."""
+        """Recompute each tenant's share, and start or expire queued requests. Repeats while any tenant is active."""
         now, bounds = self._loop.time(), self._bounds
         since = now - bounds.tenant_active_ms / 1000
         active = {tenant for tenant in self._tenants.values() if tenant.waiting or tenant.last_request_at > since}

@@ -105,9 +105,10 @@ class RequestHandlers:
         self._all: list[OperationHandler] = []
 
     def add(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
-        """Handle ``operation`` with ``function``, which gets the authenticated name of the caller as ``who``.
+        """Register ``function`` as the handler of ``operation``.
 
-        If the operation belongs in the audit log, it is recorded before the response is sent.
+        If the request has a ``who`` field, an operator's authenticated name is added to it. If the operation belongs in
+        the audit log, it is recorded before the response is sent.
         """
         text = get_audit_formatter(operation)
         is_signed = "who" in operation.names
@@ -438,7 +439,7 @@ class RequestHandlers:
             "running": len(self._transactions.running),
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),
-            **_members_status(replica, replica.members),
+            **_build_members_status(replica, replica.members),
             "wall_ms": self._env.wall_ms(),
             **self._about(),
         }
@@ -518,13 +519,13 @@ def change_members(
         elif isinstance(result, RaftcoordError):
             done(result)
         else:
-            done({"node": name, "step": step, "by": here, **_members_status(replica, result)})
+            done({"node": name, "step": step, "by": here, **_build_members_status(replica, result)})
 
     replica.change_members(step, NodeName(name), deadline, on_changed)
 
 
-def _members_status(replica: ReplicatedLedger, members: Members | None) -> dict[str, Any]:
-    """Return the membership ``epoch``, and each member's ``id``, ``name``, ``voter``, ``identity`` and addresses."""
+def _build_members_status(replica: ReplicatedLedger, members: Members | None) -> dict[str, Any]:
+    """Return the status fields ``epoch``, ``members`` (with their current addresses) and any ``former_members``."""
     if members is None:
         return {"epoch": 0, "members": []}
     found = [(member, replica.addresses_of(member)) for member in members.members]

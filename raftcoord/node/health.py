@@ -47,7 +47,7 @@ def _get(url: str) -> None:
     urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(url, timeout=_TIMEOUT_S).close()
 
 
-def _running_nodes() -> Iterator[list[str]]:
+def _iter_running_nodes() -> Iterator[list[str]]:
     """Yield the arguments of each ``node run`` in this container."""
     for path in Path("/proc").glob("[0-9]*/cmdline"):
         with suppress(OSError):
@@ -60,5 +60,5 @@ if __name__ == "__main__":
     if livez := os.environ.get("RAFTCOORD_LIVEZ"):
         _get(livez)
     else:
-        for each in _running_nodes():
+        for each in _iter_running_nodes():
             check_node(each)

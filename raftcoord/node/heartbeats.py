@@ -43,6 +43,6 @@ class Heartbeats:
         answer(None)
 
     def may_be_alive(self, txid: TxId) -> bool:
-        """Return whether the program of ``txid`` is alive, or has had no time to report since a node restart."""
+        """Return whether ``txid`` has a recent heartbeat, or predates a restart too recent for one to have arrived."""
         now = self._time()
         return now < self._valid_until.get(txid, now) or (now < self._starting_until and txid.ms < self._started_ms)

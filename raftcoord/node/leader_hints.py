@@ -43,7 +43,7 @@ class OverloadDetector:
         self._quiet_so_far = 0
 
     def add(self, load: float, nodes: int) -> None:
-        """Add the load of one interval: the share of the time that was spent computing."""
+        """Update ``is_overloaded`` from one interval's ``load`` (busy fraction) in a cluster of ``nodes`` members."""
         if not self.is_overloaded:
             self.is_overloaded = load >= OVERLOAD_THRESHOLD
             self._quiet_so_far = 0
@@ -64,11 +64,11 @@ class LeaderHints:
         self._subscribers: dict[Connection, None] = {}  # a set that keeps its order
         self._last_hint = LeaderHint(None)
         self._began = timers.time(), self._busy_s()
-        replica.on_leader_change.append(self._broadcast)
+        replica.on_leader_change.append(self._broadcast_hint)
         timers.after(self._every_ms, self._measure)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
-        """Register a client after its hello, and return the LEADER_HINT_KEY value for the reply."""
+        """Return the current leader hint for the hello response, and subscribe ``conn`` to changes if requested."""
         if details.get(SUBSCRIBE_KEY) is True:
             self._subscribers[conn] = None
         return self._build_hint().write()
@@ -83,7 +83,7 @@ class LeaderHints:
         leader = None if name is None else Leader(name, replica.term)
         return LeaderHint(leader, replica.is_leader and self._load.is_overloaded)
 
-    def _broadcast(self) -> None:
+    def _broadcast_hint(self) -> None:
         hint = self._build_hint()
         if hint.leader is None or hint == self._last_hint:
             return
@@ -93,7 +93,10 @@ class LeaderHints:
             conn.notify(LEADER_HINT_KEY, written)
 
     def _measure(self) -> None:
-        """Measure the load. Also announces a leader whose link came up only after its election."""
+        """Measure the event loop's load, broadcast the hint if it changed, and schedule the next measurement.
+
+        This also announces a leader whose link came up only after its election.
+        """
         now, busy_s = self._timers.time(), self._busy_s()
         began, busy_before_s = self._began
         self._began = now, busy_s
@@ -107,5 +110,5 @@ class LeaderHints:
                 else "overloaded: clients now spread their requests over all nodes"
             )
             log.info("%s (it was busy for %d %% of the time)", what, 100 * load)
-        self._broadcast()
+        self._broadcast_hint()
         self._timers.after(self._every_ms, self._measure)

@@ -47,7 +47,7 @@ class StoredDecisions(Protocol):
         """Return decisions below the txid ``before``, newest first. ``state`` is committed, aborted, open or None."""
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
-        """Return the txid that follows the first ``count`` decisions from ``above`` on, or None."""
+        """Skip ``count`` decisions in txid order, starting at ``above``, and return the next txid, or None."""
 
 
 class PageBuilder(Generic[T]):
@@ -60,7 +60,10 @@ class PageBuilder(Generic[T]):
         self._bytes = 0
 
     def add(self, row: T) -> bool:
-        """Add ``row`` if it fits, and return whether it did. After one that does not fit, no more are added."""
+        """Add ``row`` unless the page is full, and return whether it was added.
+
+        The first row is always added, whatever its size. Once a row is rejected, so are all later ones.
+        """
         self._bytes += len(frames.packer()(self._write(row)))
         if self.page.is_cut or (self.page.rows and self._bytes > self._bytes_max):
             self.page = self.page._replace(is_cut=True)
@@ -95,7 +98,7 @@ def undecided_row(txid: TxId) -> Row:
 
 
 def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> Pages:
-    """Return the rows of a listing.
+    """Read the stored decisions that match ``wanted``, yielding between batches, and return them as a Page.
 
     A decision that changes during the listing may appear in its old or its new form.
     """
@@ -112,7 +115,7 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
 
 
 def run_when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
-    """Run ``pages`` once the latest changes are stored. If the disk stalls, run it without those changes."""
+    """Wait until ``is_stored()`` is true, then run the listing ``pages``. If the disk stalls, run it anyway."""
     for _ in range(_STORE_POLLS_MAX):
         if is_stored():
             break
@@ -121,9 +124,10 @@ def run_when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
 
 
 def list_finished_span(ledger: Ledger) -> Pages:
-    """Return the FinishedSpan at the start of the listing.
+    """Return the range of txid times in which all transactions are finished, yielding between scan batches.
 
-    Later decisions are never older than the horizon at that time.
+    The range ends at the horizon, the oldest open decision or the oldest unacknowledged damage, whichever is earliest.
+    Decisions made during the scan do not affect it, because they are never older than the horizon.
     """
     damaged = [damage.txid.ms for damage in ledger.damages() if not damage.acknowledged_by]
     since_ms, before_ms, still_open = ledger.lost_until_ms, min([ledger.horizon_ms, *damaged]), ledger.open_decisions()
@@ -134,7 +138,7 @@ def list_finished_span(ledger: Ledger) -> Pages:
 
 
 def single_page(read: Callable[[], Any]) -> Pages:
-    """Return a listing with a single page."""
+    """Wrap ``read`` as a listing that returns its result in one step."""
     yield from ()
     return read()
 
@@ -148,7 +152,7 @@ class Listings:
         self._timer: asyncio.TimerHandle | None = None
 
     def ask(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
-        """Reply with the result of ``pages``. Raises Overloaded if this caller has too many open listings."""
+        """Queue the listing ``pages``, whose result goes to ``answer``. Raises Overloaded at the caller's limit."""
         asked = self._waiting.setdefault(caller, deque())
         if len(asked) >= limits.LISTINGS_WAITING_MAX:
             raise Overloaded(
@@ -160,7 +164,7 @@ class Listings:
             self._read_next()
 
     def _read_next(self) -> None:
-        """Read one page of the listing that has waited longest."""
+        """Read one page for the next caller in round-robin order, skipping callers that do not read their responses."""
         self._timer = None
         caller = self._pick_next_caller()
         if caller is not None:

@@ -31,7 +31,7 @@ Key = tuple[str, int]
 
 
 class _LockWaiter(NamedTuple):
-    """A caller that waits for a ticket until ``late`` fires. ``is_gone`` indicates whether it has disconnected."""
+    """A caller that waits for a lock. ``late`` is its timeout timer; ``is_gone()`` is true once it has disconnected."""
 
     is_gone: Callable[[], bool]
     answer: OnAnswer
@@ -62,10 +62,10 @@ class LockQueue:
         answer: OnAnswer,
         is_gone: Callable[[], bool] = lambda: False,
     ) -> None:
-        """Enqueue a lock ticket within ``timeout_ms``. Reply when it stops waiting, or after ``patience_ms``.
+        """Propose a lock request, and respond when it is granted or has failed, or after ``patience_ms``.
 
-        The response is a LockAnswer or an error. After NotKnown the ticket may have been taken; after other errors it
-        was not.
+        ``timeout_ms`` limits the proposal itself. The response is a LockAnswer or an error. After NotKnown the request
+        may be in the lock's queue; after other errors it is not.
         """
         key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
@@ -129,7 +129,7 @@ class LockQueue:
                 before.answer(state)
 
     def _finish_wait(self, key: Key) -> None:
-        """Reply to the caller that waits for this ticket."""
+        """Remove the waiter for this ticket and, if it is still connected, send it the ticket's current state."""
         waiter = self._waiting.pop(key, None)
         if waiter is None:
             return

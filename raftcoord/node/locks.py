@@ -116,7 +116,10 @@ class LockHandlers:
         run_query(query, self._replica, deadline, answer)
 
     def _take_from_holders(self, name: str, who: str, why: str) -> Query[None]:
-        """Take the lock from its current holders. A program that gets the lock during this call keeps it."""
+        """Break the lock ``name``, first aborting any undecided transaction that holds it.
+
+        A program that acquires the lock after the holders were read keeps it.
+        """
         yield from read_barrier(
             "nothing was changed: this node could not confirm in time who holds the lock; try again"
         )

@@ -95,7 +95,7 @@ class Supervisor:
 
     @classmethod
     def of(cls, environment: Mapping[str, str], pid: int) -> Self:
-        """Return the service manager that started process ``pid``."""
+        """Create a Supervisor for process ``pid`` from the NOTIFY_SOCKET and WATCHDOG_* environment variables."""
         watched = environment.get("WATCHDOG_PID", str(pid)) == str(pid)
         microseconds = environment.get("WATCHDOG_USEC", "0")
         return cls(
@@ -104,11 +104,11 @@ class Supervisor:
         )
 
     def starting(self, line: str) -> None:
-        """Report progress, which extends the time limit of the start. Can be called from any thread."""
+        """Report startup progress and extend the service manager's startup timeout. Thread-safe."""
         self._notify(f"STATUS={line}\nEXTEND_TIMEOUT_USEC={_START_TIMEOUT_US}")
 
     def ready(self, line: str) -> None:
-        """Signal readiness and start the watchdog heartbeat."""
+        """Signal readiness, and start the watchdog heartbeat if the service manager expects one."""
         self._notify(f"READY=1\nSTATUS={line}")
         if self._address and self._pause_s:
             self._ping_watchdog()
@@ -154,7 +154,8 @@ NO_OVERRIDES: Final = Overrides()
 def main(argv: list[str], overrides: Overrides = NO_OVERRIDES) -> int:
     """Run the node until it is stopped.
 
-    Returns the exit code: 0 stopped, 1 cannot run, 2 wrong arguments or configuration.
+    Returns the exit code: 0 after a clean stop, 1 if the node cannot run, 2 for invalid arguments or configuration, and
+    130 if startup is interrupted.
     """
     if len(argv) != 2:
         print(USAGE, file=sys.stderr)
@@ -219,7 +220,10 @@ def _refresh_members(config: Config, name: str) -> None:
 
 
 def _check_ledger(config: Config, name: str, consensus: Consensus) -> None:
-    """Raise ConfigError if the node would serve a second ledger with the certificate of a grown cluster."""
+    """Raise ConfigError if the ledger's cluster id differs from the recorded one, or the only member has no data.
+
+    In both cases the node would serve a second ledger with this cluster's certificate.
+    """
     record, cluster = known_members.read_record(config), consensus.ledger.cluster
     if record is not None and cluster not in ("", record.cluster):
         raise ConfigError(
@@ -238,12 +242,12 @@ def _save_members(config: Config, consensus: Consensus) -> None:
 
 
 def _stop_early() -> None:
-    """Stop before the event loop runs. The next start repeats whatever was interrupted."""
+    """Send SIGTERM to this process before its event loop runs. The next start repeats the interrupted work."""
     signal.raise_signal(signal.SIGTERM)
 
 
 def warn_of_open_ports(node: NodeConfig) -> None:
-    """Log a warning for each port that other machines can reach without TLS."""
+    """Warn that the peer or client port has no TLS if its address is not a loopback address."""
     for what, address in (("peer", node.peer), ("client", node.client)):
         if not address.loopback:
             log.warning(
@@ -265,7 +269,7 @@ def raise_open_files() -> None:
 
 
 def pin_mmap_threshold() -> None:
-    """Return large blocks of memory to the system as soon as they are freed.
+    """Pin glibc's mmap threshold, so that large memory blocks are returned to the system when freed.
 
     Otherwise glibc raises its threshold to the largest block that was ever freed. After one large message, the process
     would keep the memory of all smaller ones.

@@ -170,7 +170,7 @@ class Node:
         }
 
     async def start(self) -> None:
-        """Listen on both ports. Raises ConfigError if one cannot be opened; then neither is."""
+        """Open the client port and start consensus. If a port cannot be opened, close both and raise ConfigError."""
         client = self.config.listens_at(self.config.client)
         self._server = await listen(
             client.host,
@@ -193,7 +193,7 @@ class Node:
                 self._port.recheck_credentials(conn, self._trust)
 
     async def stop(self) -> None:
-        """Refuse new work, finish undecided transactions, hand over leadership and leave the cluster."""
+        """Shut down gracefully: drain transactions and hand over leadership, then close the ports and timers."""
         await self._drain()
         self._calls.is_stopping = True
         if self._server is not None:
@@ -205,7 +205,10 @@ class Node:
             self._past.close()
 
     async def _drain(self) -> None:
-        """Prepare to stop, so that no client has to wait for an election or has its transaction aborted."""
+        """Refuse new work, wait for undecided transactions and hand over leadership, all within DRAIN_TIMEOUT_S.
+
+        This spares clients an election and aborted transactions.
+        """
         self._port.leave()
         self._pauses.end()
         end = self._loop.time() + DRAIN_TIMEOUT_S

@@ -116,9 +116,10 @@ def _on_prepare_response(voted: OnVote, error: RpcError | None, result: Any) -> 
 
 
 def _read_vote(result: Any) -> Vote | None:
-    """Read [kind, reason], [YES, "", result] or [NO, reason, cause, code].
+    """Parse a vote, or return None if it is malformed.
 
-    A match statement would take three times as long.
+    The wire forms are [kind, reason], [YES, "", result] and [NO, reason, cause, code]. A match statement would take
+    three times as long.
     """
     if type(result) is not list or len(result) < 2:
         return None
@@ -236,7 +237,10 @@ class ClientPort:
         """Does nothing: the client sends its hello first."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Accept a client at any time, but a participant only once the cluster has its id, which participants store."""
+        """Authenticate and register a client or participant, and return the hello response.
+
+        Participants store the cluster id, so they are refused until the cluster has one.
+        """
         principal = None if self._trust is None else self._trust.prove(conn.principal, details.get("token"))
         other = _find_cluster_mismatch(details, self._replica.ledger.cluster, self._cluster_name)
         if role == "participant":
@@ -338,9 +342,9 @@ class ClientPort:
             raise
 
     def _on_decisions(self, conn: Connection, requests: list[Message]) -> None:
-        """Handle decisions that arrived together.
+        """Handle ``decide`` requests that arrived together, as one batch if possible.
 
-        If the fair queue counts the decisions of this client, they are handled one by one.
+        They are handled one at a time if, for example, the fair queue is throttling this client.
         """
         caller: RpcCaller = conn.context
         if caller.methods.get(DECIDE.method) is not self._decide:
@@ -361,7 +365,7 @@ class ClientPort:
         raise RemoteProtocolError(f"unknown notification {method[:60]!r}")
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """End a participant's session with its connection. A client's transactions continue."""
+        """Unregister a closed connection. A participant's session ends; a client's transactions continue."""
         self._rosters.disconnected(conn)
         self._leader_hints.disconnected(conn)
         caller = conn.context

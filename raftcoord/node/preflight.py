@@ -29,7 +29,7 @@ def check_machine(config: Config, node: NodeConfig) -> None:
 
 
 def explain_local_only(node: NodeConfig) -> str:
-    """Return why other machines cannot connect to ``node`` although its addresses are host names; "" if they can.
+    """Return an explanation if one of ``node``'s host names unexpectedly resolves only to loopback, otherwise "".
 
     Debian and Ubuntu map the machine's own name to 127.0.1.1 in /etc/hosts.
     """

@@ -36,7 +36,8 @@ from raftcoord.types import TxId
 log: Final = logging.getLogger("raftcoord.node")
 
 _PURGE_SLACK: Final = 1_024
-"""Completed txids are purged once a branch has parked this many plus twice the number left by the last purge."""
+"""Completed txids are purged from a branch's parked list when it exceeds twice its last purged size plus this slack.
+"""
 
 _BRANCHES_PER_STEP: Final = 16
 """How many outstanding branches count as one step. A decision can have up to limits.BRANCHES_MAX."""
@@ -102,7 +103,7 @@ class Recovery:
     def _on_participant_connected(self, name: str) -> None:
         self._connected.append(name)
         if self.leads and self._sweep is None:
-            self._begin(self._catch_up())
+            self._begin(self._deliver_to_newly_connected())
 
     def _run_periodic_sweep(self) -> None:
         self._sweep_all(self._applied_then)
@@ -141,7 +142,7 @@ class Recovery:
     def _end(self) -> None:
         self._sweep = None
         if self._connected:
-            self._timer = self._timers.after(0, lambda: self._begin(self._catch_up()))
+            self._timer = self._timers.after(0, lambda: self._begin(self._deliver_to_newly_connected()))
         else:
             self._timer = self._timers.at(self._next_at, self._run_periodic_sweep)
 
@@ -164,12 +165,10 @@ class Recovery:
             yield from self._deliver_parked(name)
         for name in grown:
             if name in self._parked:
-                yield from self._purge(name)
+                yield from self._purge_completed(name)
 
-    def _catch_up(self) -> Iterator[None]:
-        """Deliver all open decisions to participants that have just connected, even those younger than
-        the last sweep.
-        """
+    def _deliver_to_newly_connected(self) -> Iterator[None]:
+        """Deliver open decisions to newly connected participants, including those recorded since the last sweep."""
         connected, self._connected = set(self._connected), []
         for name in sorted(connected):
             yield from self._deliver_parked(name)
@@ -183,8 +182,8 @@ class Recovery:
         for branch in decision.outstanding:
             self._parked.setdefault(branch, []).append(decision.txid)
 
-    def _purge(self, name: str) -> Iterator[None]:
-        """Drop parked decisions that were completed elsewhere.
+    def _purge_completed(self, name: str) -> Iterator[None]:
+        """Remove completed decisions from the parked list of branch ``name``, if the list has outgrown its threshold.
 
         Decisions for databases are never delivered from here, and would otherwise accumulate.
         """
@@ -200,9 +199,9 @@ class Recovery:
         self._parked[name] = left
 
     def _deliver_parked(self, name: str) -> Iterator[None]:
-        """Deliver the outcomes parked for ``name``, oldest first, while there is room.
+        """Move the outcomes parked for participant ``name`` to its delivery queue, oldest first, while it has room.
 
-        Damaged ones do not block the others.
+        A damaged outcome that does not fit is skipped, so that it does not block the others.
         """
         parked = deque(self._parked.pop(name, ()))
         aside: list[TxId] = []
@@ -242,7 +241,7 @@ class Recovery:
             del self._handed[name]
 
     def _deliver(self, txid: TxId, name: str) -> bool:
-        """Queue the outcome for delivery if there is room, and return whether it was queued."""
+        """Queue the outcome for ``name`` if it is outstanding and the queue has room. Return whether it was queued."""
         decision = self._outstanding(txid, name)
         damaged = self._replica.ledger.damage(txid, name) is not None
         if decision is None or not self._delivery.has_room(name, damaged=damaged):

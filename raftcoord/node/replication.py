@@ -58,7 +58,7 @@ class ReplicatedLedger(Protocol):
         """Return a consistent view of this node's Raft state."""
 
     def store_soon(self) -> Callable[[], bool]:
-        """Store the applied changes early. Returns a function that tells whether they are stored."""
+        """Request an early write of the applied changes to node.db. Returns a function that checks for completion."""
 
     def applied_entry(self, index: int) -> tuple[int, Sequence[Command]] | None:
         """Return the term and the commands of an applied entry, or None if the log no longer has it."""
@@ -76,7 +76,7 @@ class ReplicatedLedger(Protocol):
         """The observers of this node. The other modules of the node report their events here too."""
 
     async def start(self) -> None:
-        """Join the cluster. Raises ConfigError if the peer port cannot be opened."""
+        """Open the peer port and start Raft. Raises ConfigError if the port cannot be opened."""
 
     async def leave(self, patience_s: float) -> None:
         """Hand leadership to another node and wait for open proposals, for at most ``patience_s``."""
@@ -151,7 +151,10 @@ class ReplicatedLedger(Protocol):
 def try_propose(
     replica: ReplicatedLedger, command: Command, deadline: float, done: Callable[[Result | RaftcoordError], None]
 ) -> bool:
-    """Propose ``command``. Returns False if this node cannot take it now; then nothing was attempted."""
+    """Propose ``command`` and return True, or return False if the node is overloaded or unavailable.
+
+    After False, nothing was attempted and ``done`` is not called.
+    """
     try:
         replica.propose(command, deadline, done)
     except (Overloaded, Unavailable):
@@ -174,7 +177,10 @@ class _RunningQuery:
         self._answer = answer
 
     def resume(self, result: Any, failed: RaftcoordError | None = None) -> None:
-        """Give the query the result of its last step. Never raises, because consensus calls it."""
+        """Send ``result`` into the query generator, or throw ``failed``, and start the step that it yields next.
+
+        Exceptions go to ``answer``, because this runs as a consensus callback.
+        """
         try:
             step = self._question.send(result) if failed is None else self._question.throw(failed)
             if isinstance(step, ReadBarrier):

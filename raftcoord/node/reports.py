@@ -16,7 +16,7 @@ from raftcoord.node.sessions import Sessions
 from raftcoord.types import State, TxId
 
 REPORTERS_MAX: Final = 4
-"""How many resolvers of a database, or instances of a participant, can have a report here."""
+"""The maximum number of reports kept per database or participant, one for each resolver or instance."""
 
 PARTICIPANT_REPORTS_MAX: Final = 20
 
@@ -42,10 +42,10 @@ def _is_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> b
 
 
 class Reports:
-    """The reports at one node.
+    """Stores the latest health reports that resolvers and participants have sent to this node.
 
-    Reports are kept only for a database in cluster.yaml or a connected participant, and at most REPORTERS_MAX for each.
-    So a client can neither fill the memory nor displace the reports of others. ``time`` is a monotonic clock (s).
+    Reports are kept only for known databases and connected participants, and at most REPORTERS_MAX for each, which
+    bounds memory use. ``time`` is a monotonic clock (s).
     """
 
     def __init__(self, sessions: Sessions, time: Callable[[], float]) -> None:
@@ -61,14 +61,15 @@ class Reports:
         self._calls.pop(name, None)
 
     def note_call(self, name: str, txid: TxId, held_ms: int) -> None:
-        """Record a call, which may leave a prepared branch that the ledger does not show."""
+        """Record a ``tx.call`` to participant ``name``, which may leave a prepared branch that is not in the ledger."""
         now = self._time()
         self._calls[name].append(_Call(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
 
     def infer_missing_reports(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
-        """Generate reports for participants that are down or frozen, from their last report or their calls.
+        """Yield reports of overdue work on behalf of participants that are disconnected or have stopped reporting.
 
-        A participant reports regularly while it has prepared branches.
+        The work is inferred from the participant's last report, or else from the calls sent to it. A healthy
+        participant reports regularly while it has prepared branches.
         """
         now = self._time()
         for name in (*absent, *self._sessions.names()):
@@ -86,7 +87,10 @@ class Reports:
             yield ReceivedReport(ReportRequest(name, _NODE_REPORTER_ID, overdue=(work,)), 0).write()
 
     def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Store a report, which replaces the last one of its reporter. Reports of silent reporters are dropped."""
+        """Store a report in place of its sender's previous one, and drop the branch's stale reports.
+
+        Reports for unknown databases or disconnected participants are ignored.
+        """
         check_branch_access(caller, request.branch)
         now = self._time()
         self._by_branch = {name: its for name, its in self._by_branch.items() if self._is_tracked(name)}
@@ -104,7 +108,7 @@ class Reports:
         answer(None)
 
     def list_for_status(self) -> list[dict[str, Any]]:
-        """Return the reports on databases, and those of connected participants that report a problem."""
+        """Return all database reports, plus up to PARTICIPANT_REPORTS_MAX participant reports that show a problem."""
         now = self._time()
         databases: list[dict[str, Any]] = []
         participants: list[dict[str, Any]] = []

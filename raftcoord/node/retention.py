@@ -44,7 +44,7 @@ OnDone = Callable[[bool], None]
 
 
 def _propose(replica: ReplicatedLedger, timers: TimerQueue, command: Command, on_done: OnDone) -> bool:
-    """Propose ``command``. Returns whether it was accepted. If so, ``on_done`` gets whether it was applied."""
+    """Propose ``command`` and return whether it was submitted. If so, ``on_done(succeeded)`` is called later."""
 
     def done(result: Result | RaftcoordError) -> None:
         on_done(not isinstance(result, RaftcoordError))
@@ -121,9 +121,9 @@ class HorizonAdvancer:
             )
             return
         self._goal_ms = self._next_ms()
-        self._move()
+        self._advance_horizon()
 
-    def _move(self) -> None:
+    def _advance_horizon(self) -> None:
         """Move the horizon towards the goal, past at most ``retire_rows_max`` decisions.
 
         Decisions of the same millisecond are always forgotten together.
@@ -137,7 +137,7 @@ class HorizonAdvancer:
             before_ms = min(before_ms, max(int.from_bytes(left[:6]), horizon_ms + 1))
         _propose(self._replica, self._timers, AdvanceHorizon(before_ms), lambda ok: None)
         if before_ms < self._goal_ms:
-            self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._move)
+            self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._advance_horizon)
 
     def _next_ms(self) -> int:
         """Return the next target for the horizon.
@@ -157,7 +157,7 @@ class HorizonAdvancer:
         return [0, *self._replica.clock_offsets().values()]
 
     def clock_agrees(self) -> bool:
-        """Return whether a majority of the clocks, this node's included, agree within ``ClockBounds.spread_ms_max``."""
+        """Return whether a majority of the voters' clocks are within ``spread_ms_max`` of this node's clock."""
         offsets = self._offsets()
         agreeing = sum(offset is not None and abs(offset) <= self._env.clocks.spread_ms_max for offset in offsets)
         return agreeing * 2 > len(offsets)

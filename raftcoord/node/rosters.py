@@ -18,7 +18,7 @@ class Rosters:
         replica.on_members_change.append(self._send)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> dict[str, Any]:
-        """Add a caller that was admitted. Returns the fields for the reply to its hello."""
+        """Subscribe ``conn`` to roster updates if its hello requests them. Return the fields to add to the response."""
         if details.get(ROSTER) is not True:
             return {}
         self._sent[conn] = roster = self._roster()

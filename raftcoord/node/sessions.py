@@ -36,10 +36,10 @@ class DeliveryFailure(NamedTuple):
 
 
 OnVote = Callable[[Vote | VoteUnknown], None]
-"""Called once. If the branch was never asked, the vote is a no."""
+"""The callback that receives a prepare request's result, once. A request that was not sent counts as a no vote."""
 
 OnFinished = Callable[[DeliveryFailure | None], None]
-"""Called once. None means that the branch has applied the outcome."""
+"""The callback that receives a delivery's result, once. None means that the branch has applied the outcome."""
 
 
 class Endpoint(Protocol):
@@ -162,7 +162,7 @@ class Sessions:
             del self._waits[name]
 
     def check_not_resource(self, name: str) -> None:
-        """Raise LocalProtocolError if ``name`` is a resource, because the resolver would finish its branches too."""
+        """Raise LocalProtocolError if ``name`` is a database in cluster.yaml, whose branches belong to the resolver."""
         if name in self._configured:
             raise LocalProtocolError(
                 f"{name!r} is a resource in this node's cluster.yaml, and the resolver finishes its branches; give "
@@ -170,7 +170,7 @@ class Sessions:
             )
 
     def check_participant(self, name: str) -> None:
-        """Raise LocalProtocolError if ``name`` is a resource, which cannot be asked for a vote."""
+        """Raise LocalProtocolError if ``name`` is a database in cluster.yaml, which cannot be asked for a vote."""
         if name in self._configured:
             raise LocalProtocolError(
                 f"{name!r} is a resource of cluster.yaml and not a participant. Work on a database over your own "
@@ -179,7 +179,10 @@ class Sessions:
             )
 
     def add_resources(self, names: Iterable[str]) -> None:
-        """Add the databases of an application's resolver to monitoring. Participants can still use these names."""
+        """Register the databases that a resolver announced, up to RESOURCES_MAX.
+
+        Unlike the names in cluster.yaml, these names remain available to participants.
+        """
         for name in names:
             if len(self.resources) < limits.RESOURCES_MAX:
                 self.resources.add(name)

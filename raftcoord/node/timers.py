@@ -17,7 +17,7 @@ _SWEEP_MIN: Final = 1024
 
 
 class Timer:
-    """A deadline, made by ``TimerQueue.at``."""
+    """A handle for cancelling a callback scheduled with ``TimerQueue.at``."""
 
     __slots__ = ("callback",)
 

@@ -80,7 +80,7 @@ _STEP_FORMATS: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
     events.Acknowledged: (StepKind.ACKNOWLEDGED, lambda event: ""),
     events.Damaged: (StepKind.DAMAGED, lambda event: event.what),
 }
-"""The events that are kept, and the text for each."""
+"""The step kind and detail formatter for each recorded event type."""
 
 _START_EVENTS: Final = (_Submitted, events.Asking, events.Delivering, events.Postponed)
 """The events that can begin a history: a submit, a call, a delivery by the leader, or a postponed outcome."""
@@ -98,7 +98,7 @@ def _get_branch(event: Any) -> str:
 
 
 def _merge_events(seen: Iterable[_EventRecord]) -> list[_EventRecord]:
-    """Keep the last event of each kind and branch, in the order in which they first happened."""
+    """Merge events of the same type and branch into one record with the latest event, first time and total count."""
     merged: dict[tuple[type, str], _EventRecord] = {}
     for event, first_ms, last_ms, count in seen:
         key = type(event), _get_branch(event)
@@ -108,9 +108,10 @@ def _merge_events(seen: Iterable[_EventRecord]) -> list[_EventRecord]:
 
 
 class Traces:
-    """The history of one node. ``traces_max`` is how many transactions are kept; 0 for none.
+    """Records the steps of recent transactions at this node, for ``raftcoord txn why``.
 
-    ``wall_ms`` is the clock of the node. ``past`` is the history on disk, or None.
+    ``traces_max`` is the number of transactions kept in memory; 0 disables recording. ``wall_ms`` is the node's clock.
+    ``past`` is the history on disk, or None.
     """
 
     def __init__(
@@ -202,7 +203,7 @@ class Traces:
 
 
 _LEADERS_KEY: Final = bytes(KEY_BYTES)
-"""The key for events that belong to no transaction."""
+"""The past.db key under which leader changes are stored."""
 
 _STEP_BYTES: Final = 64
 """The approximate size of a step without its detail."""
@@ -219,15 +220,15 @@ class RecordedTrace(NamedTuple):
     unseen: list[HistoryGap]
 
     def merge_with(self, later: RecordedTrace) -> RecordedTrace:
-        """Add the history in memory, which began later and has the latest occurrence of each step."""
+        """Return this trace merged with ``later``, the in-memory trace, whose steps take precedence."""
         leaders = sorted({*self.leaders, *later.leaders})[-LEADERS_REMEMBERED_MAX:]
         return self._replace(steps=_merge_steps([*self.steps, *later.steps]), leaders=leaders)
 
 
 class TraceHistory:
-    """Writes the history to ``db``, and closes it. Must be created in the node's event loop.
+    """Buffers trace steps, and writes and searches them in past.db on a background thread.
 
-    ``wall_ms`` is the clock of the node.
+    It owns ``db``, and must be created in the node's event loop. ``wall_ms`` is the node's clock.
     """
 
     def __init__(self, db: TraceStore, timers: TimerQueue, wall_ms: Callable[[], int]) -> None:
@@ -248,7 +249,7 @@ class TraceHistory:
             self._buffer(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
 
     def record_leader(self, seen: Leadership) -> None:
-        """Add a leader that this node has seen."""
+        """Buffer a leader change for the next write."""
         self._buffer(_LEADERS_KEY, tuple(seen), _STEP_BYTES)
 
     def find(self, txid: TxId, then: Callable[[RecordedTrace | None], None]) -> None:
@@ -309,7 +310,7 @@ class TraceHistory:
 
 
 def _ignore_result(_: Any, error: BaseException | None) -> None:
-    """Ignore the result."""
+    """Do nothing. Serves as the completion callback of disk jobs whose result is not needed."""
 
 
 def _build_trace(seen: StoredSteps, leaders: StoredSteps) -> RecordedTrace:

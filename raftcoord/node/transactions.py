@@ -104,7 +104,7 @@ class Submission(NamedTuple):
 
 
 def coordinator_of(request: Submission) -> Coordinator:
-    """Return the protocol for ``request``."""
+    """Create the state machine for ``request``: a saga or a two-phase commit."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
 
@@ -115,10 +115,10 @@ def connect_wait_s(timeout_ms: int) -> float:
 
 
 def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
-    """Return the vote of ``branch``, sanitized for use and forwarding.
+    """Return ``vote`` with its reason and result made safe to record and forward.
 
-    A reason that looks like one recorded by a node is marked as a quotation. If the result is needed and cannot be
-    passed on, the vote counts as unknown, because the branch is prepared.
+    A reason that resembles one of the node's own is attributed to the participant. If ``needs_result`` is set and the
+    result is invalid, VoteUnknown is returned, because the branch is prepared.
     """
     if isinstance(vote, VoteUnknown):
         return vote
@@ -133,7 +133,7 @@ def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) 
 
 
 def abort_event(result: DecideResult) -> events.AbortReported | None:
-    """Return the event for a proposal that was answered with ABORT, else None."""
+    """Return an AbortReported event if the recorded decision is ABORT, otherwise None."""
     decision = result.decision
     if decision is None or decision.verdict is Verdict.COMMIT:
         return None
@@ -142,7 +142,7 @@ def abort_event(result: DecideResult) -> events.AbortReported | None:
 
 
 class Transactions:
-    """All running transactions. ``on_halt`` is called if an invariant is broken."""
+    """Starts and tracks the transactions that this node coordinates. A broken invariant calls ``on_halt``."""
 
     def __init__(
         self,
@@ -165,7 +165,7 @@ class Transactions:
         self.on_halt = on_halt
         self._running_max: Final = bounds.transactions_running_max
         self.durations = DurationHistogram()
-        """The times from the submit until the outcome was recorded."""
+        """A histogram of the time from each transaction's start until its outcome was recorded."""
         self.running: dict[TxId, RunningTransaction] = {}
         self._called: dict[TxId, float] = {}
 
@@ -207,9 +207,7 @@ class Transactions:
             del self._called[next(iter(self._called))]
 
     def may_be_decided(self, txid: TxId) -> bool:
-        """Return whether ``txid`` may still be decided by this node, or by a program that called a participant through
-        it.
-        """
+        """Return whether ``txid`` is running at this node, or has an unexpired participant call through it."""
         return txid in self.running or self._called.get(txid, 0.0) > self.timers.time()
 
     @property
@@ -255,7 +253,7 @@ class RunningTransaction:
         self.is_decided = False
 
     def await_locks(self, locks: RequestedLocks) -> None:
-        """Take ``locks``, then ask for votes. No locks are taken while a participant is missing."""
+        """Wait for all participants to connect, acquire ``locks``, and then request the votes."""
         owner, request = self._owner, self._request
         absent = next((branch for branch in request.payloads if owner.sessions.pick(branch) is None), None)
         if absent is None:
@@ -289,7 +287,10 @@ class RunningTransaction:
             self._refuse(error)
 
     def _on_lock_result(self, names: tuple[str, ...], answer: LockAnswer | RaftcoordError) -> None:
-        """Ask for votes if the locks are held, otherwise abort. If this node fails before that, the leader aborts."""
+        """Request the votes if the locks were granted. Otherwise abort, or refuse the submit if nothing was attempted.
+
+        If this node fails first, the leader aborts the transaction when its lease expires.
+        """
         owner, called = self._owner, ", ".join(names)
         if owner.running.get(self._request.txid) is not self:
             return
@@ -407,9 +408,9 @@ class RunningTransaction:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
 
     def _payload_of_step(self, step: str) -> Payload:
-        """Return the payload with the results of earlier steps.
+        """Return the payload of ``step``, with references to earlier steps' results filled in.
 
-        Raises NoSuchResult if the saga has been decided in the meantime.
+        Raises NoSuchResult if a referenced result is missing or the saga has already been decided.
         """
         if self._owner.replica.ledger.decision(self._request.txid) is not None:
             raise NoSuchResult("the saga was decided before this step")
@@ -429,9 +430,9 @@ class RunningTransaction:
     # -- the decision ---------------------------------------------------------------------------------------------
 
     def _propose(self, proposal: ProposeDecide) -> None:
-        """Propose the decision.
+        """Propose the decision to the ledger.
 
-        Retry until the timeout if this node cannot take it, because branches are prepared and wait.
+        If the node is overloaded or unavailable, retry until the deadline, because prepared branches are waiting.
         """
         owner = self._owner
         command = Decide(
@@ -457,7 +458,7 @@ class RunningTransaction:
     def _decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
         if self._request.locks is not None and isinstance(result, DecideResult) and result.first:
-            self._acknowledge_idle(proposal, result)
+            self._acknowledge_idle_branches(proposal, result)
         if isinstance(result, DecideResult):
             self._owner.durations.add(self._owner.timers.time() - self._began)
             if self._owner.events.transactions_wanted:
@@ -475,10 +476,10 @@ class RunningTransaction:
         else:
             self.feed(ProposalDecided(result))
 
-    def _acknowledge_idle(self, proposal: ProposeDecide, result: DecideResult) -> None:
-        """Acknowledge for branches that have nothing to do.
+    def _acknowledge_idle_branches(self, proposal: ProposeDecide, result: DecideResult) -> None:
+        """Acknowledge outstanding branches that are not in ``proposal`` and so are sent no outcome.
 
-        Otherwise the ledger waits for them, and they keep the locks.
+        Otherwise the decision would stay open, and the transaction would keep its locks.
         """
         for branch in () if result.decision is None else result.decision.outstanding:
             if branch not in proposal.branches:

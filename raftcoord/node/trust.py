@@ -20,9 +20,10 @@ from raftcoord.tls.principals import Principal, Role, VerifiedIdentity
 
 
 class Trust:
-    """The trusted credentials of node ``name``, from the ``directory`` that cluster.yaml has as ``tls:``.
+    """Authenticates the callers of node ``name`` by certificate or token.
 
-    Raises ConfigError.
+    ``directory`` is the ``tls:`` directory from cluster.yaml. Raises ConfigError if its credentials cannot be loaded or
+    belong to another cluster.
     """
 
     def __init__(self, directory: Path, config: Config, name: str) -> None:
@@ -36,7 +37,10 @@ class Trust:
         self._tokens = self._read()
 
     def has_new_files(self) -> bool:
-        """Return whether the files have changed and were stable since the last call (a copy takes time)."""
+        """Return whether the credential files changed since they were loaded, but not since the previous call.
+
+        The second condition avoids reading files that are still being copied.
+        """
         before, self._polled = self._polled, self._stat_files()
         return before == self._polled != self._loaded
 

@@ -32,7 +32,7 @@ from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TxId, TxnStatus
 
 _ROWS_MAX: Final = 1_000
-"""Maximum outcomes per response, unless a single entry has more."""
+"""The number of outcomes at which a response is full. A log entry is never split, so a response can exceed it."""
 
 
 _ANCHOR_INDEX: Final = 1
@@ -207,7 +207,10 @@ class OutcomeWatchers:
                 answer(error)
 
     def _open_among(self, names: frozenset[str]) -> Pages:
-        """Return the open decisions that may differ between the databases ``names``, as of the start of the listing."""
+        """List the open COMMITs that may have been applied in only some of the databases ``names``.
+
+        Raises Overloaded if there are more than _ROWS_MAX.
+        """
         upto, found = self._replica.applied_index, list[WatchedOutcome]()
         for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
             if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
@@ -222,9 +225,10 @@ class OutcomeWatchers:
         return WatchPage(upto, upto, found)
 
     def _made_since(self, after: int, names: frozenset[str]) -> Pages:
-        """Return the decisions after log index ``after`` that may differ between the databases ``names``.
+        """List the decisions after log index ``after`` that may be applied in only some of the databases ``names``.
 
-        The range ends at the start of the listing. If part of it was compacted, the response has a different ``after``.
+        If part of the range was compacted, or there are too many decisions, the page is empty and has a different
+        ``after``.
         """
         upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
         for index in range(after + 1, upto + 1):
@@ -255,7 +259,10 @@ class OutcomeWatchers:
         resume: Callable[[], None],
         refuse: OnAnswer,
     ) -> None:
-        """Call ``resume`` once: when entries were applied and ``is_ready()`` is true, or at the deadline."""
+        """Call ``resume`` once ``is_ready()`` is true after entries were applied, or at ``deadline``.
+
+        If too many requests are already waiting, pass Overloaded to ``refuse`` instead.
+        """
         if len(self._waiting) >= self._bounds.watchers_max:
             refuse(
                 Overloaded(
@@ -271,7 +278,7 @@ class OutcomeWatchers:
         self._waiting[self._count] = _Waiter(caller, is_ready, resume, late)
 
     def _stop_waiting(self, number: int) -> None:
-        """End the wait, and continue with the request."""
+        """Remove waiter ``number``, and resume its request unless the caller has disconnected."""
         waiter = self._waiting.pop(number)
         self._timers.cancel(waiter.late)
         if not self._waiting:

@@ -220,9 +220,9 @@ class SharedConnection:
             self.on_end(self, reason)
 
     def _is_unresponsive(self, began: float, mute_s: float) -> bool:
-        """Return whether the peer has stopped responding to pings.
+        """Queue a ping if one is due, and return whether the peer has been silent for ``mute_s`` despite a ping.
 
-        Checks the socket too, because the reader may not have had time to read it.
+        Unread data on the socket counts as a response, because the reader thread may be lagging.
         """
         if mute_s == math.inf:  # during the hello
             return False
@@ -261,7 +261,7 @@ class SharedConnection:
         return self._reader is own_call
 
     def _leave(self, own_call: PendingCall) -> None:
-        """Wake a waiting thread to take over reading if there is no reader."""
+        """Unregister ``own_call`` and, if no thread is reading, wake a waiting one to take over."""
         call_with_lock(self._roles, partial(self._wake_next, own_call))
 
     def _wake_next(self, own_call: PendingCall) -> None:
@@ -300,7 +300,7 @@ class SharedConnection:
                         out[:count] = (frames_[sent[0] :],)
 
     def _is_unsent(self, own_call: PendingCall) -> bool:
-        """Return whether a request was not sent completely before the connection was closed."""
+        """Return whether the request's whole frame is still queued, so that the peer cannot have received it."""
         return call_with_lock(self._sending, partial(self._is_fully_queued, own_call.frame))
 
     def _is_fully_queued(self, wanted: bytes) -> bool:

@@ -363,7 +363,7 @@ class Connection(asyncio.Protocol):
     # -- receiving ------------------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Implement ``asyncio.Protocol.data_received``."""
+        """Record the peer's activity and pass ``data`` to the frame parser, unless the connection is closed."""
         if self.closed:
             return
         self.heard_at = self._loop.time()
@@ -411,7 +411,10 @@ class Connection(asyncio.Protocol):
             self.reply_exception(request_id, method, error)
 
     def serve_batch(self, requests: list[frames.Message]) -> None:
-        """Pass a batch of requests to the batch handler. Raises RemoteProtocolError on a protocol violation."""
+        """Pass ``requests`` to the batch handler, or serve them singly if an id is reused or too many are open.
+
+        Raises RemoteProtocolError on a protocol violation.
+        """
         ids = {request[1] for request in requests}
         is_right = len(ids) == len(requests) and self._serving.isdisjoint(ids)
         if not is_right or len(self._serving) + len(ids) > self.bounds.requests_max:
@@ -475,7 +478,7 @@ class Connection(asyncio.Protocol):
             self._transport.abort()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Implement ``asyncio.Protocol.connection_made``."""
+        """Configure the transport's write buffer and TCP keepalive, and call the handler's ``on_open``."""
         if self.closed:  # the server was closed after it accepted the connection
             cast("asyncio.Transport", transport).abort()
             return
@@ -486,12 +489,12 @@ class Connection(asyncio.Protocol):
         self.handler.on_open(self)
 
     def eof_received(self) -> None:
-        """Implement ``asyncio.Protocol.eof_received``."""
+        """Report a protocol violation if the stream ended inside a frame."""
         if self._reader.held_bytes and not self.intake.behind:
             self.fault(f"cut off inside a frame, after {self._reader.held_bytes} bytes of it")
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Implement ``asyncio.Protocol.connection_lost``."""
+        """Cancel the timers, fail the open calls and notify the handler."""
         if self._deadline is not None:
             self._deadline.cancel()
         if self._ping is not None:
@@ -502,13 +505,13 @@ class Connection(asyncio.Protocol):
         self._finish()
 
     def pause_writing(self) -> None:
-        """Implement ``asyncio.Protocol.pause_writing``."""
+        """Mark the connection as congested. At the accepting end, this also suspends request processing."""
         self.paused = True
         if self._port is not None:
             self._port.track_unsent_data(self)
 
     def resume_writing(self) -> None:
-        """Implement ``asyncio.Protocol.resume_writing``."""
+        """Clear the congestion flag and resume any suspended request processing."""
         self.paused = False
         self.intake.resume()
 

@@ -38,14 +38,12 @@ class ConnectionLimits:
         self.log = limited_log
         self._without_hello: dict[Connection, None] = {}  # connections without a hello, the oldest first
         self._idle: list[Connection] = []  # eviction candidates, longest idle last
-        self._incomplete: dict[
-            Connection, tuple[int, int]
-        ] = {}  # (bytes, frame number) of each large partial frame, oldest first
+        # (bytes, frame number) of each large partial frame, oldest first
+        self._incomplete: dict[Connection, tuple[int, int]] = {}
         self._incomplete_bytes = 0
         self._unread: dict[Connection, float] = {}  # when each write buffer filled up, oldest first
-        self._since: dict[
-            Connection, tuple[int, float]
-        ] = {}  # (frame number, time of the first sweep that found it incomplete)
+        # (frame number, time of the first sweep that found it incomplete)
+        self._since: dict[Connection, tuple[int, float]] = {}
 
     def on_accepted(self, conn: Connection) -> None:
         """Start tracking a newly accepted connection."""
@@ -136,7 +134,7 @@ class ConnectionLimits:
             if not conn.intake.buffered_bytes or conn.paused:
                 self._since.pop(conn, None)
             else:
-                self._watch_incomplete(conn, now, late)
+                self._check_frame_timeout(conn, now, late)
             if conn.heard_at < silent and conn.greeted:
                 self.log.info(
                     "%s: closed the connection of %s: silent for %d ms",
@@ -146,7 +144,7 @@ class ConnectionLimits:
                 )
                 conn.close(f"silent for {self._bounds.idle_ms_max} ms; dial again")
 
-    def _watch_incomplete(self, conn: Connection, now: float, late: float) -> None:
+    def _check_frame_timeout(self, conn: Connection, now: float, late: float) -> None:
         number, since = self._since.get(conn, (-1, now))
         if number != conn.intake.frames_read:
             self._since[conn] = (conn.intake.frames_read, now)

@@ -80,7 +80,7 @@ class Destination:
         return self._parse_ip_literal() if lookup is None else self._select_addresses(lookup)
 
     async def look_up(self) -> Future[list[Address]] | None:
-        """Wait for the next attempt's DNS lookup, up to its timeout. Returns None if the host is an IP address."""
+        """Start or reuse a DNS lookup, wait up to its timeout, and return its future (None for an IP address)."""
         if self._parse_ip_literal():
             return None
         lookup, wait_s = self._look_up()
@@ -219,15 +219,15 @@ class BufferingProtocol(asyncio.Protocol):
         self._is_over = False
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Implement ``asyncio.Protocol.connection_made``."""
+        """Store the transport for ``hand_over``."""
         self.transport = cast("asyncio.Transport", transport)  # uvloop does not subclass asyncio.Transport
 
     def data_received(self, data: bytes) -> None:
-        """Implement ``asyncio.Protocol.data_received``."""
+        """Buffer ``data`` until ``hand_over``."""
         self._data.append(data)
 
     def eof_received(self) -> bool:
-        """Implement ``asyncio.Protocol.eof_received``."""
+        """Record the EOF, and keep the transport open for ``hand_over``."""
         self._is_over = True
         return True
 

@@ -243,7 +243,7 @@ class Dialer:
         self._on_down(reason)
 
     def _record_failure(self, reason: str, bug: Exception | None = None, *, refused: bool = False) -> None:
-        """Log a dial failure unless it repeats the previous one.
+        """Set ``last_error``, and log the dial failure unless it repeats the previous one.
 
         ``refused`` means that the peer will keep rejecting this node until the configuration changes.
         """

@@ -73,9 +73,7 @@ class FrameReader:
 
     @property
     def held_bytes(self) -> int:
-        """The number of bytes that were not returned as messages. After ``next`` returned None, they belong to an
-        incomplete frame.
-        """
+        """The number of buffered bytes that have not been parsed into messages yet."""
         return len(self._held) - self._at
 
     @property
@@ -93,15 +91,15 @@ class FrameReader:
         self._held += data
 
     def next(self) -> Message | None:
-        """Return the next message, or None if it is incomplete or the reader has ended."""
+        """Return the next message, or None if its frame is incomplete or a parse error has occurred."""
         messages, _ = self.read(1)
         return messages[0] if messages else None
 
     def read(self, room: int) -> tuple[list[Message], list[int]]:
-        """Return the next messages and their costs, until the costs reach ``room``.
+        """Parse buffered messages until their total cost reaches ``room``, and return them with their costs.
 
-        See ``ConnectionBounds.pass_cost_max`` for the cost. Both lists are empty if no message is complete, or after a
-        fault.
+        A message costs 1, plus 1 per KiB. Parsing also stops at an incomplete frame, or at a malformed one, which sets
+        ``fault``.
         """
         held, at, limit = self._held, self._at, self.max_bytes
         messages: list[Message] = []
@@ -268,20 +266,20 @@ _CONTAINER_HEADERS: Final = {
 
 
 def check_shape(body: bytes | bytearray, items_max: int) -> None:
-    """Raise RemoteProtocolError unless ``body`` is one value within the limits, without creating objects.
+    """Raise RemoteProtocolError if ``body`` has more than ``items_max`` items or nests deeper than FRAME_NESTING_MAX.
 
-    The limits are ``items_max`` items and a nesting of FRAME_NESTING_MAX. Frames that are too short to exceed them, or
-    that have few bytes that could begin an array or a map, are not parsed.
+    The MessagePack data is scanned without being unpacked, and is also rejected if the scan finds it malformed. The
+    scan is skipped if ``body`` has too few bytes or container tags to exceed the limits.
     """
     length = len(body)
     if length <= limits.FRAME_NESTING_MAX:
         return
     if length <= items_max and length - len(body.translate(None, _CONTAINER_TAGS)) <= limits.FRAME_NESTING_MAX:
         return
-    _walk(body, length, items_max)
+    _scan_items(body, length, items_max)
 
 
-def _walk(body: bytes | bytearray, end: int, items_max: int) -> None:
+def _scan_items(body: bytes | bytearray, end: int, items_max: int) -> None:
     at, items, left = 0, 1, 1
     outer: list[int] = []
     while True:

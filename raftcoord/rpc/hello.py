@@ -53,7 +53,7 @@ class HelloReceiver:
                 raise RemoteProtocolError("a malformed hello")
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Implement ``Handler.on_hello``."""
+        """Delegate the hello to the wrapped handler."""
         return self._handler.on_hello(conn, role, details)
 
     def on_notify(self, conn: Connection, method: str, params: list[Any]) -> None:

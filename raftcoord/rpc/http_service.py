@@ -87,9 +87,9 @@ def sign(secret: bytes, method: str, path: str, time_s: int, body: bytes) -> str
 
 
 def read_secret(file: Path | None) -> bytes:
-    """Return the secret in ``file``, or else in RAFTCOORD_PARTICIPANT_SECRET; b"" if there is none.
+    """Return the signing secret from ``file`` or, if that is None, from RAFTCOORD_PARTICIPANT_SECRET (b"" if unset).
 
-    Raises ConfigError.
+    Raises ConfigError if the file is unreadable or the secret is too short.
     """
     if file is None:
         secret, where = strip_credential(os.environ.get(SECRET_ENV_VAR, "")).encode(), SECRET_ENV_VAR
@@ -184,7 +184,10 @@ class Service:
     def _call(
         self, what: str, method: str, path: str, body: bytes, headers: Mapping[str, str], timeout_s: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        """Send a signed request, and return the status, headers and body of the response. Raises ServiceFailed."""
+        """Send a request, signed if there is a secret, and return the response's status, headers and body.
+
+        Raises ServiceFailed if there is no response.
+        """
         headers = {"User-Agent": f"raftcoord/{__version__}", **headers}
         if self._secret:
             now_s = int(time.time())
@@ -212,7 +215,7 @@ class Service:
         return error
 
     def close(self) -> None:
-        """Make running and later calls fail."""
+        """Shut down all connections, so that calls in progress and later calls fail."""
         self._closed = True
         for connection in tuple(self._connections):
             connection.shut_down()
@@ -260,7 +263,7 @@ class Service:
 
 
 def make_trusted_service(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
-    """Return a client for ``url``. Raises ConfigError if a third party could read requests or forge responses.
+    """Return a client for ``url``. Raises ConfigError if the service is remote and lacks a secret or TLS.
 
     ``allow_remote`` is the setting in cluster.yaml, which permits connections to other machines without TLS.
     """
@@ -309,7 +312,7 @@ class _ServiceConnection:
         return is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:
-        """Make the running call fail. Can be called from another thread."""
+        """Shut down the socket, which interrupts a call in progress. Can be called from another thread."""
         with contextlib.suppress(OSError):
             self._socket.connected.shutdown(socket.SHUT_RDWR)
 
@@ -318,7 +321,7 @@ class _ServiceConnection:
 
 
 class _TimedSocket:
-    """A socket for http.client with a deadline for the whole call. A socket's own timeout only limits each packet."""
+    """A socket wrapper for http.client that enforces one deadline across all sends and receives of a call."""
 
     def __init__(self, connected: socket.socket) -> None:
         self.until = 0.0
@@ -390,7 +393,10 @@ def _parse_url(url: str, has_query: bool) -> tuple[Address, bool, str]:
 def _status_error(
     what: str, status: int, headers: http.client.HTTPMessage, answer: bytes, advice: str, hidden: Collection[str] = ()
 ) -> ServiceFailed:
-    """Return an error that names the status, the reason or the target of a redirect, and the next step."""
+    """Return a ServiceFailed for an unexpected HTTP ``status``, with ``advice`` appended.
+
+    The message quotes the Location header or else the response body, with the secrets in ``hidden`` masked.
+    """
     target = headers.get("Location")
     quoted = f"to {target}" if target else answer.decode("utf-8", "replace")
     for secret in sorted(hidden, key=len, reverse=True):

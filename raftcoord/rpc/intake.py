@@ -55,7 +55,7 @@ class Intake:
         return self._reader.given
 
     def take(self, data: bytes, transport: asyncio.Transport | None) -> None:
-        """Process received data."""
+        """Dispatch the messages in ``data``, or add it to the backlog. A large backlog pauses reading."""
         self._transport = transport
         self._reader.feed(data)
         if not self.behind:

@@ -26,7 +26,7 @@ from raftcoord.tls.session import TlsSessionFactory
 
 _BACKLOG = 512
 WILDCARD_HOSTS = ("::", "0.0.0.0")
-"""The addresses for ``::``, because asyncio makes a socket for ``::`` accept IPv6 only."""
+"""The addresses to bind for the host ``::``, because asyncio's socket for ``::`` accepts only IPv6."""
 
 _SWEEP_INTERVAL_S = 1.0
 """The interval between checks for timed-out connections (s)."""

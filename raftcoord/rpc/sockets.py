@@ -37,7 +37,7 @@ def keep_alive(sock: Any, silent_ms: int) -> None:
 
 
 def is_ready(sock: Any, seconds: float, *, to_read: bool = True, to_write: bool = False) -> bool:
-    """Return whether ``sock`` can be read or written, or has ended, within ``seconds``."""
+    """Wait up to ``seconds``, and return whether ``sock`` is readable or writable, as selected, or was closed."""
     if not hasattr(select, "poll"):  # eventlet removes it; its select() lets other greenlets run
         return any(select.select([sock] if to_read else [], [sock] if to_write else [], [], seconds))
     polled = select.poll()

@@ -51,7 +51,7 @@ def plain_text_refusal(error: NotTrusted) -> bytes:
 
 
 class TlsTransport(asyncio.Protocol):
-    """The transport of ``conn``, which is not connected yet.
+    """A TLS layer that acts as the protocol of a TCP transport and as the transport of ``conn``.
 
     ``fault`` is why the peer was rejected, or None. ``in_plain`` returns the response for a peer that does not use TLS.
     """
@@ -76,7 +76,7 @@ class TlsTransport(asyncio.Protocol):
     # -- what the socket's transport calls ------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Implement ``asyncio.Protocol.connection_made``."""
+        """Connect the wrapped protocol and, at the dialing end, start the TLS handshake."""
         self._raw_transport = cast("asyncio.Transport", transport)
         self._conn.connection_made(cast("asyncio.Transport", self))
         if not self._accepts and not self._raw_transport.is_closing():
@@ -84,7 +84,7 @@ class TlsTransport(asyncio.Protocol):
             self._raw_transport.write(self._session.take())
 
     def data_received(self, data: bytes) -> None:
-        """Implement ``asyncio.Protocol.data_received``."""
+        """Advance the handshake or decrypt ``data``, and pass any plaintext to the wrapped protocol."""
         session, was_open = self._session, self._session.is_open
         if self.fault is not None:
             return
@@ -116,7 +116,7 @@ class TlsTransport(asyncio.Protocol):
             self._fail(NotTrusted(CLOSED_IN_HANDSHAKE))
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """Implement ``asyncio.Protocol.connection_lost``."""
+        """Notify the wrapped protocol, and set ``fault`` if the peer disconnected during the handshake."""
         if not self._session.is_open and self.fault is None and not self._conn.closed:
             self.fault = NotTrusted(CLOSED_IN_HANDSHAKE)
         self._is_over = True
@@ -124,11 +124,11 @@ class TlsTransport(asyncio.Protocol):
         self._session.forget()
 
     def pause_writing(self) -> None:
-        """Implement ``asyncio.Protocol.pause_writing``."""
+        """Tell the wrapped protocol that the write buffer is full."""
         self._conn.pause_writing()
 
     def resume_writing(self) -> None:
-        """Implement ``asyncio.Protocol.resume_writing``."""
+        """Tell the wrapped protocol that the write buffer has drained."""
         self._conn.resume_writing()
 
     def _fail(self, error: NotTrusted) -> None:
@@ -142,7 +142,7 @@ class TlsTransport(asyncio.Protocol):
     # -- what the connection calls --------------------------------------------------------------------------------
 
     def write(self, data: bytes) -> None:
-        """Implement ``asyncio.Transport.write``."""
+        """Encrypt and send ``data``, or buffer it until the handshake is complete."""
         if self._is_over:  # the peer has closed, and the connection was not notified yet
             return
         if self._session.is_open:
@@ -151,34 +151,34 @@ class TlsTransport(asyncio.Protocol):
             self._waiting.append(data)
 
     def close(self) -> None:
-        """Implement ``asyncio.Transport.close``."""
+        """End the TLS session if it is open, and close the TCP transport."""
         if self._session.is_open and not self._is_over:
             self._is_over = True
             self._raw_transport.write(self._session.end())
         self._raw_transport.close()
 
     def abort(self) -> None:
-        """Implement ``asyncio.Transport.abort``."""
+        """Abort the TCP transport without ending the TLS session."""
         self._raw_transport.abort()
 
     def is_closing(self) -> bool:
-        """Implement ``asyncio.Transport.is_closing``."""
+        """Return whether the TCP transport is closing or closed."""
         return self._raw_transport.is_closing()
 
     def pause_reading(self) -> None:
-        """Implement ``asyncio.Transport.pause_reading``."""
+        """Pause reading from the TCP transport."""
         self._raw_transport.pause_reading()
 
     def resume_reading(self) -> None:
-        """Implement ``asyncio.Transport.resume_reading``."""
+        """Resume reading from the TCP transport."""
         self._raw_transport.resume_reading()
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Implement ``asyncio.Transport.set_write_buffer_limits``."""
+        """Set the TCP transport's write buffer limits."""
         self._raw_transport.set_write_buffer_limits(high=high, low=low)
 
     def get_write_buffer_size(self) -> int:
-        """Implement ``asyncio.Transport.get_write_buffer_size``."""
+        """Return the number of encrypted bytes in the TCP transport's write buffer."""
         return self._raw_transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:

@@ -81,9 +81,10 @@ def has_spare_space(directory: Path) -> bool:
 
 
 def check_room(directory: Path, bytes_needed: int, what: str) -> None:
-    """Raise StorageError unless ``directory`` has room for ``what`` and still COPY_SPARE_BYTES for the log.
+    """Raise StorageError unless the disk of ``directory`` has ``bytes_needed`` free, plus COPY_SPARE_BYTES for the log.
 
-    A node stops when it cannot write its log, so nothing else may fill the disk.
+    ``what`` names the data in the error message. A node stops when it cannot write its log, so nothing else may fill
+    the disk.
     """
     try:
         free = shutil.disk_usage(directory).free
@@ -135,7 +136,7 @@ class ReadProgress:
 
 
 def is_in_use(directory: Path) -> bool:
-    """Return whether a node runs in this data directory."""
+    """Return whether a process, such as a running node, holds the lock on this data directory."""
     try:
         DirectoryLock(directory).release()
     except ConfigError:

@@ -77,7 +77,7 @@ def convert_read_error(error: sqlite3.Error | UnicodeDecodeError, path: Path) ->
 
 
 def convert_copy_error(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
-    """Return the error for a snapshot that could not be made. The node itself is not affected."""
+    """Return the error for a failed snapshot: CorruptionError if node.db is damaged, otherwise StorageError."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return corruption_error(node_db, f"SQLite found it malformed while copying it ({error})")
     # To read node.db, SQLite creates a file next to it.
@@ -90,7 +90,7 @@ def convert_copy_error(error: sqlite3.Error | OSError, node_db: Path, target: Pa
 
 @contextmanager
 def convert_open_errors(path: Path) -> Iterator[None]:
-    """Convert errors while ``path`` is checked, locked or created."""
+    """Convert SQLite and OS errors from opening ``path`` to CorruptionError, ConfigError or StorageError."""
     try:
         yield
     except UnicodeDecodeError as error:

@@ -105,9 +105,9 @@ def has_node(directory: Path) -> bool:
 
 
 def is_new(directory: Path) -> bool:
-    """Return whether there has never been a node here.
+    """Return whether ``directory`` has never held a node's data.
 
-    Raises CorruptionError if there was one and its node.db is missing.
+    Raises CorruptionError if node.db is missing but other files show that it once existed.
     """
     db = directory / DB_FILE
     if db.exists():
@@ -266,11 +266,10 @@ def check_data(
 
 
 def _wal_matches_db(db: Path, state: NodeState, pages: PageCheckResult) -> bool:
-    """Return whether node.db-wal, which holds ``state``, belongs to this node.db. Raises CorruptionError if it
-    certainly does not.
+    """Return whether node.db-wal, whose latest state row is ``state``, is known to belong to this node.db.
 
-    If the process died during a checkpoint, node.db without node.db-wal has pages of different ages, and
-    proves nothing.
+    Raises CorruptionError on a definite mismatch. Returns False if the comparison is inconclusive: after an interrupted
+    checkpoint, node.db alone has pages of different ages.
     """
     try:
         with closing(_open_checked(db.parent, alone=True)) as checker:

@@ -26,7 +26,7 @@ T = TypeVar("T")
 
 
 def check_header(path: Path, application_id: int, refuse: ErrorFactory) -> None:
-    """Compare the file's header with its constant parts (https://sqlite.org/fileformat2.html, section 1.3).
+    """Check the fixed fields of the SQLite file header (https://sqlite.org/fileformat2.html, section 1.3).
 
     Raises ConfigError for a newer format. Without this check SQLite would treat a changed version byte as "read-only",
     a changed encoding as other text, and a short file as an empty database.
@@ -147,10 +147,9 @@ class IntegrityChecker:
                     raise self._refuse(f"{rows.called(*row)} has a wrong checksum")
 
     def _check_key_type(self, table: str, key: str) -> None:
-        """Check that the keys of ``table`` are of type BLOB. Text keys look the same here but sort lower, so look-ups
-        would miss them.
+        """Check that the keys of ``table`` have the type BLOB. Lookups would miss a key that was corrupted into TEXT.
 
-        The order was checked before, so it is enough to look at the first key.
+        Other types sort before BLOB, and the key order is already verified, so checking the first key is enough.
         """
         first = self._connection.execute(f"SELECT typeof({key}), {key} FROM {table} ORDER BY {key} LIMIT 1").fetchall()
         if first and first[0][0] != b"blob":
@@ -172,10 +171,7 @@ class IntegrityChecker:
 
 
 def _is_valid(holds: Callable[[], object]) -> bool:
-    """Return whether a check succeeds.
-
-    If a value has the wrong type, the check raises, and that counts as a failure.
-    """
+    """Return whether ``holds()`` is true. A decoding error, as caused by a damaged value, counts as false."""
     try:
         return bool(holds())
     except DECODE_ERRORS:

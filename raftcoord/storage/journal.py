@@ -124,7 +124,7 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
 
 
 def has_journal(directory: Path) -> bool:
-    """Return whether there is any segment."""
+    """Return whether ``directory`` contains a journal segment."""
     return bool(_list_segment_numbers(directory))
 
 
@@ -252,9 +252,9 @@ class RaftJournal:
         return os.open(self._directory / f"{_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
 
     def _write_again(self) -> None:
-        """Write and sync the newest segment again, without a torn batch at its end.
+        """Rewrite and sync the newest segment, zeroing any torn batch at its end.
 
-        The data that was read may exist only in memory: if a sync has failed, the next one does not report it.
+        The recovered data may exist only in the page cache, because fsync reports a failure only once.
         """
         size = os.fstat(self._descriptor).st_size
         content = os.pread(self._descriptor, self._end, 0)
@@ -325,7 +325,10 @@ class RaftJournal:
     # -- deleting old segments ------------------------------------------------------------------------------------
 
     def oldest(self, first: int, since: int) -> int:
-        """Return the oldest segment with entries from index ``first`` on that were written after batch ``since``."""
+        """Return the number of the oldest segment that is still needed, which is the current one at the latest.
+
+        A segment is needed if it reaches log index ``first`` and has batches after number ``since``.
+        """
         needed = (held.number for held in self._before if held.top >= first and held.last > since)
         return next(needed, self._segment.number)
 

@@ -77,12 +77,15 @@ def is_grown(config: Config) -> bool:
 
 
 def has_grown_files(config: Config) -> bool:
-    """Return whether this directory belongs to a grown cluster, or has its leftovers next to a new cluster.yaml."""
+    """Return whether this directory belongs to a cluster grown by invitations, or has files left over from one."""
     return is_grown(config) or (config.path is not None and config.tls is None and bool(find_leftovers(config.path)))
 
 
 def find_leftovers(config_path: Path) -> list[Path]:
-    """Return the files of a grown cluster next to ``config_path``, which need not exist."""
+    """Return the certificate directory and membership cache of a cluster grown by invitations, where they exist.
+
+    They are looked for next to ``config_path``, which need not exist.
+    """
     certs, record = config_path.with_name("certs"), record_path(config_path)
     has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))
     return [certs] * (has_joined or _has_issued_invitations(certs)) + [record] * _exists(record)
@@ -140,7 +143,10 @@ def read_record(config: Config) -> MemberRecord | None:
 
 
 def save_record(config: Config, record: MemberRecord, *, is_recovery: bool = False) -> None:
-    """Store ``record`` unless the cached one is newer or from another cluster, or the directory is read-only."""
+    """Write ``record`` to the membership cache if the members have changed. Write errors are ignored.
+
+    A cached record that is newer or from another cluster is kept. With ``is_recovery``, the cache is always replaced.
+    """
     import fcntl  # clients import this module on Windows too
 
     assert config.path is not None

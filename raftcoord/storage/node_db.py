@@ -303,7 +303,7 @@ class NodeDb:
                 self._mark.set(SyncPosition(self._state.writes, self._journal.last))
         self._extent = extent
         if state is not None:
-            state = self._with_segment(state)
+            state = self._with_oldest_segment(state)
             with self._committing(state, synced=w.synced or state.segment > self._state.segment):
                 self._store(w)
             self._own_rows = fields_after(w.changes, self._own_rows)
@@ -311,7 +311,7 @@ class NodeDb:
             self._forget()
             self._checkpoint_if_due()
 
-    def _with_segment(self, state: NodeState) -> NodeState:
+    def _with_oldest_segment(self, state: NodeState) -> NodeState:
         return state._replace(segment=self._journal.oldest(state.first, state.base.since))
 
     def _forget(self) -> None:
@@ -320,8 +320,7 @@ class NodeDb:
             self._journal.forget(self._state.segment)
 
     def install(self, path: Path, info: SnapshotInfo) -> None:
-        """Replace the ledger by the snapshot in ``path``, and the log by the entry (info.index, info.term),
-        in one commit.
+        """Replace the ledger with the snapshot in ``path`` and reset the log to its position, in one commit.
 
         Term, vote and all identities stay. ``load`` returns the new state. Raises CorruptionError if ``path`` does not
         match ``info`` or belongs to another cluster, and ConfigError if a newer release made it; nothing is changed
@@ -343,7 +342,7 @@ class NodeDb:
             fields={name: head.fields[name] for name in STATE_FIELDS},
             epochs={**self._state.epochs, **{name: get_epoch(name, value) for name, value in own_rows.items()}},
         )
-        state = self._with_segment(state)
+        state = self._with_oldest_segment(state)
         execute = self._writer.execute
         with self._stop_on_error():
             execute("ATTACH ? AS snapshot", (uri(path, "mode=ro&immutable=1"),))
@@ -360,7 +359,7 @@ class NodeDb:
             self._checkpoint("TRUNCATE")
 
     def close(self) -> None:
-        """Run a checkpoint, close all files and release the lock. Do not call it during another call."""
+        """Run a checkpoint, close all files and release the lock. Must not run concurrently with a write."""
         if self._refusal == _CLOSED_REASON:
             return
         self._is_ending = True
@@ -401,7 +400,7 @@ class NodeDb:
                 self._forget_in_groups(change.forget_below)
 
     def _forget_in_groups(self, bound: bytes) -> None:
-        """Rewrite groups with decisions on both sides of ``bound``, without the older ones."""
+        """Remove the decisions with a txid below ``bound`` from the grouped rows that span it."""
         condition, parameters = group_lookup_sql(bound)
         for row in self._writer.execute(f"SELECT * FROM decisions {condition}", parameters).fetchall():
             if not ROWS.is_right(*row):  # otherwise the damaged group would get a valid checksum
@@ -433,9 +432,7 @@ class NodeDb:
         self._state, self._is_counted = state, synced
 
     def _sync_commits(self, synced: bool) -> None:
-        """Switch syncing of commits on or off. Skipped if unchanged, because each statement may wait for the
-        interpreter lock.
-        """
+        """Set whether SQLite syncs each commit. A redundant PRAGMA is skipped, because it could wait for the GIL."""
         if self._are_synced is not synced:
             self._writer.execute(f"PRAGMA synchronous={'FULL' if synced else 'NORMAL'}")
             self._are_synced = synced
@@ -493,7 +490,7 @@ class NodeDb:
 
     @property
     def has_failed(self) -> bool:
-        """Whether a write has failed, so that later ones are refused."""
+        """Whether writes are refused, because one has failed or the database is closed."""
         return bool(self._refusal)
 
     def _check_writable(self) -> None:

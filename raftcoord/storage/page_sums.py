@@ -105,7 +105,7 @@ class PageSums:
 
     @property
     def are_known(self) -> bool:
-        """Whether node.db is known to hold what was written to it."""
+        """Whether valid page checksums are available for node.db."""
         return self._known is not None
 
     def rebuild(self) -> None:
@@ -116,7 +116,10 @@ class PageSums:
         self.update_pages(())
 
     def prepare_checkpoint(self) -> list[int]:
-        """Return the pages that the next checkpoint will overwrite, after verifying their current checksums."""
+        """Return the pages that the next checkpoint will write, after verifying their current checksums.
+
+        If the verification fails, all checksums are discarded. Without checksums, the result is empty.
+        """
         if self._known is None:
             return []
         try:
@@ -160,8 +163,9 @@ class PageSums:
             self._sums.unlink(missing_ok=True)
 
     def _find_damaged_page(self, first: int, count: int) -> int | None:
-        """Return the first of these pages that matches neither its checksum nor a version in node.db-wal, or None if
-        all match.
+        """Check ``count`` pages starting at page ``first``, and return the number of the first damaged one, or None.
+
+        A page is damaged if it matches neither its checksum nor a version in node.db-wal.
         """
         found, known = self._read(first, count), self._known or array("I")
         if found == known[first - 1 : first - 1 + count]:
@@ -177,7 +181,7 @@ class PageSums:
         return os.fstat(self._db).st_size // PAGE_BYTES
 
     def _read(self, first: int, count: int) -> array[int]:
-        """Return the checksums of ``count`` pages of node.db, computed from ``first`` on."""
+        """Read ``count`` pages of node.db, starting at page ``first``, and return their checksums."""
         data = memoryview(os.pread(self._db, count * PAGE_BYTES, (first - 1) * PAGE_BYTES))
         return array("I", [crc32(data[n * PAGE_BYTES : (n + 1) * PAGE_BYTES], first + n) for n in range(count)])
 

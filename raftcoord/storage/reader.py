@@ -90,9 +90,10 @@ class Reader:
     def _merge_newest(
         self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes
     ) -> list[Decision]:
-        """Merge the descending ``rows`` with ``around``, and return the newest ``limit`` decisions below ``below``.
+        """Return the newest ``limit`` decisions with a txid below ``below``, from ``rows`` and ``around``.
 
-        A key starts with the newest txid of its row. So every decision that is newer than the next key has been read.
+        ``rows`` must be in descending key order. A row's key starts with its newest txid, so every decision newer than
+        the next key has already been read.
         """
         newest: list[Decision] = []
         waiting = sorted(decision for decision in around if decision.txid < below)
@@ -106,14 +107,15 @@ class Reader:
         return (newest + waiting[::-1])[:limit]
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
-        """See NodeDb.txid_after."""
+        """Skip ``count`` decision rows, starting at ``above``, and return the next row's txid, or None."""
         found = self._fetch_rows(_SELECT_TXID_AT_OFFSET, (above, count))
         return bytes(found[0][0][:16]) if found else None
 
     def part(self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int) -> Part:
         """Load the initial content of ``table``, with the given ``fields``.
 
-        For a table with ``Many``, ``keep`` is the number of newest items to load, and ``older`` fetches others by key.
+        Of a large table (``rows.many``), only the newest ``keep`` items and the pinned ones are loaded. ``older``
+        fetches the others by key.
         """
         rows = table.rows
         if rows is None:

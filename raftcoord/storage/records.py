@@ -55,8 +55,9 @@ class Identity(NamedTuple):
 
 
 class LogBase(NamedTuple):
-    """The entry (``index``, ``term``) with which the log began after a snapshot. Batches of the journal up to
-    ``since`` are older.
+    """The position (``index``, ``term``) at which the log was last reset, for example by a snapshot.
+
+    Journal batches up to number ``since`` predate the reset, and their entries are ignored.
     """
 
     since: int
@@ -159,7 +160,7 @@ def state_row(state: NodeState) -> tuple[str, bytes, int]:
 
 
 def read_state(value: bytes) -> NodeState:
-    """Decode the row 'state'. Before the journal existed, it had term and vote, and no base."""
+    """Decode the 'state' meta row, including its pre-journal form, whose term and vote are ignored."""
     own, fields = _split_fields(value, STATE_FIELDS)
     epochs = {name: own.pop(f"{name}_epoch", 0) for name in _META_ROWS}
     base = LogBase(*own.pop("base", (0, 0, 0)))

@@ -46,7 +46,7 @@ def stored_tables(form: int = NEWEST) -> dict[str, Rows]:
 
 
 def format_of(application_id: int, version: int = NEWEST) -> int:
-    """Return the file format for this file type and cluster ``version``. Formats above NEWEST's need a newer release.
+    """Return the file format number for this file type and cluster ``version``.
 
     It is stored as SQLite's user_version. It equals the version, except for snapshots of version FIRST_JOURNAL_FORMAT,
     whose format did not change.
@@ -151,9 +151,10 @@ class BulkInsert:
             done += size
 
     def _next_size(self, left: int) -> int:
-        """Return how many rows the next statement has when ``left`` rows remain.
+        """Return the row count of the next INSERT, a power of two, when ``left`` rows remain.
 
-        A NULL row costs half as much as a full one.
+        A large statement is halved if more than an eighth would be padding, because a NULL row costs half as much as a
+        real one.
         """
         size = min(1 << (left - 1).bit_length(), self._rows_max)
         return size if (size - left) * 8 <= size or size <= _SMALL_INSERT_ROWS else size // 2

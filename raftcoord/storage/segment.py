@@ -40,7 +40,7 @@ class BrokenJournal(ValueError):
 
 
 class BatchLink(NamedTuple):
-    """The last batch of a chain: its ``number``, counted from 1 over all segments, and its checksum."""
+    """Identifies a journal batch by its ``number``, counted from 1 across all segments, and its checksum."""
 
     number: int
     crc: int
@@ -106,10 +106,7 @@ class Segment(NamedTuple):
         return SegmentContent(bodies, last or NO_BATCH, at)
 
     def _body(self, written: bytes, head: _Head) -> bytes | None:
-        """Return the body of a batch, or None if the batch is torn.
-
-        That includes a file that ends in the last sector of the batch.
-        """
+        """Return the body of a batch, or None if it is torn or cut off. Raises BrokenJournal if it is damaged."""
         if len(written) < _count_sectors(head.length) * SECTOR:
             return None
         parts = [written[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(written), SECTOR)]

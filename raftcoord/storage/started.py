@@ -72,7 +72,10 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
 
 
 def _check_can_rejoin(config: Config, starts_all: bool) -> None:
-    """Raise ConfigError if an empty node of a grown cluster has no members to rejoin. It never founds a new cluster."""
+    """Raise ConfigError if this directory's empty nodes cannot rejoin their cluster, which was grown by invitations.
+
+    Such nodes never found a new cluster.
+    """
     members, others = known_members.members_of(config), known_members.other_members(config)
     if len(members) == len(others) and starts_all:
         url = ",".join(str(node.client) for node in members)
@@ -85,13 +88,13 @@ def _check_can_rejoin(config: Config, starts_all: bool) -> None:
 
 
 def check_no_leftovers(config_path: Path) -> None:
-    """Raise ConfigError if a new ledger in this directory could be mistaken for that of a grown cluster."""
+    """Raise ConfigError if files of a cluster grown by invitations remain next to ``config_path``."""
     if found := known_members.find_leftovers(config_path):
         raise leftovers_error(found)
 
 
 def leftovers_error(found: Sequence[Path]) -> ConfigError:
-    """Return the error for a new ledger next to the files ``found``."""
+    """Return the error that refuses a new ledger because ``found`` are leftover files of another cluster."""
     return ConfigError(
         f"{found[0]} belongs to a cluster with nodes on other machines, and a second ledger must not use it. Nothing "
         f"was changed. {_EXISTING_CLUSTER_ADVICE} To create an unrelated cluster, move {' and '.join(map(str, found))} "
@@ -100,7 +103,7 @@ def leftovers_error(found: Sequence[Path]) -> ConfigError:
 
 
 def with_data(config: Config) -> list[str]:
-    """Return the nodes that may have data. A node reports a damaged or unreadable directory itself."""
+    """Return the names of the nodes whose data directory has node files or cannot be read."""
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
 
 

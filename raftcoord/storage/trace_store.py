@@ -96,7 +96,7 @@ class StoredSteps(NamedTuple):
 
 
 class TraceStore:
-    """The past.db in ``directory``.
+    """Stores transaction trace events in ``directory``/past.db, using at most ``bytes_max``.
 
     ``now_ms`` is when the process started (Unix time, ms). Each call may wait for the disk.
     """
@@ -108,21 +108,21 @@ class TraceStore:
         self._from_ms = now_ms
         """Events up to this time are written or lost."""
         self._before_ms = now_ms
-        """The end of the last row."""
+        """The end time of the last stored row (ms)."""
         self._writes = 0
         self._paused_until = 0.0
 
     def write(self, steps: Mapping[bytes, Sequence[Any]], until_ms: int) -> None:
-        """Store ``steps``, all events since the last write.
+        """Store the events from the last write until ``until_ms`` as one row. If that fails, they are dropped.
 
-        Keys have KEY_BYTES; values are any that msgpack can encode.
+        ``steps`` maps keys of KEY_BYTES bytes to lists of values that msgpack can encode.
         """
         packed = msgpack.packb(steps)
         self._run_guarded(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
         self.skip_until(until_ms)
 
     def skip_until(self, until_ms: int) -> None:
-        """Skip the events since the last write."""
+        """Start the next row at ``until_ms``. Any unwritten period before that shows as a gap."""
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> StoredSteps | None:
@@ -194,7 +194,7 @@ class _DamagedTraceStore(Exception):
 
 
 def _open_database(path: Path, pages_max: int) -> sqlite3.Connection:
-    """Return a connection to the file, which is created if it is missing."""
+    """Open past.db, creating it if it is missing. Raises _DamagedTraceStore if it is corrupt or has another format."""
     permissions.make_file(path)
     connection = connect(path, "mode=rw", wait_s=0)
     try:

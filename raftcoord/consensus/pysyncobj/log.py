@@ -17,7 +17,7 @@ from raftcoord.storage.write import Write
 
 
 class RaftLog:
-    """The entries from the anchor to the last index, without gaps."""
+    """The in-memory Raft log, from the last compacted entry (the anchor) to the last index."""
 
     def __init__(self, stored: StoredLog, bounds: NodeBounds) -> None:
         self.bounds: Final = bounds
@@ -51,7 +51,10 @@ class RaftLog:
         return self._entries[at][2] if 0 <= at < len(self._entries) else None
 
     def entries_from(self, index: int, bytes_max: int) -> list[Entry]:
-        """Return the entries from ``index`` on, up to ``bytes_max`` bytes of data, but at least one if there is one."""
+        """Return up to ``append_entries_max`` entries from ``index`` on, with at most ``bytes_max`` bytes of data.
+
+        The first entry is returned whatever its size.
+        """
         at = index - self._entries[0][1]
         taken: list[Entry] = []
         room = bytes_max
@@ -102,9 +105,7 @@ class RaftLog:
         return len(self) > self.bounds.log_returning_entries or self._bytes > self.bounds.log_returning_bytes
 
     def compact(self, applied_index: int) -> int | None:
-        """Drop entries that are far enough below ``applied_index``. Returns the new first index, or None if nothing was
-        dropped.
-        """
+        """Drop applied entries beyond the retained tail. Return the new first index, or None if none were dropped."""
         bounds = self.bounds
         behind = applied_index - self._entries[0][1]
         tail, slack, is_short = bounds.log_tail_entries, bounds.log_compact_slack, self._bytes <= bounds.log_tail_bytes
@@ -179,7 +180,7 @@ class RaftLog:
         return self._vote
 
     def getRaftCommitIndex(self) -> int:
-        """Return the commit index at the start: entries that were applied are committed."""
+        """Return the applied index from startup or the last snapshot, which is PySyncObj's initial commit index."""
         return self._applied_index
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
@@ -188,7 +189,7 @@ class RaftLog:
         """
 
     def onOneSecondTimer(self) -> None:
-        """Does nothing."""
+        """Do nothing. PySyncObj's Journal interface requires this method."""
 
     def _destroy(self) -> None:
-        """Does nothing."""
+        """Do nothing. PySyncObj's Journal interface requires this method."""

@@ -55,9 +55,9 @@ class PatchedRaft(Raft):
         super().__init__(*args, **kwargs)
 
     def new_entries(self, message: Message) -> NewEntries:
-        """Implement ``Engine.new_entries``.
+        """Return the entries in ``message`` that the log does not have with the same index and term.
 
-        An entry that the log has with the same index and term is identical (Raft section 5.3).
+        Entries with the same index and term are identical (Raft section 5.3).
         """
         if message["type"] != "append_entries":
             return NO_NEW_ENTRIES
@@ -66,7 +66,7 @@ class PatchedRaft(Raft):
         return NewEntries(entries, bool(entries) and term_at(message["prevLogIdx"]) == message["prevLogTerm"])
 
     def receive(self, sender: int, message: Message, now: float) -> None:
-        """Implement ``Engine.receive``. wire.py has checked the message."""
+        """Dispatch a message that wire.py has validated. It is ignored until this node has a membership."""
         self._now = CLOCK.now = now
         check_term(message["term"], self.term)
         if self.admitted:  # H16
@@ -84,13 +84,12 @@ class PatchedRaft(Raft):
         return (self.is_voter or removes_itself) and not self._in_force.from_peer
 
     def delay_first_election(self) -> None:
-        """Implement ``Engine.delay_first_election``."""
+        """Postpone the election deadline to a random time within ``election_min``, unless it is already later."""
         soonest = self._now + self._rng.uniform(0.0, self._timing.election_min)
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, soonest)
 
     def disconnected(self, node: int, now: float) -> None:
-        """Implement ``Engine.disconnected``. If this was the leader, wait for a few heartbeats instead of an election
-        timeout.
+        """Record the disconnect. If ``node`` was the leader, shorten the election timeout to a few heartbeats.
 
         A process that ends closes its connections. A leader that is still running reconnects, and its next heartbeat
         arrives before any node stands for election or votes.
@@ -106,9 +105,10 @@ class PatchedRaft(Raft):
     # -- elections ------------------------------------------------------------------------------------------------
 
     def resign(self, now: float, notified: Collection[int]) -> bool:
-        """Implement ``Engine.resign`` (Ongaro's dissertation, section 3.10).
+        """Transfer leadership to an up-to-date voter in ``notified``, and return whether the transfer was started.
 
-        The successor stands for election at once, without pre-votes. The others stop assuming that there is a leader.
+        The successor starts an election immediately, without pre-votes, and the other notified peers clear their leader
+        so that they can vote (Ongaro's dissertation, section 3.10).
         """
         self._now = CLOCK.now = now
         last, match = self.log.last_index, self._SyncObj__raftMatchIndex
@@ -135,8 +135,9 @@ class PatchedRaft(Raft):
         self._SyncObj__raftElectionDeadline = self._now + self._SyncObj__generateRaftTimeout()
 
     def _elect(self, now: float) -> None:
-        """Ask for pre-votes, and stand for election only if a majority grants them (H12; Ongaro's dissertation, section
-        9.6).
+        """Request pre-votes if the election timeout has expired. A sole voter starts the election directly.
+
+        Otherwise the election starts once a majority grants them (H12; Ongaro's dissertation, section 9.6).
         """
         if not self.admitted or not self.may_campaign or not self._is_overdue(now):
             return
@@ -196,7 +197,7 @@ class PatchedRaft(Raft):
         self._SyncObj__onMessageReceived(node, message)
 
     def _on_vote(self, node: Any, message: Message) -> None:
-        """Count the votes of the current voters (H10). PySyncObj would count all nodes that it knows.
+        """Count a vote, and become the leader on a majority of the voters (H10). PySyncObj would count non-voters too.
 
         A vote also counts if it arrives after the election timeout, while this node asks for pre-votes again. Otherwise
         no election could succeed if two round trips take longer than the timeout.
@@ -216,10 +217,10 @@ class PatchedRaft(Raft):
     # -- entries --------------------------------------------------------------------------------------------------
 
     def installed(self, index: int, term: int) -> None:
-        """Implement ``Engine.installed``. Also enter the leader's term, because the snapshot may arrive before its
-        first message.
+        """Reset the log to the snapshot at (index, term), and advance to the snapshot's term if it is newer.
 
-        Otherwise an older leader could still append to the new log.
+        The snapshot may arrive before the leader's first Raft message. Without the new term, a deposed leader could
+        still append to the reset log.
         """
         super().installed(index, term)
         if term > self.term:
@@ -241,7 +242,10 @@ class PatchedRaft(Raft):
         self._SyncObj__onMessageReceived(node, message)
 
     def _verified(self, message: Message) -> Message:
-        """Strip the entries that the log already has, so that only a real conflict truncates (H1)."""
+        """Return ``message`` without the entries that the log already has, and record where a conflict begins (H1).
+
+        The commit index is capped at the message's last entry.
+        """
         previous, previous_term = message["prevLogIdx"], message["prevLogTerm"]
         entries: list[Entry] = message["entries"]
         verified = previous + len(entries)
@@ -265,7 +269,7 @@ class PatchedRaft(Raft):
         }
 
     def _SyncObj__deleteEntriesFrom(self, fromIDx: int) -> None:
-        """Delete from the conflict on (H1). PySyncObj would delete everything after prevLogIdx."""
+        """Truncate the log only if a conflict was found (H1). PySyncObj would delete everything after prevLogIdx."""
         if self._truncate_at is not None:
             check(fromIDx == self._truncate_at, "a truncation that is not at the conflict")
             check(fromIDx > self.commit_index, f"committed entry {fromIDx} was about to be deleted")
@@ -274,7 +278,7 @@ class PatchedRaft(Raft):
     def _SyncObj__sendNextNodeIdx(
         self, node: Any, reset: bool = False, nextNodeIdx: int | None = None, success: bool = False
     ) -> None:
-        """Acknowledge or reject, with the current term (H3).
+        """Send the response to an append_entries message, including the current term (H3).
 
         After a conflict, ask for everything after the committed prefix, which certainly matches. A rejection moves the
         leader's nextIndex back, never forward.
@@ -300,7 +304,7 @@ class PatchedRaft(Raft):
         )
 
     def _is_duplicate_ack(self, leader: int, following: int) -> bool:
-        """Return whether the same acknowledgement was just sent to this leader.
+        """Return whether this acknowledgement was already sent within half a heartbeat. If not, record it as sent.
 
         A new commit index alone needs no response, but a heartbeat does.
         """

@@ -64,8 +64,8 @@ def _make_config(timing: EngineTiming, log: RaftLog) -> Any:
         useFork=False,
         raftMinTimeout=timing.election_min,
         raftMaxTimeout=timing.election_max,
-        appendEntriesPeriod=timing.election_min
-        / 4,  # not used, but PySyncObj requires less than a third of raftMinTimeout
+        # Unused, but PySyncObj requires less than a third of raftMinTimeout.
+        appendEntriesPeriod=timing.election_min / 4,
         leaderFallbackTimeout=timing.election_max,  # H11: the default is 30 s
         connectionTimeout=max(3.5, timing.election_max),
         journalFile=log,
@@ -73,9 +73,7 @@ def _make_config(timing: EngineTiming, log: RaftLog) -> Any:
 
 
 class Peer(int, Node):  # type: ignore[misc]
-    """A node for PySyncObj. It is hashed and compared like a number, because PySyncObj looks nodes up in sets and dicts
-    often.
-    """
+    """A PySyncObj node that hashes and compares as its integer id, which keeps set and dict lookups fast."""
 
     id = property(int.__int__)
 
@@ -84,11 +82,10 @@ class Peer(int, Node):  # type: ignore[misc]
 
 
 class Raft(SyncObj):  # type: ignore[misc]
-    """The PySyncObj instance of one node. engine.py describes the methods.
+    """Adapts PySyncObj to the Engine interface, whose methods are documented in engine.py.
 
-    ``identity`` is the identity of this node's data. The node's id is that of the member with this identity in the
-    current set, or 0 if there is none. Only the log determines the id: an id from a set that was never committed may be
-    given to another node.
+    ``identity`` is the identity of this node's data. The node's id is 0 until a membership contains that identity. Only
+    the log determines the id, because an id from an uncommitted membership may be given to another node.
     """
 
     admitted = False
@@ -240,7 +237,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._adapt_timeouts()
 
     def _adapt_timeouts(self) -> None:
-        """Make the election timeouts longer if the nearest connected peers that complete a majority are far away."""
+        """Scale the election timeouts to the round-trip time that is needed to reach a majority of the voters."""
         linked = self._SyncObj__connectedNodes
         distances = sorted(self._round_trips.get(peer.id, 0.0) for peer in linked if peer.id in self.voters)
         needed = self.majority - self.is_voter
@@ -301,9 +298,9 @@ class Raft(SyncObj):  # type: ignore[misc]
         self.log.synced(index)
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
-        """Implement ``Engine.compact``. While a peer gets a snapshot, the entries after the snapshot are kept.
+        """Compact the log, unless a peer is catching up from a snapshot and would then need another one.
 
-        Without them, the peer would need another snapshot afterwards.
+        The log is compacted anyway if it is too long or the disk is short of space.
         """
         log, match = self.log, self._SyncObj__raftMatchIndex
         enough = max(applied_index - log.tail_entries // 4, log.first_index)
@@ -347,10 +344,10 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._send_between_heartbeats()
 
     def _held_by_majority(self) -> int:
-        """Return the new commit index: the last entry of this term that a majority has on disk (Raft sections 5.3 and
-        5.4.2).
+        """Return the new commit index: the highest index that a majority has on disk, if it is from this term.
 
-        A leader that is being removed does not count itself (Ongaro's dissertation, section 4.2.2).
+        Otherwise the commit index is unchanged (Raft sections 5.3 and 5.4.2). A leader that is being removed does not
+        count itself (Ongaro's dissertation, section 4.2.2).
         """
         if self.log.last_index == self._SyncObj__raftCommitIndex:
             return self._SyncObj__raftCommitIndex
@@ -367,7 +364,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         return self.is_leader and self._held_by_majority() > self.commit_index
 
     def answering(self, now: float) -> frozenset[int]:
-        """Implement ``Engine.answering``."""
+        """Return the ids of the peers that responded within the last election timeout."""
         # The followers wait at least an election timeout before they elect another leader. If this one stepped down
         # earlier, for example because their disks are slow, the cluster would only be without a leader.
         patience_s = max(self._configured.election_max, self._timing.election_min)
@@ -391,7 +388,7 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftLastApplied = commit
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """Send a heartbeat to every peer, with the entries that it lacks."""
+        """Send a heartbeat to every connected peer, with the entries that it lacks."""
         self._send_now = False
         self._peers_to_notify()  # discard the result: every peer gets the commit index now
         self._recipients.record_broadcast(self._now)
@@ -401,7 +398,7 @@ class Raft(SyncObj):  # type: ignore[misc]
                 self._send_to(node)
 
     def _send_between_heartbeats(self) -> None:
-        """Send between heartbeats: new entries to the chosen peers, more of the log to peers that can take it.
+        """Send new entries to the followers that Recipients chooses, and backlogs to peers that are not congested.
 
         A peer whose forwarded entry is committed gets the commit index at once, because its clients wait for it (H13).
         The others get it with the next entries or the next heartbeat.
@@ -469,7 +466,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     # -- elections ------------------------------------------------------------------------------------------------
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """Return whether an election can be won. A single voter needs no other node, even if there is a learner."""
+        """Return whether any peer is connected, or this node is the only voter and needs none."""
         return bool(self._SyncObj__connectedNodes) or self.voters <= {self._id}
 
     def _SyncObj__generateRaftTimeout(self) -> float:
@@ -480,7 +477,10 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._start_election()
 
     def _is_overdue(self, now: float) -> bool:
-        """Return whether there was no message from a leader for an election timeout. If so, start the next timeout."""
+        """Return whether the election timeout has expired. If so, restart it and forget the leader.
+
+        Always False while no peer is connected, unless this node is the only voter.
+        """
         if self._SyncObj__raftElectionDeadline > now or not self._SyncObj__connectedToAnyone():
             return False
         self._SyncObj__raftElectionDeadline = now + self._SyncObj__generateRaftTimeout()

@@ -31,7 +31,7 @@ _AVERAGE_WEIGHT: Final = 0.1
 
 
 class Recipients:
-    """Chooses the recipients of one leader.
+    """Chooses the followers to which the leader sends new entries immediately.
 
     ``due_at`` is when all followers must get the uncommitted entries (monotonic time, s), or NEVER if there are none.
     ``silence_s_max`` is the longest time to wait for the chosen followers.
@@ -48,7 +48,7 @@ class Recipients:
         self._late: list[Any] = []
         """The chosen followers of a round that timed out."""
         self._silent: dict[Any, int] = {}
-        """The followers that delayed a majority, with the number of the round in which they last did."""
+        """Followers that delayed a commit, each with the sequence number of the latest timeout that it caused."""
         self._silences = 0
 
     def reset(self) -> None:
@@ -56,9 +56,9 @@ class Recipients:
         self.due_at, self._awaited, self._late = NEVER, 0, []
 
     def update_round(self, now: float, committed: int, last: int, match: Mapping[Any, int]) -> None:
-        """Update the round. The log is committed up to ``committed`` and ends at ``last``.
+        """Finish the current replication round if its entries are committed, and start the next if entries remain.
 
-        ``match`` is the index up to which each follower is known to have the log.
+        ``committed`` is the commit index, ``last`` the last log index, and ``match`` each follower's match index.
         """
         if committed < self._awaited:
             return
@@ -82,7 +82,7 @@ class Recipients:
     def choose(self, able: Sequence[Any], needed: int, waiting: Collection[Any]) -> list[Any]:
         """Return the followers among ``able`` that get new entries now.
 
-        These are all in ``waiting``, and ``needed`` others, preferably ones that have not delayed a majority lately.
+        These are the ``needed`` followers that least recently delayed a commit, plus any others in ``waiting``.
         """
         order = sorted(able, key=lambda node: (self._silent.get(node, 0), node not in waiting))
         self._chosen = order[:needed] + [node for node in order[needed:] if node in waiting]

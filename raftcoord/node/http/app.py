@@ -161,7 +161,7 @@ class HttpCaller:
 def create_app(
     handlers: RequestHandlers, gate: NodeLoopBridge, metrics: Metrics, cluster: Callable[[], ClusterHandlers]
 ) -> Starlette:
-    """Create the application. ``cluster`` is called on first use."""
+    """Create the HTTP port's Starlette application. ``cluster`` returns the handlers for cluster-wide queries."""
     http = _HttpHandlers(handlers, gate, metrics, cluster)
     return Starlette(
         routes=[
@@ -178,9 +178,7 @@ def create_app(
 
 
 class NoStoreByDefault:
-    """Adds ``Cache-Control: no-store`` to responses without that header, because an outcome can change
-    from undecided.
-    """
+    """ASGI middleware that defaults ``Cache-Control`` to ``no-store``, so that "undecided" is never cached."""
 
     def __init__(self, app: ASGIApp) -> None:
         self._app = app
@@ -237,7 +235,7 @@ class _HttpHandlers:
         return Response(self._description, media_type="application/json")
 
     async def serve_operation(self, request: Request) -> Response:
-        """Handle an operation, unless too many are in progress."""
+        """Serve ``/v1/{name}``. Raises Overloaded if too many operations are in progress."""
         check_host(request)
         if self._busy >= limits.HTTP_OPERATIONS_MAX:
             raise Overloaded(f"{self._busy} requests are in progress here, the limit; try again, or ask another node")
@@ -262,7 +260,7 @@ class _HttpHandlers:
             raise HTTPException(403, str(self._handlers.permission_error(operation.method, principal)))
 
     async def _run_operation(self, request: Request) -> Response:
-        """Handle an operation until it is done or the client disconnects."""
+        """Parse, authorize and run the requested operation. Stops waiting for it if the client disconnects."""
         operation, arguments = await parse_operation(request, self._operations)
         self._check_permission(request, operation)
         if operation is operations.WATCH and EVENT_STREAM_TYPE in request.headers.get("accept", ""):
@@ -292,9 +290,9 @@ class _HttpHandlers:
         return JSONResponse(response_to_json(operation, asked, answer))
 
     async def _stream(self, request: Request, arguments: dict[str, Any]) -> Response:
-        """Stream outcomes from now on, or after the last event id that the client received.
+        """Return an event stream of outcomes that starts after ``Last-Event-ID``, after ``after``, or else now.
 
-        Ends if its credentials expire.
+        The stream ends if the client's credentials expire.
         """
         last_id = request.headers.get("last-event-id", "")
         cluster = (await self._call_node(operations.NODE, operations.EmptyRequest(), _READINESS_TIMEOUT_S))["cluster"]
@@ -342,9 +340,9 @@ class _HttpHandlers:
 
 
 async def _await_unless_disconnected(request: Request, answering: Coroutine[Any, Any, Response]) -> Response:
-    """Return the result of ``answering``.
+    """Await ``answering``, or cancel it and raise ClientDisconnect if the client disconnects first.
 
-    Raises ClientDisconnect if the client disconnects; the node still finishes its part.
+    Work that has already started in the node's event loop continues.
     """
 
     async def wait_for_disconnect() -> None:
@@ -414,4 +412,4 @@ EXCEPTION_HANDLERS: Final[Mapping[Any, Any]] = {
     ClientDisconnect: _handle_disconnect,
     Exception: _handle_internal_error,
 }
-"""The response to each kind of exception."""
+"""Starlette's error handlers, keyed by exception type."""

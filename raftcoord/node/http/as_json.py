@@ -79,7 +79,7 @@ def _has_too_many_items(body: bytes) -> bool:
 
 
 def _count_separators(text: bytes) -> int:
-    """Count the commas and opening brackets. One of them precedes every value."""
+    """Estimate the number of JSON values in ``text`` by counting commas and opening brackets."""
     return sum(map(text.count, (b",", b"[", b"{")))
 
 
@@ -97,7 +97,7 @@ def _reject_constant(text: str) -> None:
 
 
 def parse_query(operation: Operation[Any, Any], pairs: Iterable[tuple[str, str]]) -> dict[str, Any]:
-    """Return the parameters of a query. A list is written as repeated parameters: ``?branches=a&branches=b``."""
+    """Parse a query string into operation parameters. Lists use repeated keys: ``?branches=a&branches=b``."""
     hints = _hints_of(operation.request)
     lists: dict[str, list[str]] = {}
     others = []
@@ -162,7 +162,7 @@ def _parse_value(name: str, value: Any) -> Any:
 
 
 def get_timeout_s(operation: Operation[Any, Any], request: Any, otherwise: float) -> float:
-    """Return how long to wait for the response (s): slightly longer than the node takes."""
+    """Return the request's timeout plus one second, or ``otherwise`` if the operation has no timeout (s)."""
     return otherwise if operation.timeout_at < 0 else request[operation.timeout_at] / 1000 + 1
 
 
@@ -256,5 +256,5 @@ def _build_parameter_schemas(operation: Operation[Any, Any]) -> dict[str, Any]:
 
 
 def _strip_null(schema: dict[str, Any]) -> dict[str, Any]:
-    """Return the schema without null. A query leaves such a parameter out instead."""
+    """Return the non-null variant of a nullable schema. In a query string, null means omitting the parameter."""
     return schema["anyOf"][0] if "anyOf" in schema else schema

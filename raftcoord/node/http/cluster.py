@@ -157,9 +157,9 @@ class ClusterHandlers:
     # -- open transactions ----------------------------------------------------------------------------------------
 
     async def _list_waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
-        """Return the oldest open transactions, and for each branch that they wait for: why, and what to do.
+        """Return the oldest open transactions, and explain the delay of up to _BRANCHES_EXPLAINED outstanding branches.
 
-        ``all`` indicates whether the list is complete, so that the counts are exact.
+        ``all`` is true if every such transaction was counted and every branch explained.
         """
         rows, is_all = await find_late_decisions(self.client)
         waits: dict[str, list[Row]] = {}

@@ -23,7 +23,7 @@ _limited_log: Final = RateLimitedLogger(log, lambda: asyncio.get_running_loop().
 
 
 class _DelegatedClose:
-    """A transport with a different ``close``. uvicorn closes its transport in several places and has no hook."""
+    """A transport proxy that overrides ``close``, which uvicorn calls in several places without offering a hook."""
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
         self._transport = transport
@@ -119,16 +119,16 @@ class BoundedProtocol(H11Protocol):
 
     @property
     def closed(self) -> bool:
-        """See SecuredProtocol."""
+        """Whether the connection is closing or closed. Required by SecuredProtocol."""
         return not self.is_open
 
     def fault(self, reason: str) -> None:
-        """Implement ``SecuredProtocol.fault``."""
+        """Log ``reason`` as a warning and close the connection. Required by SecuredProtocol."""
         _limited_log.warning("closed the connection of %s: %s", self.client and self.client[0], reason)
         self.close(reason)
 
     def close(self, reason: str) -> None:
-        """Implement ``SecuredProtocol.close``."""
+        """Close the connection without draining the request. Required by SecuredProtocol."""
         self._raw_transport.close()
 
     @property
@@ -137,7 +137,7 @@ class BoundedProtocol(H11Protocol):
         return self.cycle is None or self.cycle.response_complete or self.cycle.disconnected
 
     def pause_writing(self) -> None:
-        """Abort the connection if the client does not continue to read."""
+        """Pause writing, and abort the connection unless the client resumes reading within HTTP_PATIENCE_MS."""
         super().pause_writing()
         self._stuck = self.loop.call_later(limits.HTTP_PATIENCE_MS / 1000, self.transport.abort)
 
@@ -147,7 +147,7 @@ class BoundedProtocol(H11Protocol):
             self._stuck.cancel()
 
     def shutdown(self) -> None:
-        """Close the connection, even during a streaming response."""
+        """Close the connection for shutdown, interrupting a streaming response but not a request that awaits one."""
         super().shutdown()
         if self.is_idle or self.cycle.response_started:
             self._raw_transport.close()

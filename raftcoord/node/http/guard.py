@@ -40,7 +40,10 @@ _HOST: Final = re.compile(r"(?:\[(?P<ipv6>[0-9a-f:.]+)\]|(?P<name>[0-9a-z.-]+))(
 
 
 def check_host(request: Request) -> None:
-    """Reject a request addressed to another host. With TLS any host is allowed, because the caller is authenticated."""
+    """Reject cross-origin requests and, without TLS, requests whose Host header is not a loopback address.
+
+    With TLS any host is allowed, because the caller is authenticated.
+    """
     if request.scope["scheme"] == "https":
         check_site(request)
         return
@@ -123,7 +126,7 @@ def reauthenticate(request: Request) -> None:
 
 
 def _parse_token(header: bytes) -> Any:
-    """Return the token in the header, or None."""
+    """Return the token in a Bearer or Basic Authorization header: None for other schemes, "" if it is undecodable."""
     kind, _, token = header.decode("latin-1").partition(" ")
     if kind.lower() == "bearer":
         return token.strip()

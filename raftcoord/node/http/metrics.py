@@ -55,7 +55,7 @@ START_TIMES_MAX: Final = 65_536
 
 
 class StartTimes:
-    """The start times of operations in progress (s). Some never end as seen from here, so the oldest are dropped."""
+    """Measures the duration of operations. The oldest start times are evicted, because some end events never arrive."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
@@ -94,7 +94,7 @@ class NodeMeasurements(NamedTuple):
 
 
 class Metrics(Collector):
-    """Observes one node in its event loop. The thread that serves HTTP reads the result.
+    """Collects one node's Prometheus metrics. The node's event loop updates them, and the HTTP thread renders them.
 
     For ``queues``, see NodeMeasurements. ``clock`` is a monotonic clock (s). ``data_dir`` is the node's directory, for
     the free disk space.
@@ -184,7 +184,7 @@ class Metrics(Collector):
         replica.events.attach(self._observe, holds=True, decisions=False)
 
     def facts(self, status: NodeStatus) -> NodeMeasurements:
-        """Collect the state of the node.
+        """Return the values that a scrape needs, read from the ledger, the queues and the peers' clock offsets.
 
         Must be called in the node's event loop. ``status`` is the node's current status.
         """
@@ -339,9 +339,9 @@ class Metrics(Collector):
         yield from self._collect_branches()
 
     def _collect_branches(self) -> Iterator[Metric]:
-        """Yield the problems of databases and participants.
+        """Yield gauges for the problems and overdue work of databases and participants.
 
-        Each series exists from the start, so that alerts see it change.
+        Except for ``raftcoord_overdue_jobs``, healthy branches are reported as 0, so that alerts see the value change.
         """
         status = self._facts.status
         current = find_problems({status["node"]: status})

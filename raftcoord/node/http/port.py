@@ -38,7 +38,7 @@ def _build_plain_text_response(error: NotTrusted) -> bytes:
 
 
 def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: Trust | None = None) -> Server:
-    """Return a server for ``app``.
+    """Return a uvicorn server for ``app`` that limits connections, header size and idle time.
 
     For ``lifespan``, see uvicorn. ``trust`` checks callers over TLS; None for plain HTTP.
     """

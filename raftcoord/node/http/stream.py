@@ -38,9 +38,9 @@ Under load, one response with many outcomes costs as much as one with a single o
 
 
 def parse_event_id(last_id: str, cluster: str) -> int:
-    """Return the log index in the id of the last event received.
+    """Return the log index in a ``Last-Event-ID`` header.
 
-    Raises ConfigError if the id is from another cluster.
+    Raises LocalProtocolError if the id is malformed, and ConfigError if it is from another cluster.
     """
     read = _ID.fullmatch(last_id)
     if read is None:
@@ -56,7 +56,7 @@ def parse_event_id(last_id: str, cluster: str) -> int:
 
 
 def format_events(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
-    """Return the events for a page. A page without outcomes still has an id, which the browser stores."""
+    """Format ``page`` as server-sent events. Even an empty page sends an id, from which the browser can resume."""
     news = watched.take(page)
     text = []
     for each, following in itertools.pairwise([*news, None]):
