@@ -17,7 +17,7 @@ from sqlalchemy.orm import sessionmaker
 from raftcoord import testing
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.integrations.sqlalchemy import session as ours
-from raftcoord.integrations.sqlalchemy.atomic import AttachedResource
+from raftcoord.integrations.sqlalchemy.atomic import Attached
 
 _nodes = testing.cluster()
 _client = _nodes.__enter__().client()
@@ -33,7 +33,7 @@ class DropInSession(Session):
     def get_bind(self, *args: Any, **options: Any) -> Any:
         bind = super().get_bind(*args, **options)
         engine = getattr(bind, "engine", None)
-        if engine is not None and engine.dialect.name == "postgresql" and AttachedResource.of(engine.dialect) is None:
+        if engine is not None and engine.dialect.name == "postgresql" and Attached.of(engine.dialect) is None:
             attach(engine, next(_names))
         return bind
 
