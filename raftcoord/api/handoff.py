@@ -22,9 +22,9 @@ OUTCOMES_MAX: Final = 32
 
 
 class PollOutcomesRequest(NamedTuple):
-    """Wait a second for outcomes that callers await in the database ``branch``. Resolvers send this.
+    """Wait up to a second for outcomes that callers need applied in the database ``branch``. Resolvers send this.
 
-    ``done``: the transactions of the previous answer whose branch is finished.
+    ``done`` lists the transactions from the previous response that the resolver has finished.
     """
 
     branch: Annotated[str, fields.BRANCH]

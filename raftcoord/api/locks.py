@@ -123,13 +123,13 @@ class SubmittedLocks(NamedTuple):
 
 
 class LockRequest(NamedTuple):
-    """Take locks together, or keep waiting for them. ``lease``, ``number``: of the ticket; ``flow``: the thread or task
-    that waits.
+    """Acquire several locks atomically, or continue to wait for them.
 
-    Number the tickets of a lease from 1, and use each number once: a second request could get the answer for the first.
-    ``program``: the caller's name, for people. ``ttl_ms``: how long the lease lasts without a renewal. ``wounds``: if
-    both sides have this flag, a program that began earlier takes the lock from one that began later.
-    ``is_transaction``: the lease is the txid of a transaction that this program decides.
+    ``lease`` and ``number`` identify the lock ticket. Number a lease's tickets from 1 and never reuse a number, or a
+    request could get the response to an earlier one. The lease lasts ``ttl_ms`` without a renewal. ``program`` is the
+    caller's display name, and ``flow`` identifies the waiting thread or task. If both programs set ``wounds``, the one
+    that began earlier takes the lock from the other. ``is_transaction`` means that the lease is the txid of a
+    transaction that the caller decides.
     """
 
     lease: _Lease

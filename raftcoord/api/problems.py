@@ -37,11 +37,11 @@ def database_prefix(named_ms: int) -> str:
 
 
 class ReportRequest(NamedTuple):
-    """Report the state of the database of a branch. Resolvers and participants send this.
+    """Report the state of a branch's database. Resolvers and participants send this.
 
-    ``reporter``: a random id of the process; ``trouble``: why it cannot use the database, or "", and for how long;
-    ``prepared``: the number of branches that are prepared there, and the age of the oldest; ``left``: why some of them
-    are not finished; ``overdue``: other work there that is overdue.
+    ``reporter`` is the process's random id. During an outage, ``trouble`` is its reason and ``trouble_ms`` its
+    duration. ``prepared`` counts the prepared branches, and ``prepared_ms`` is the age of the oldest. ``left`` explains
+    why some are unfinished, and ``overdue`` lists other overdue work.
     """
 
     branch: Annotated[str, fields.BRANCH]

@@ -120,7 +120,7 @@ class HorizonAdvancer:
                 self._env.clocks.spread_ms_max // 1000,
             )
             return
-        self._goal_ms = self._next_ms()
+        self._goal_ms = self._compute_target_ms()
         self._advance_horizon()
 
     def _advance_horizon(self) -> None:
@@ -139,7 +139,7 @@ class HorizonAdvancer:
         if before_ms < self._goal_ms:
             self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._advance_horizon)
 
-    def _next_ms(self) -> int:
+    def _compute_target_ms(self) -> int:
         """Return the next target for the horizon.
 
         After a recovery it does not move until one retention has passed. An operator must be able to record the lost

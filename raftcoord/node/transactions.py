@@ -400,14 +400,14 @@ class RunningTransaction:
         owner, request = self._owner, self._request
         left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
-            payload = self._payload_of_step(branch) if request.in_order else request.payloads[branch]
+            payload = self._build_step_payload(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
                 owner.events.tell(events.Asking(request.txid, branch))
             session.endpoint.prepare(request.txid, payload, left_ms, partial(self._on_vote, branch))
         except (LocalProtocolError, NoSuchResult) as error:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
 
-    def _payload_of_step(self, step: str) -> Payload:
+    def _build_step_payload(self, step: str) -> Payload:
         """Return the payload of ``step``, with references to earlier steps' results filled in.
 
         Raises NoSuchResult if a referenced result is missing or the saga has already been decided.

@@ -181,14 +181,14 @@ class OutcomeWatchers:
     def in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
         after, names = request.after, frozenset(request.branches)
         if after is None:
-            self._read(caller, self._open_among(names), answer)
+            self._read(caller, self._list_open_decisions(names), answer)
             return
 
         def on_confirmed(result: Any) -> None:
             if isinstance(result, Exception):
                 answer(result)
             else:
-                self._read(caller, self._made_since(after, names), answer)
+                self._read(caller, self._list_decisions_since(after, names), answer)
 
         self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
@@ -206,7 +206,7 @@ class OutcomeWatchers:
             except Overloaded as error:
                 answer(error)
 
-    def _open_among(self, names: frozenset[str]) -> Pages:
+    def _list_open_decisions(self, names: frozenset[str]) -> Pages:
         """List the open COMMITs that may have been applied in only some of the databases ``names``.
 
         Raises Overloaded if there are more than _ROWS_MAX.
@@ -224,7 +224,7 @@ class OutcomeWatchers:
                 yield
         return WatchPage(upto, upto, found)
 
-    def _made_since(self, after: int, names: frozenset[str]) -> Pages:
+    def _list_decisions_since(self, after: int, names: frozenset[str]) -> Pages:
         """List the decisions after log index ``after`` that may be applied in only some of the databases ``names``.
 
         If part of the range was compacted, or there are too many decisions, the page is empty and has a different

@@ -461,14 +461,14 @@ class Worker:
             if answered is None:
                 _log.error("participant %s replied to a request that it did not receive: %r", self._label, request)
                 continue
-            self._track(request, reply, answered.conn, answered.is_call)
+            self._record_reply(request, reply, answered.conn, answered.is_call)
             answered.reply_from_participant(reply)
 
     def _request_run(self) -> None:
         self._due = True
         self._wake.set()
 
-    def _track(self, request: Request, reply: Reply, conn: Connection | None, is_call: bool) -> None:
+    def _record_reply(self, request: Request, reply: Reply, conn: Connection | None, is_call: bool) -> None:
         """Update the in-doubt branches and the metrics after a reply from the participant."""
         txid, tally = request.txid, self.tally
         if isinstance(reply, Vote):

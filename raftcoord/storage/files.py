@@ -112,7 +112,7 @@ def is_new(directory: Path) -> bool:
     db = directory / DB_FILE
     if db.exists():
         return False
-    mark = _mark_of(directory)
+    mark = _read_watermark(directory)
     if (
         mark not in (None, INITIAL_POSITION)
         or (directory / f"{DB_FILE}-wal").exists()
@@ -220,7 +220,7 @@ def check_data(
     db = directory / DB_FILE
     with closing(_open_checked(directory, read_only=read_only)) as checker:
         state = checker.meta("state", read_state)
-        mark = _mark_of(directory)
+        mark = _read_watermark(directory)
         if mark is None:
             raise corruption_error(
                 db, f"{MARK_FILE} in the same directory is missing, so lost writes could not be detected"
@@ -357,7 +357,7 @@ def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = Fal
     return IntegrityChecker(db, connection, NODE_DB_ID, refuse)
 
 
-def _mark_of(directory: Path) -> SyncPosition | None:
+def _read_watermark(directory: Path) -> SyncPosition | None:
     try:
         return read_mark(directory)
     except ValueError as error:

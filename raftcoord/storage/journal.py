@@ -243,7 +243,7 @@ class RaftJournal:
         self._segment = Segment(found.held[-1].number, owner)
         self._pack = msgpack.Packer().pack  # packb would allocate and free 256 KiB in each call
         self._descriptor = self._open_segment(self._segment.number)
-        self._write_again()
+        self._rewrite_newest_segment()
         for number in _list_segment_numbers(directory):
             if number < found.held[0].number:  # a power failure undid its deletion
                 self._remove(number)
@@ -251,7 +251,7 @@ class RaftJournal:
     def _open_segment(self, number: int) -> int:
         return os.open(self._directory / f"{_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
 
-    def _write_again(self) -> None:
+    def _rewrite_newest_segment(self) -> None:
         """Rewrite and sync the newest segment, zeroing any torn batch at its end.
 
         The recovered data may exist only in the page cache, because fsync reports a failure only once.

@@ -304,7 +304,7 @@ class NodeDb:
         self._extent = extent
         if state is not None:
             state = self._with_oldest_segment(state)
-            with self._committing(state, synced=w.synced or state.segment > self._state.segment):
+            with self._write_transaction(state, synced=w.synced or state.segment > self._state.segment):
                 self._store(w)
             self._own_rows = fields_after(w.changes, self._own_rows)
             self._joined = w.joined or self._joined
@@ -346,7 +346,7 @@ class NodeDb:
         execute = self._writer.execute
         with self._stop_on_error():
             execute("ATTACH ? AS snapshot", (uri(path, "mode=ro&immutable=1"),))
-        with self._committing(state, synced=True):
+        with self._write_transaction(state, synced=True):
             for name in stored_tables(state.fields[ClusterVersion.name]):
                 execute(f"DELETE FROM main.{name}")
                 if execute("SELECT 1 FROM snapshot.sqlite_schema WHERE name = ?", (name,)).fetchall():
@@ -414,7 +414,7 @@ class NodeDb:
             self._writer.execute(_PUT_META, field_row(name, value))
 
     @contextlib.contextmanager
-    def _committing(self, state: NodeState, *, synced: bool) -> Iterator[None]:
+    def _write_transaction(self, state: NodeState, *, synced: bool) -> Iterator[None]:
         """Commit the block's changes and ``state`` in one transaction, which is durable on exit if ``synced``."""
         execute = self._writer.execute
         with self._stop_on_error():
@@ -460,7 +460,7 @@ class NodeDb:
             self._state = self._state._replace(moved=self._state.writes)
             return
         if not self._is_counted:
-            with self._committing(self._state, synced=True):
+            with self._write_transaction(self._state, synced=True):
                 pass
         pages = self._sums.prepare_checkpoint()
         with self._stop_on_error():

@@ -102,7 +102,7 @@ class Segment(NamedTuple):
                 break
             bodies.append(body)
             last, at = BatchLink(head.number, head.crc), at + sectors * SECTOR
-        self._must_be_the_end(raw, at)
+        self._check_tail(raw, at)
         return SegmentContent(bodies, last or NO_BATCH, at)
 
     def _body(self, written: bytes, head: _Head) -> bytes | None:
@@ -124,7 +124,7 @@ class Segment(NamedTuple):
         *head, seal = _HEAD_WITH_CRC.unpack_from(raw, at)
         return _Head(*head) if crc32(raw[at : at + _HEAD.size], self._seed) == seal else None
 
-    def _must_be_the_end(self, raw: bytes, end: int) -> None:
+    def _check_tail(self, raw: bytes, end: int) -> None:
         """Check that nothing but a torn batch follows ``end``. Its first sector must be valid or entirely unwritten."""
         if raw[end + _SECTOR_PAYLOAD_BYTES : end + SECTOR] == _MARKER and self._read_head(raw, end) is None:
             raise BrokenJournal(f"no batch begins at byte {end}, where one was written")

@@ -66,7 +66,7 @@ def write_snapshot(
         with closing(connect(target, "mode=rwc")) as copy:
             copy.set_progress_handler(lambda: not is_wanted(), _CANCEL_CHECK_INSTRUCTIONS)
             head = _fill(copy, node_db, cluster_name)
-        size, checksum = _size_and_crc(target)
+        size, checksum = _compute_size_and_crc(target)
     except (sqlite3.Error, OSError) as error:
         target.unlink(missing_ok=True)
         raise convert_copy_error(error, node_db, target) from error
@@ -116,7 +116,7 @@ def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster
         return snapshot_error(path, what)
 
     try:
-        size, checksum = _size_and_crc(path)
+        size, checksum = _compute_size_and_crc(path)
         if (size, checksum) != (info.bytes, info.crc32):
             raise refuse(
                 f"it has {size} bytes and the checksum {checksum:08x} instead of {info.bytes} bytes and "
@@ -151,7 +151,7 @@ def rewrite_head(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> 
             head = change(_read_head(copy))
             copy.execute("PRAGMA synchronous=FULL").fetchall()
             copy.execute("INSERT OR REPLACE INTO meta VALUES(?, ?, ?)", snapshot_row(head))
-        size, checksum = _size_and_crc(path)
+        size, checksum = _compute_size_and_crc(path)
     except (sqlite3.Error, OSError) as error:
         raise StorageError(f"the copy of the ledger {path} cannot be written: {error}") from error
     return head, SnapshotInfo(head.index, head.term, size, checksum)
@@ -171,7 +171,7 @@ def _check_integrity(checker: IntegrityChecker) -> SnapshotHead:
     return head
 
 
-def _size_and_crc(path: Path) -> tuple[int, int]:
+def _compute_size_and_crc(path: Path) -> tuple[int, int]:
     size = checksum = 0
     with path.open("rb") as file:
         while chunk := file.read(_READ_BYTES):

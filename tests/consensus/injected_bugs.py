@@ -97,7 +97,7 @@ def _clamped_only(self: Any, message: Any) -> Any:
 
 
 h1_every_append_truncates = replacing(
-    (PatchedRaft, "_verified", _clamped_only),
+    (PatchedRaft, "_strip_known_entries", _clamped_only),
     (PatchedRaft, "_SyncObj__deleteEntriesFrom", SyncObj._SyncObj__deleteEntriesFrom),
 )
 
@@ -126,14 +126,14 @@ h3_acknowledgements_of_any_term_count = handling("next_node_idx", _acknowledged_
 
 # -- H4: the commit index covers what nobody has verified -------------------------------------------------------------
 
-_verified = PatchedRaft._verified
+_strip_known_entries = PatchedRaft._strip_known_entries
 
 
 def _verified_unclamped(self: Any, message: Any) -> Any:
-    return {**_verified(self, message), "commit_index": message["commit_index"]}
+    return {**_strip_known_entries(self, message), "commit_index": message["commit_index"]}
 
 
-h4_commit_up_to_the_last_index = replacing((PatchedRaft, "_verified", _verified_unclamped))
+h4_commit_up_to_the_last_index = replacing((PatchedRaft, "_strip_known_entries", _verified_unclamped))
 
 
 # -- H5: a snapshot that cannot be loaded is ignored, and the state is empty ------------------------------------------
@@ -245,7 +245,7 @@ h12_a_vote_for_all_who_ask = replacing((PatchedRaft, "_has_leader", lambda self:
 # -- H13, H14, H15 ----------------------------------------------------------------------------------------------------
 
 
-h13_the_commit_index_waits_for_the_heartbeat = replacing((Raft, "_peers_to_notify", lambda self: set()))
+h13_the_commit_index_waits_for_the_heartbeat = replacing((Raft, "_take_peers_to_notify", lambda self: set()))
 
 h14_a_proposal_may_wait_for_ever = replacing((Proposals, "expire", lambda self, now: None))
 

@@ -722,9 +722,9 @@ def test_every_hazard_has_claim() -> None:
 
 
 def test_injected_bugs_are_reverted_on_exit() -> None:
-    before = dict(PatchedRaft._HANDLERS), PatchedRaft._verified, PatchedRaft.admitted
+    before = dict(PatchedRaft._HANDLERS), PatchedRaft._strip_known_entries, PatchedRaft.admitted
     for _, without in CLAIMS.values():
         with without():
             pass
-    assert (dict(PatchedRaft._HANDLERS), PatchedRaft._verified, PatchedRaft.admitted) == before
+    assert (dict(PatchedRaft._HANDLERS), PatchedRaft._strip_known_entries, PatchedRaft.admitted) == before
     assert encode_command(AdvanceHorizon(1))

@@ -27,7 +27,7 @@ from raftcoord.errors import (
     Unavailable,
 )
 from raftcoord.storage import watermark
-from raftcoord.storage.snapshot import SnapshotInfo, _size_and_crc, check_snapshot
+from raftcoord.storage.snapshot import SnapshotInfo, _compute_size_and_crc, check_snapshot
 from tests.fuzz.damaged_files import copy_steps, spoiled, whole
 from tests.fuzz.shapes import damaged, ints, texts
 from tests.storage.sample_data import contents, decision, files_of, fill, opened, puts, rows, write
@@ -211,7 +211,7 @@ def test_corrupt_snapshot_is_intact_or_rejected(places: Places, scratch: Path, d
     assert good is not None
     path = scratch / "copy-incoming.tmp"
     path.write_bytes(data.draw(spoiled(places.copy.read_bytes()) | st.binary(max_size=200)))
-    size, crc = _size_and_crc(path)
+    size, crc = _compute_size_and_crc(path)
     found = judged(path, places.info._replace(bytes=size, crc32=crc))
     assert found in (None, good)
 
@@ -224,7 +224,7 @@ def test_snapshot_with_modified_row_is_intact_or_rejected(
     path = scratch / "copy-incoming.tmp"
     shutil.copy(places.copy, path)
     changed(path, changes)
-    size, crc = _size_and_crc(path)
+    size, crc = _compute_size_and_crc(path)
     assert judged(path, places.info._replace(bytes=size, crc32=crc)) in (None, judged(places.copy, places.info))
 
 

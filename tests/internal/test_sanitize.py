@@ -120,5 +120,5 @@ def test_joiners_are_printable_where_they_shape_letters(name: str) -> None:
         "ali\u00adce",
     ],
 )
-def test_other_invisible_characters_are_unprintable(name: str) -> None:
+def test_misplaced_joiners_and_invisible_characters_are_unprintable(name: str) -> None:
     assert not is_printable(name)

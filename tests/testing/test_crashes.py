@@ -72,7 +72,7 @@ def test_finally_runs_only_after_check(shop: Shop, run: str) -> None:
     shop.check()
 
 
-def test_failure_describes_its_run_and_chains_assertion(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_crash_run_reports_scenario_and_original_error(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(provider, "charge", lambda card, cents, key: type(provider).charge(provider, card, cents))
     with pytest.raises(AssertionError) as failure:
         shop.crash(shop.buy, "death after step pay; retry")

@@ -1,6 +1,6 @@
 """Patches for defects in PySyncObj's message handling. Each has a test that fails without it.
 
-    H1   _verified            truncate only at a real conflict; commit only what this message has verified
+    H1   _strip_known_entries            truncate only at a real conflict; commit only what this message has verified
     H2   _on_acknowledgement  move nextIndex back only after a rejection (``reset``)
     H3   _on_acknowledgement  accept acknowledgements of the current term only
     H4   _on_append_entries   never commit entries that no leader has verified
@@ -236,12 +236,12 @@ class PatchedRaft(Raft):
         self._truncate_at = None
         self._last_prev_index = message["prevLogIdx"]
         if self.log.term_at(message["prevLogIdx"]) == message["prevLogTerm"]:
-            message = self._verified(message)
+            message = self._strip_known_entries(message)
         else:
             message = {**message, "entries": [], "commit_index": min(message["commit_index"], self.commit_index)}  # H4
         self._SyncObj__onMessageReceived(node, message)
 
-    def _verified(self, message: Message) -> Message:
+    def _strip_known_entries(self, message: Message) -> Message:
         """Return ``message`` without the entries that the log already has, and record where a conflict begins (H1).
 
         The commit index is capped at the message's last entry.

@@ -328,7 +328,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     def _onTick(self, timeToWait: float) -> None:
         now = self._now
         if self.is_leader:
-            self._SyncObj__raftCommitIndex = self._held_by_majority()
+            self._SyncObj__raftCommitIndex = self._compute_commit_index()
             self._check_quorum(now)
         else:
             self._elect(now)
@@ -343,7 +343,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         elif self._send_now or self._unsent or self._forwarded:
             self._send_between_heartbeats()
 
-    def _held_by_majority(self) -> int:
+    def _compute_commit_index(self) -> int:
         """Return the new commit index: the highest index that a majority has on disk, if it is from this term.
 
         Otherwise the commit index is unchanged (Raft sections 5.3 and 5.4.2). A leader that is being removed does not
@@ -361,7 +361,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     @property
     def can_commit(self) -> bool:
-        return self.is_leader and self._held_by_majority() > self.commit_index
+        return self.is_leader and self._compute_commit_index() > self.commit_index
 
     def answering(self, now: float) -> frozenset[int]:
         """Return the ids of the peers that responded within the last election timeout."""
@@ -390,7 +390,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     def _SyncObj__sendAppendEntries(self) -> None:
         """Send a heartbeat to every connected peer, with the entries that it lacks."""
         self._send_now = False
-        self._peers_to_notify()  # discard the result: every peer gets the commit index now
+        self._take_peers_to_notify()  # discard the result: every peer gets the commit index now
         self._recipients.record_broadcast(self._now)
         self._SyncObj__newAppendEntriesTime = self._now + self._timing.heartbeat
         for node in self._peers:
@@ -403,7 +403,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         A peer whose forwarded entry is committed gets the commit index at once, because its clients wait for it (H13).
         The others get it with the next entries or the next heartbeat.
         """
-        wanted = self._peers_to_notify() | {node.id for node in self._unsent if node.id not in self._congested}
+        wanted = self._take_peers_to_notify() | {node.id for node in self._unsent if node.id not in self._congested}
         if self._send_now:
             self._send_now = False
             able = [
@@ -418,7 +418,7 @@ class Raft(SyncObj):  # type: ignore[misc]
             if node.id in wanted and node in self._SyncObj__connectedNodes:
                 self._send_to(node)
 
-    def _peers_to_notify(self) -> set[int]:
+    def _take_peers_to_notify(self) -> set[int]:
         """Remove and return the peers whose forwarded entries were committed since the last call."""
         peers: set[int] = set()
         while self._forwarded and self._forwarded[0][0] <= self.commit_index:

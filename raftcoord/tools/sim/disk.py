@@ -278,12 +278,12 @@ class SimNodeDb(NodeDb):
             self.disk.on_synced(w)
 
     @contextmanager
-    def _committing(self, state: NodeState, *, synced: bool) -> Iterator[None]:
+    def _write_transaction(self, state: NodeState, *, synced: bool) -> Iterator[None]:
         if not hasattr(self, "disk"):  # while the file is being opened, all writes are synced
-            with super()._committing(state, synced=synced):
+            with super()._write_transaction(state, synced=synced):
                 yield
             return
-        with super()._committing(state, synced=synced):
+        with super()._write_transaction(state, synced=synced):
             is_synced = synced and _is_synchronous(self._writer)  # trust SQLite's setting, not only the argument
             self.disk.before_commit(is_synced)
             yield

@@ -22,7 +22,7 @@ def _stored_without_a_sync(self: Any, data: bytes, link: Any) -> None:
 
 JOURNALING["the journal is not synced"] = replacing((RaftJournal, "_store", _stored_without_a_sync))
 JOURNALING["what a dead process has left in memory is taken to be on disk"] = replacing(
-    (RaftJournal, "_write_again", lambda self: None)
+    (RaftJournal, "_rewrite_newest_segment", lambda self: None)
 )
 
 
@@ -69,8 +69,8 @@ def _read_up_to_the_damage(self: Any, written: bytes, head: Any) -> bytes | None
 
 _body = Segment._body
 JOURNALING["damage is taken for a torn end"] = both(
-    replacing((Segment, "_body", _read_up_to_the_damage), (Segment, "_must_be_the_end", lambda *_: None)),
-    replacing((files, "_mark_of", lambda directory: INITIAL_POSITION)),
+    replacing((Segment, "_body", _read_up_to_the_damage), (Segment, "_check_tail", lambda *_: None)),
+    replacing((files, "_read_watermark", lambda directory: INITIAL_POSITION)),
 )
 
 

@@ -100,7 +100,7 @@ def _held_by_any_majority(self: Any) -> int:
     return index if index > self.commit_index and self.log.term_at(index) == self.term else self.commit_index
 
 
-plant("learners count for a majority", (Raft, "_held_by_majority", _held_by_any_majority))
+plant("learners count for a majority", (Raft, "_compute_commit_index", _held_by_any_majority))
 
 # -- the ledger -------------------------------------------------------------------------------------------------------
 

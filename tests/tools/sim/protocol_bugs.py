@@ -290,7 +290,7 @@ plant("the horizon moved too early", (HorizonAdvancer, "__init__", _use_wrong_re
 plant(
     "the horizon moved by a wrong clock",
     (HorizonAdvancer, "clock_agrees", lambda self: True),
-    (HorizonAdvancer, "_next_ms", lambda self: self._env.wall_ms() - self._retention_ms),
+    (HorizonAdvancer, "_compute_target_ms", lambda self: self._env.wall_ms() - self._retention_ms),
 )
 
 
@@ -427,8 +427,8 @@ def _commit_up_to(self: Any, held: list[int], *, any_term: bool) -> int:
     return index if index > self.commit_index and may else int(self.commit_index)
 
 
-plant("the leader counts what it has not synced", (Raft, "_held_by_majority", _count_unsynced_entries))
-plant("entries of older terms are committed by counting", (Raft, "_held_by_majority", _counts_any_term))
+plant("the leader counts what it has not synced", (Raft, "_compute_commit_index", _count_unsynced_entries))
+plant("entries of older terms are committed by counting", (Raft, "_compute_commit_index", _counts_any_term))
 
 
 def _asked_as_if_complete(self: Any, node: Any, message: Any) -> None:

@@ -31,6 +31,6 @@ def _abort_without_undo(self: Any, txid: Any) -> None:
 
 PLANTS: dict[str, Plant] = {
     "all steps are begun at once": replacing((Saga, "_prepare_next_step", _prepare_all_steps)),
-    "a saga goes on after its abort": replacing((RunningTransaction, "_payload_of_step", _continue_after_abort)),
+    "a saga goes on after its abort": replacing((RunningTransaction, "_build_step_payload", _continue_after_abort)),
     "a step is not taken back": replacing((SteppingBank, "abort", _abort_without_undo)),
 }

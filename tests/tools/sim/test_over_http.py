@@ -23,7 +23,7 @@ FROM, PATIENCE = 8, 60
 """The first seed, chosen so that all bugs are found quickly, and the number of seeds to try."""
 
 _serve: Any = HttpParticipant._serve
-_note: Any = Worker._track
+_note: Any = Worker._record_reply
 
 
 def _carried_out(self: Any, request: Any) -> Any:
@@ -46,7 +46,7 @@ PLANTS: dict[str, Plant] = {
     "an error is an acknowledgement": replacing((HttpParticipant, "_serve", _carried_out)),
     "no answer is a no": replacing((HttpParticipant, "_serve", _voted_no)),
     "an answer about another transaction is believed": replacing((protocol, "_check_txid", lambda *_: None)),
-    "nobody asks about a prepare that has failed": replacing((Worker, "_track", _not_noted)),
+    "nobody asks about a prepare that has failed": replacing((Worker, "_record_reply", _not_noted)),
 }
 
 

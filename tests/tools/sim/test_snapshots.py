@@ -42,10 +42,13 @@ def _nothing_was_decided_since(self: Any, after: int, names: Any) -> Any:
 
 PLANTS: dict[str, tuple[int, Plant]] = {
     "snapshots are not compared": (2, replacing((SnapshotCoordinator, "_compare", _taken_as_they_are))),
-    "what was open before them is not looked at": (10, replacing((OutcomeWatchers, "_open_among", _nothing_is_open))),
+    "what was open before them is not looked at": (
+        10,
+        replacing((OutcomeWatchers, "_list_open_decisions", _nothing_is_open)),
+    ),
     "what was decided meanwhile is not looked at": (
         1,
-        replacing((OutcomeWatchers, "_made_since", _nothing_was_decided_since)),
+        replacing((OutcomeWatchers, "_list_decisions_since", _nothing_was_decided_since)),
     ),
 }
 """Each bug with a starting seed that finds it quickly."""
