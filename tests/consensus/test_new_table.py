@@ -107,7 +107,7 @@ def test_new_table_needs_one_file_and_one_list_entry(tmp_path: Path) -> None:
     assert Path(table).read_text().count("\n") < LINES_MAX
     listed = source / "raftcoord/core/ledger.py"
     before = listed.read_text()
-    after = before.replace('\n)\n"""In the order', '\n    Notes,\n)\n"""In the order')
+    after = before.replace('\n)\n"""', '\n    Notes,\n)\n"""', 1)
     assert after != before
     listed.write_text(after.replace("from typing", "from raftcoord.core.tables.notes import Notes\nfrom typing", 1))
     paths = os.pathsep.join(map(str, (source, ROOT)))

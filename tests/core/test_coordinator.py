@@ -38,7 +38,7 @@ from raftcoord.core.protocols.two_phase import (
     ReplyTxidUsed,
     SendPrepare,
     Started,
-    not_connected,
+    not_connected_reason,
 )
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import FORGOTTEN, DecideResult
@@ -404,7 +404,7 @@ def test_abort_omits_branch_that_never_connected() -> None:
     coordinator = Coordinator(["a", "b"])
     assert coordinator.handle(Started(frozenset({"a"}))) == [SendPrepare("a")]
     made = proposal(coordinator.handle(ConnectDeadline()))
-    assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected("b"), "b", AbortCause.NOT_CONNECTED)
+    assert made == ProposeDecide(Verdict.ABORT, ("a",), not_connected_reason("b"), "b", AbortCause.NOT_CONNECTED)
 
 
 def test_prepare_is_sent_when_participant_connects() -> None:

@@ -40,7 +40,7 @@ def one_line_message(error: BaseException) -> str:
     assert "\n" not in text
     assert "Traceback" not in text
     cause = error.__cause__
-    assert cause is None or any(driver.raises(type(cause)) for each in DATABASES for driver in each.drivers)
+    assert cause is None or any(driver.is_error_type(type(cause)) for each in DATABASES for driver in each.drivers)
     return text
 
 

@@ -229,7 +229,7 @@ def orders(banks: Banks) -> list[tuple[object, ...]]:
     return banks.orders.sql("SELECT customer, amount FROM orders")
 
 
-def test_every_code_block_has_a_test() -> None:
+def test_framework_pages_have_no_unknown_code_blocks() -> None:
     assert EXAMPLES.keys() == VISITS.keys()
     pages = ["guides/frameworks", "guides/flask", "reference/older-django"]
     pages += [f"{folder}/{name}" for folder in ("guides", "reference") for name in ("django", "fastapi")]

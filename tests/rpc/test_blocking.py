@@ -392,7 +392,7 @@ def test_client_uses_signal_safe_locking(module: ModuleType) -> None:
     """``with lock:`` may keep the lock after Ctrl-C, see raftcoord/_internal/signal_safe.py."""
     blocks = [each for each in ast.walk(ast.parse(inspect.getsource(module))) if isinstance(each, ast.With)]
     assert not [each.lineno for each in blocks if "self._" in ast.unparse(each.items[0])]
-    assert "holding(self._" in inspect.getsource(module)
+    assert "call_with_lock(self._" in inspect.getsource(module)
 
 
 @pytest.mark.parametrize("times", [40, pytest.param(2000, marks=pytest.mark.nightly)])

@@ -357,7 +357,7 @@ def test_mariadb_orphan_age_comes_from_txid(maria: MariaDbBank) -> None:
     assert having(rows, "1 prepared by this cluster less than").verdict is Severity.OK
 
 
-def test_committing_branch_is_not_orphan(maria: MariaDbBank, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_branch_finished_before_recheck_is_not_orphan(maria: MariaDbBank, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its transaction is old, and MariaDB reports no age. The second listing no longer has it."""
     gid = new_gid(age_s=75)
     leave_prepared(maria, gid)
