@@ -200,7 +200,7 @@ class Consensus:
         changed while this node was down.
         """
         end = self._loop.time() + self._bounds.ask_members_ms / 1000
-        while self._identities.config_conflict and self._peers.has_others:
+        while self._identities.config_conflict and self._peers.has_peers_to_dial:
             self._news.clear()
             try:
                 async with asyncio.timeout_at(end):
@@ -222,10 +222,10 @@ class Consensus:
         return self._identities.addresses_of(member)
 
     async def leave(self, patience_s: float) -> None:
-        """Transfer leadership so that no election is needed, and wait for the responses to open proposals.
+        """Prepare for shutdown by transferring leadership, which avoids an election timeout.
 
-        Returns after at most ``patience_s``, and at once if this node is not the leader and has no open
-        proposals or unstored changes.
+        Then wait until pending proposals are complete and ledger changes are stored. Returns after at most
+        ``patience_s``.
         """
         told = self._peers.peers_supporting(LEADER_TRANSFER_VERSION)
         self._group.leave(told)
@@ -333,9 +333,9 @@ class Consensus:
             self.events.tell(MessageReceived(node, message))
 
     def _may_enqueue(self, message: Message) -> bool:
-        """Count ``message`` against the backlog limit that applies while the disk is busy, and return whether it fits.
+        """Add ``message`` to the backlog size, and return whether the backlog is within its limit.
 
-        A disk that hangs must not fill the memory. Raft tolerates lost messages.
+        The limit keeps a stalled disk from exhausting memory. Raft tolerates dropped messages.
         """
         if message["type"] == "append_entries":
             self._unread_bytes += size_of(message)
@@ -391,15 +391,18 @@ class Consensus:
         return self._membership.has_work or self._copy_installer.is_due or self._identities.has_pending_changes
 
     def disk_job(self) -> DiskJob | None:
-        """Return the next disk job, if any: store identities or members before use, or install a snapshot."""
+        """Return the next disk job, or None.
+
+        A job stores peer identities, stores the first membership, or installs a snapshot.
+        """
         if identities := self._identities.unsaved:
             peers = {str(name): identity for name, identity in identities.items()}
-            return self._store(Write(peers=peers), lambda: self._on_identities_stored(identities))
+            return self._make_write_job(Write(peers=peers), lambda: self._on_identities_stored(identities))
         if invitation := self._identities.invitation:
-            return self._store(Write(joined=invitation), self._on_joined)
+            return self._make_write_job(Write(joined=invitation), self._on_joined)
         if founding := self._identities.founding:
             changes = {ClusterMembers.name: TableChange(fields={"members": founding})}
-            return self._store(Write(changes=changes), self._on_founded)
+            return self._make_write_job(Write(changes=changes), self._on_founded)
         return self._copy_installer.disk_job()
 
     def before_step(self, now: float) -> None:
@@ -443,9 +446,9 @@ class Consensus:
         )
 
     def _fail_all(self, error: Unavailable) -> None:
-        """Fail all pending requests: with ``error`` if never attempted, otherwise with NotKnown."""
+        """Fail all pending requests. Requests that were never attempted get ``error``, and the rest get NotKnown."""
         self._group.fail_all(error)
-        self._membership.refuse_all(error)
+        self._membership.fail_all(error)
 
     def _on_identities_changed(self) -> None:
         self._news.set()
@@ -453,7 +456,7 @@ class Consensus:
 
     # -- membership -----------------------------------------------------------------------------------------------
 
-    def _store(self, write: Write, then: Callable[[], None]) -> DiskJob:
+    def _make_write_job(self, write: Write, then: Callable[[], None]) -> DiskJob:
         def done(_: Any, error: BaseException | None) -> None:
             if error is not None:
                 raise error
@@ -606,8 +609,9 @@ class Consensus:
         return {each.name: self._peers.release_of(each.identity) for each in members if each.identity != own}
 
     def clock_offsets(self) -> dict[NodeName, int | None]:
-        """Return how far the clock of each other voter is ahead of ours (ms), or None without a measurement within an
-        election timeout.
+        """Return how far each other voter's clock is ahead of ours (ms).
+
+        The value is None if the clock was not measured within the last election timeout.
         """
         members, heard, own = self.members, self._peers.clock_offsets(), self._identities.name
         voters = [] if members is None else [member.name for member in members.members if member.voter]

@@ -192,7 +192,10 @@ class Engine(Protocol):
 
     @property
     def behind(self) -> set[int]:
-        """The peers that need a snapshot because their next entries are compacted. The caller removes served peers."""
+        """The peers that need a snapshot because their next entries are compacted.
+
+        The caller removes a peer from the set after handling it.
+        """
 
     @property
     def due_at(self) -> float:
@@ -202,7 +205,10 @@ class Engine(Protocol):
         """
 
     def answering(self, now: float) -> frozenset[int]:
-        """Return the peers that responded within the last election timeout (leader only). Connected peers may hang."""
+        """Return the peers that responded within the last election timeout (leader only).
+
+        This excludes peers that are connected but hang.
+        """
 
     def match_index(self, node: int) -> int:
         """Return the highest index known to be durably replicated on ``node`` (leader only)."""
@@ -210,7 +216,7 @@ class Engine(Protocol):
     def patience_s(self, node: int) -> float:
         """Return the response timeout for ``node`` (s).
 
-        This is the minimum election timeout, or several round trips for a node that is further away than a majority.
+        It is the minimum election timeout or several round trips to the node, whichever is longer.
         """
 
     def measured(self, node: int, round_trip_s: float) -> None:
@@ -259,10 +265,10 @@ class Engine(Protocol):
         """Return the entries that were committed since the last call, in order. Each one is returned once."""
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
-        """Drop applied entries beyond the retained tail. Return the new first index, or None if none were dropped.
+        """Compact the log, and return its new first index, or None if no entries were dropped.
 
-        ``has_room`` indicates whether the disk has room for entries that are kept only for a peer that is getting a
-        snapshot.
+        The most recent applied entries are kept. A peer that is receiving a snapshot needs older entries too.
+        ``has_room()`` returns whether the disk has space for those.
         """
 
     def installed(self, index: int, term: int) -> None:

@@ -21,7 +21,10 @@ from raftcoord.errors import Halt, RemoteProtocolError, check
 from raftcoord.storage.records import Entry
 
 DECODED_CACHE_MAX: Final = 4_096
-"""Size of the decoded-entry cache. It exceeds the entries in flight; a lagging node decodes the rest again."""
+"""Maximum number of cached decoded entries.
+
+This normally covers all entries in flight. Entries that do not fit are decoded again when they are applied.
+"""
 
 _COLUMNAR_COMMANDS_MIN: Final = 6
 """From this number of commands on, checking them column by column is faster than one by one."""
@@ -40,26 +43,26 @@ def acceptable(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequen
 
     ``horizon_ms_max`` is the latest time to which the horizon may move.
     """
-    return _validate_commands(_open(entry), horizon_ms_max)
+    return _validate_commands(_decode_entry_header(entry), horizon_ms_max)
 
 
 def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> DecodedEntry | None:
-    """Decode an entry from the leader. Returns None if it has no commands. Raises RemoteProtocolError if it must not be
-    appended.
+    """Decode and validate an entry from the leader.
 
+    Returns None for a no-op or a membership entry. Raises RemoteProtocolError if the entry must not be appended.
     ``own`` holds this node's proposals.
     """
     if data == NO_OP or data[:1] == MEMBERS:  # ``DecodedEntries.open`` checks the members
         return None
     if data[:1] != REGULAR:
-        _refuse("an entry of an unknown kind")
+        _raise_protocol_error("an entry of an unknown kind")
     entry = data[1:]
-    sealed = _open(entry)
+    sealed = _decode_entry_header(entry)
     batch = own.batch_of(sealed)
     if batch is None:  # proposed by another node, or a duplicate of a completed local proposal
         return DecodedEntry(data, _validate_commands(sealed, horizon_ms_max), None)
     if batch.entry != entry:
-        _refuse("a different entry with the name of one that this node proposed")
+        _raise_protocol_error("a different entry with the name of one that this node proposed")
     return DecodedEntry(data, batch.commands, batch)
 
 
@@ -79,7 +82,7 @@ def decode_commands(data: bytes) -> Sequence[Command]:
 
 
 class DecodedEntries:
-    """The decoded entries of ``log``, keyed by index, from their arrival until they are applied."""
+    """Caches decoded log entries by index until they are applied."""
 
     def __init__(self, log: Log) -> None:
         self._log = log
@@ -124,15 +127,17 @@ class DecodedEntries:
         return kept if kept is not None and kept.data is data else None
 
 
-def _open(entry: bytes) -> RawEntry:
+def _decode_entry_header(entry: bytes) -> RawEntry:
     if len(entry) > limits.ENTRY_BYTES_MAX + limits.PAYLOAD_BYTES_MAX:
-        _refuse(f"an entry of {len(entry)} bytes")
+        _raise_protocol_error(f"an entry of {len(entry)} bytes")
     try:
         sealed = open_entry(entry, limits.ENTRY_ITEMS_MAX)
     except Halt as error:
-        _refuse(f"an entry that cannot be applied: {error}")
+        _raise_protocol_error(f"an entry that cannot be applied: {error}")
     if len(sealed.rows) > limits.ENTRY_COMMANDS_MAX:
-        _refuse(f"an entry of {len(sealed.rows)} commands; at most {limits.ENTRY_COMMANDS_MAX} are allowed")
+        _raise_protocol_error(
+            f"an entry of {len(sealed.rows)} commands; at most {limits.ENTRY_COMMANDS_MAX} are allowed"
+        )
     return sealed
 
 
@@ -140,9 +145,11 @@ def _decode_next_members(data: bytes, before: Members | None) -> Members:
     """Decode a membership entry, and check that it directly follows ``before``, if that is known."""
     members = decode(data[1:])
     if members is None:
-        _refuse("a set of members that this version cannot read")
+        _raise_protocol_error("a set of members that this version cannot read")
     if before is not None and not is_valid_successor(before, members):
-        _refuse(f"the members of epoch {members.epoch}, which are not one step after those of epoch {before.epoch}")
+        _raise_protocol_error(
+            f"the members of epoch {members.epoch}, which are not one step after those of epoch {before.epoch}"
+        )
     return members
 
 
@@ -153,14 +160,14 @@ def _validate_commands(sealed: RawEntry, horizon_ms_max: int) -> Sequence[Comman
     try:
         commands = sealed.commands()
     except Halt as error:
-        _refuse(f"an entry that cannot be applied: {error}")
+        _raise_protocol_error(f"an entry that cannot be applied: {error}")
     for command in commands:
         if wrong := command.bounds_error(horizon_ms_max):
-            _refuse(f"an entry with {wrong}")
+            _raise_protocol_error(f"an entry with {wrong}")
     return commands
 
 
-def _refuse(what: str) -> NoReturn:
+def _raise_protocol_error(what: str) -> NoReturn:
     raise RemoteProtocolError(
         f"a peer sent {what}; the message was ignored: run the same raftcoord release on every node"
     ) from None
@@ -191,7 +198,7 @@ class MembershipHistory:
         """The membership that the engine must use."""
 
     @property
-    def in_order(self) -> list[CurrentMembers]:
+    def all_memberships(self) -> list[CurrentMembers]:
         """All memberships, oldest first."""
         return [each for _, each in self._sets]
 

@@ -62,9 +62,10 @@ STORE_DELAY_S: Final = 0.5
 """How long applied decisions may wait before they are stored in the ledger (s). The log on disk has them already."""
 
 URGENT_STORE_DELAY_S: Final = 0.05
-"""The shorter storage delay (s), used while a listing is waiting and for tables other than decisions.
+"""The storage delay (s) for urgent ledger changes.
 
-A node that restarts without a quorum applies nothing, so it has only the cluster id and members that it stored.
+Changes are urgent if a listing waits for them, or if they affect a table other than decisions. A node that restarts
+without a quorum applies nothing, so it depends on its stored cluster id and members.
 """
 
 UNSTORED_DECISIONS_MAX: Final = 512
@@ -130,7 +131,9 @@ class Group:
         self.applied_index, self.applied_term = start.applied
         after = engine.log.between(self.applied_index, engine.log.last_index)
         self._sets = MembershipHistory(start.members, self.applied_index, after, from_peer=start.from_peer)
-        for in_force in self._sets.in_order:  # if this node is not in the latest membership, an earlier one has its id
+        for (
+            in_force
+        ) in self._sets.all_memberships:  # if this node is not in the latest membership, an earlier one has its id
             engine.follow(in_force)
         self._leaving: Collection[int] = ()
         self._leaving_until = math.inf
@@ -163,7 +166,7 @@ class Group:
 
     @property
     def reachable_leader(self) -> int | None:
-        """The leader, if this node can hand proposals to it now: it is this node, or its connection is up."""
+        """The leader's id if the leader is this node or a connected peer, otherwise None."""
         # Do not compare ids: this node may have its id from an uncommitted set, and another node may have that id now.
         if self.raft.is_leader:
             return self.node
@@ -236,10 +239,10 @@ class Group:
         self.raft.disconnected(node, now)
 
     def receive(self, sender: int, message: Message, now: float) -> None:
-        """Process a decoded message. The next step appends the entries that a peer forwarded, if this node is the
-        leader.
+        """Process a decoded peer message.
 
-        Raises RemoteProtocolError, and changes nothing, if an entry could not be applied or the term is impossible.
+        On the leader, forwarded entries are queued for the next step. An invalid entry or an impossible term raises
+        RemoteProtocolError and changes nothing.
         """
         if message["type"] == "propose":
             if self.raft.is_leader:
@@ -370,7 +373,10 @@ class Group:
         self.proposals.fail_all(error)
 
     def ledger_is_overdue(self, now: float) -> bool:
-        """Return whether the ledger must be written before the next step, because the disk was never idle."""
+        """Return whether the ledger must be written before the next step.
+
+        Ledger writes normally wait until the disk is idle. Under constant load they become overdue.
+        """
         return self._ledger_is_due(now, patience=8)
 
     def _ledger_is_due(self, now: float, patience: int = 1) -> bool:
@@ -391,7 +397,7 @@ class Group:
         place = (leader, self.raft.term, self._links.get(leader, 0))
         if self.proposals.gathering:
             self.proposals.seal(self.node, self.boot)
-        batches = self.proposals.hand_over(place)
+        batches = self.proposals.take_unsent(place)
         if self.raft.is_leader:
             for batch in batches:
                 self._append(batch.entry, batch.commands, batch, None)
@@ -433,7 +439,7 @@ class Group:
             self._store_delay = URGENT_STORE_DELAY_S
         results = self.ledger.apply_all(entry.commands, term, index)
         if entry.batch is not None:
-            self.proposals.applied(entry.batch, results, term, index)
+            self.proposals.on_applied(entry.batch, results, term, index)
 
     def _apply_members(self, members: Members, term: int, index: int) -> None:
         self.ledger.change_members(members)

@@ -34,7 +34,10 @@ _TIMER_SLACK_S: Final = 0.0005
 """Slack added to timers (s), so that the event loop's millisecond rounding never fires them early."""
 
 _INLINE_WRITE_BYTES_MAX: Final = 64 << 10
-"""Maximum size of a write that may run in the event loop: about 1,000 decisions, which sync almost as fast as one."""
+"""Maximum size of a write that may run in the event loop.
+
+This is about 1,000 decisions. Syncing them takes little longer than syncing one.
+"""
 
 
 class DiskJob(NamedTuple):
@@ -66,7 +69,7 @@ class HostOwner(Protocol):
         """Whether the owner has work for the next iteration."""
 
     def disk_job(self) -> DiskJob | None:
-        """Return the next job that must be on disk before anything else happens, or None."""
+        """Return a disk job that must finish before the next step, or None."""
 
     def before_step(self, now: float) -> None:
         """Called after the messages were processed, before the group steps."""
@@ -87,7 +90,7 @@ class HostOwner(Protocol):
 class Host:
     """Drives ``group`` from the event loop.
 
-    ``write`` stores a Write durably. ``beat_s`` is the tick interval while no input arrives but a deadline is pending.
+    ``write`` stores a Write durably. ``beat_s`` is the tick interval. An idle group steps less often.
     """
 
     def __init__(
@@ -130,7 +133,7 @@ class Host:
             self._timer.cancel()
 
     async def settled(self) -> None:
-        """Wait for a running write, then end the thread that writes."""
+        """Wait for any write in progress, then stop the disk thread."""
         while self.busy:
             self._idle.clear()
             await self._idle.wait()
@@ -148,7 +151,10 @@ class Host:
             self._loop.call_soon(self._run_iteration)
 
     def beat(self) -> None:
-        """Schedule an iteration if one is due. During a write the group cannot step, so only enforce deadlines."""
+        """Handle a timer tick by scheduling an iteration if one is due.
+
+        The group cannot step during a write. In that case, the tick only fails timed-out requests.
+        """
         self._timer = None
         now = self._loop.time()
         if self.busy:
@@ -187,13 +193,13 @@ class Host:
         return due_at if self._stepped_at < due_at < regular_at else regular_at
 
     @property
-    def _is_due(self) -> bool:
+    def _is_raft_timer_due(self) -> bool:
         return self._stepped_at < self.group.raft.due_at <= self._loop.time()
 
     @property
     def _has_work(self) -> bool:
         """Whether a step would do something now, without a new message."""
-        return self.group.has_work or self._is_due
+        return self.group.has_work or self._is_raft_timer_due
 
     # -- step -----------------------------------------------------------------------------------------------------
 
@@ -206,7 +212,7 @@ class Host:
             self._events.tell(Turning())
         try:
             if (disk_job := self._owner.disk_job()) is not None:
-                self._run(disk_job)
+                self._start_disk_job(disk_job)
             else:
                 self._step(self._loop.time())
         except Exception as error:
@@ -263,7 +269,7 @@ class Host:
         if self._events.wanted:
             self._events.tell(Syncing())
         store = partial(self._runner.timed, partial(self._write, write))
-        flush = partial(self._flush, ready, write, is_applied)
+        flush = partial(self._on_synced, ready, write, is_applied)
         if not self._runner.is_quick or sum(len(entry.data) for entry in write.append) > _INLINE_WRITE_BYTES_MAX:
             self._write_in_thread(store, flush)
         else:
@@ -273,7 +279,7 @@ class Host:
             if self._has_work:
                 self.wake()
 
-    def _flush(self, ready: Ready, write: Write, is_applied: bool, now: float) -> None:
+    def _on_synced(self, ready: Ready, write: Write, is_applied: bool, now: float) -> None:
         self.group.stored(write, now)
         if self._events.wanted and write.append:
             self._events.tell(Synced(len(write.append), write.append[-1].index))
@@ -309,7 +315,7 @@ class Host:
 
     # -- disk jobs ------------------------------------------------------------------------------------------------
 
-    def _run(self, disk_job: DiskJob) -> None:
+    def _start_disk_job(self, disk_job: DiskJob) -> None:
         self.busy = True
         self._runner.run(disk_job.work, lambda result, error: self._on_job_done(disk_job, result, error))
 

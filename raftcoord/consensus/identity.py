@@ -63,7 +63,7 @@ class ConfiguredNode(NamedTuple):
 
 
 class NonMember(NamedTuple):
-    """A node that is not a member according to this node's log: its identity, and the addresses that it reports."""
+    """The identity and reported addresses of a node that the local log does not list as a member."""
 
     identity: str
     peer: str
@@ -79,7 +79,10 @@ class MemberAddresses(NamedTuple):
 
 
 class Introduction(NamedTuple):
-    """A node's self-description in a hello. ``knows`` is the receiver's identity as stored by the sender, or ""."""
+    """The details that a node sends about itself in a hello.
+
+    ``knows`` is the identity that the sender has stored for the receiver, or "".
+    """
 
     name: NodeName
     identity: str
@@ -121,11 +124,10 @@ def _is_string_list(value: object, most: int, length: int) -> bool:
 
 
 def find_legacy_data_conflict(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> str:
-    """Return an error message if cluster.yaml conflicts with data that predates stored memberships, otherwise "".
+    """Return an error message if cluster.yaml conflicts with legacy data, otherwise "".
 
-    The node's votes and acknowledgements were counted against the membership of that time, which it can reconstruct
-    from its stored peers. If ``file`` (the nodes in cluster.yaml) differs, a majority could form that lacks
-    acknowledged entries.
+    Legacy data has no stored membership, so the members are inferred from the stored peers. ``file`` lists the nodes in
+    cluster.yaml and must match them. Otherwise a majority could form that lacks acknowledged entries.
     """
     took_part = stored.term > 0 or stored.applied_term > 0 or stored.log[-1].term > 0
     then = {own, *stored.peers, *stored.enrolled}
@@ -205,7 +207,7 @@ class Identities:
 
     @property
     def invitation(self) -> Members | None:
-        """The membership that this node joins with, until it is stored."""
+        """The peer-reported membership that this node must store in order to join, or None."""
         return self.reported if self.members is None else None
 
     @property
@@ -215,7 +217,10 @@ class Identities:
 
     @property
     def config_conflict(self) -> str:
-        """An error message that blocks startup if cluster.yaml was edited to change the members, otherwise ""."""
+        """An error message if cluster.yaml was edited to change the members, otherwise "".
+
+        The node does not start with such a conflict.
+        """
         newest = self.reported or self.members
         if newest is None or set(newest.names) == set(self._file) or self.is_config_outdated:
             return ""
@@ -288,7 +293,10 @@ class Identities:
         }
 
     def addresses_of(self, member: Member) -> MemberAddresses:
-        """Return a member's addresses from its latest hello, else from cluster.yaml, else from when it joined."""
+        """Return a member's addresses.
+
+        The sources, in order of preference, are its latest hello, cluster.yaml and its membership record.
+        """
         place = self._file.get(member.name, member)
         known = MemberAddresses(place.peer, place.client, member.identity == self.own)
         return self.advertised.get(member.identity, known)
@@ -331,25 +339,26 @@ class Identities:
         return None if non_member is None or self._find_member(non_member.identity) is not None else non_member
 
     def non_members(self, linked: Collection[str] = ()) -> dict[NodeName, NonMember]:
-        """Return the running nodes that the local log does not list as members, keyed by name. ``linked`` holds the
-        identities of the connected peers.
+        """Return the running nodes that the local log does not list as members, keyed by name.
+
+        ``linked`` holds the identities of the connected peers.
         """
         since = self._now() - NON_MEMBER_TTL_S
         return {name: one for name, (at, one) in self._non_members.items() if at >= since or one.identity in linked}
 
     def check(self, intro: Introduction) -> None:
-        """Check and record a peer by its hello. Raises ConfigError if it is rejected."""
+        """Validate a peer's hello and record its identity. Raises ConfigError if the peer is rejected."""
         if intro.identity == self.own:
             raise ConfigError(
                 f"another process uses a copy of the data of node {self.name} ({self.own[:8]}); stop one of the two, "
                 "and give each node its own data directory"
             )
         if self.members is None:
-            self._check_by_file(intro)
+            self._check_against_config(intro)
         else:
-            self._check_by_members(intro, self.members)
+            self._check_against_members(intro, self.members)
 
-    def _check_by_file(self, intro: Introduction) -> None:
+    def _check_against_config(self, intro: Introduction) -> None:
         name = intro.name
         if intro.members is not None and intro.members.epoch > 1:
             own = intro.members.with_identity(self.own)
@@ -375,7 +384,7 @@ class Identities:
             way = "restore its data directory, or create the cluster again from empty ones"
             raise _make_identity_error(name, intro.identity, known, way)
 
-    def _check_by_members(self, intro: Introduction, members: Members) -> None:
+    def _check_against_members(self, intro: Introduction, members: Members) -> None:
         if members.with_identity(intro.identity) is None:
             self._remember_non_member(intro)
         if self._find_member(intro.identity) is None and not self._accept_reported_members(intro):
@@ -407,8 +416,9 @@ class Identities:
         return True
 
     def know_each_other(self, intro: Introduction, told: str) -> bool:
-        """Return whether both nodes have stored and confirmed each other's identity. ``told`` is the peer's identity as
-        we reported it.
+        """Return whether both nodes have stored and confirmed each other's identity.
+
+        ``told`` is the identity that this node reported for the peer in its own hello.
         """
         return told == intro.identity == self.known(intro.name, intro.identity) and intro.knows == self.own
 
@@ -432,7 +442,10 @@ class Identities:
                 yield from members.members
 
     def _find_member(self, identity: str) -> Member | None:
-        """Return the member with ``identity``. Newer memberships take precedence: a local id may be uncommitted."""
+        """Return the member with ``identity``, or None.
+
+        The newest membership is searched first, because an id in the local log may be uncommitted.
+        """
         sets = (self.reported, self.members, self.applied)
         return next((member for each in sets if each is not None if (member := each.with_identity(identity))), None)
 

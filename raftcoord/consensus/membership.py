@@ -122,9 +122,9 @@ def not_leader_error(name: NodeName, leader: NodeName | None) -> Unavailable:
 class LearnerProgress:
     """Decides when a learner has caught up and may be promoted to a voter.
 
-    Replication is measured in rounds, each up to the log's last index at its start. The learner qualifies by finishing
-    a round within an election timeout (Ongaro's dissertation, section 4.2.1). A slower member would delay every commit
-    that needs it.
+    Replication is measured in rounds. A round ends when the learner has every entry that existed when the round began.
+    The learner must finish a round within an election timeout (Ongaro's dissertation, section 4.2.1). A slower voter
+    would delay commits.
     """
 
     def __init__(self, patience: Callable[[int], float]) -> None:
@@ -167,10 +167,10 @@ class MembershipRequest(NamedTuple):
 
 
 class MembershipChanges:
-    """Proposes membership changes: those that operators request, learner promotions and the founding confirmation.
+    """Proposes membership changes on the leader.
 
-    ``group`` returns the current group. ``patience(node)`` returns the time limit (s) for the last round of that
-    learner, and for handing leadership over.
+    It handles operator requests, promotes learners and confirms the founding members. ``group`` returns the current
+    group. ``patience(node)`` returns the timeout (s) for a learner's catch-up round or a leadership transfer.
     """
 
     def __init__(
@@ -207,13 +207,13 @@ class MembershipChanges:
 
     def expire(self, now: float) -> None:
         """Fail the requests whose deadline has passed."""
-        self._refuse(now, Unavailable(_DISK_BUSY_MESSAGE))
+        self._fail_requests_due_by(now, Unavailable(_DISK_BUSY_MESSAGE))
 
-    def refuse_all(self, error: Unavailable) -> None:
+    def fail_all(self, error: Unavailable) -> None:
         """Fail all waiting requests with ``error``."""
-        self._refuse(math.inf, error)
+        self._fail_requests_due_by(math.inf, error)
 
-    def _refuse(self, until: float, error: Unavailable) -> None:
+    def _fail_requests_due_by(self, until: float, error: Unavailable) -> None:
         late = [each for each in self._asked if each.deadline <= until]
         self._asked = [each for each in self._asked if each.deadline > until]
         for each in late:

@@ -50,7 +50,7 @@ from raftcoord.tls.keyring import Keyring
 from raftcoord.types import NodeName
 
 
-class Clocks:
+class PeerClocks:
     """Tracks the peers' clocks from the timestamps in their messages.
 
     ``now`` returns loop time (s), and ``wall_ms`` the local wall clock. A measurement expires after ``silence_s``.
@@ -135,7 +135,7 @@ class Peers:
         self._releases: dict[str, NodeRelease] = {}  # the release that each node reported last, keyed by identity
         self._loop = asyncio.get_running_loop()
         self._silence_s = config.timing.election_ms_max / 1000
-        self._clocks = Clocks(self._loop.time, lambda: self._env.wall_ms(), self._silence_s)
+        self._clocks = PeerClocks(self._loop.time, lambda: self._env.wall_ms(), self._silence_s)
         self._server: Server | None = None
         silent_ms = max(LINK_SILENT_MS_MIN, 3 * config.timing.election_ms_max)
         self._bounds = ConnectionBounds(connections_max=PEER_CONNECTIONS_MAX, silent_ms_max=silent_ms)
@@ -146,7 +146,7 @@ class Peers:
         self._started = False
 
     @property
-    def has_others(self) -> bool:
+    def has_peers_to_dial(self) -> bool:
         """Whether there are other nodes to dial."""
         return bool(self._dialers)
 
@@ -253,12 +253,12 @@ class Peers:
             groups.setdefault(node, []).append(wire.encode(message))
             sizes[node] = sizes.get(node, 0) + wire.size_of(message)
             if sizes[node] > FRAME_BATCH_BYTES:
-                self._send_group(node, groups.pop(node))
+                self._send_batch(node, groups.pop(node))
                 del sizes[node]
         for node, group in groups.items():
-            self._send_group(node, group)
+            self._send_batch(node, group)
 
-    def _send_group(self, node: int, group: list[Any]) -> None:
+    def _send_batch(self, node: int, group: list[Any]) -> None:
         conn = self.connection(node)
         if conn is not None:
             conn.notify_now("raft", [group, self._env.wall_ms()])
@@ -280,8 +280,9 @@ class Peers:
         return None if dialer is None else dialer.conn
 
     def clock_offsets(self) -> dict[NodeName, int | None]:
-        """Return how far each peer's clock is ahead of ours (ms), or None without a measurement within an election
-        timeout.
+        """Return how far each peer's clock is ahead of ours (ms).
+
+        The value is None if the clock was not measured within the last election timeout.
         """
         return {name: self._clocks.offset_ms(name) for name in self._dialers}
 
@@ -360,7 +361,7 @@ class Peers:
         self._reported_identity[name] = details["knows"]
         return details
 
-    def identify(self, details: dict[str, Any]) -> Introduction:
+    def validate_peer(self, details: dict[str, Any]) -> Introduction:
         """Return the introduction in a peer's hello. Raises ConfigError if the peer is rejected."""
         try:
             intro = parse_introduction(details)
@@ -399,8 +400,9 @@ class Peers:
             )
 
     def release_of(self, identity: str) -> NodeRelease | None:
-        """Return the release that the node with this identity runs, or None if it has not reported one since this node
-        started.
+        """Return the release of the peer with this identity.
+
+        Returns None if the peer has not reported a release since this node started.
         """
         return self._releases.get(identity)
 
@@ -410,15 +412,16 @@ class Peers:
         return frozenset(number for number, release in releases.items() if release.newest >= version)
 
     def check_hello(self, inbound: Inbound, details: dict[str, Any]) -> tuple[Introduction, bool]:
-        """Check the hello of a peer that dialed. Returns its introduction, and whether its messages may be processed.
+        """Validate the hello on an inbound connection.
 
-        Raises ConfigError or Unavailable if the peer is rejected.
+        Returns the peer's introduction, and whether its messages may be processed. Raises ConfigError or Unavailable if
+        the peer is rejected.
         """
-        intro = self.identify(details)
+        intro = self.validate_peer(details)
         boot = details.get("boot")
         for other in self._inbound:
             if other.identity == intro.identity and other.boot != boot:
-                self._check_alive(other)
+                self._start_liveness_probe(other)
                 if other.is_alive:
                     raise ConfigError(
                         f"two processes use the data of node {intro.name} ({intro.identity[:8]}), and the other one "
@@ -437,7 +440,7 @@ class Peers:
             self._identities.note_addresses(intro)
         return intro, may_send
 
-    def _check_alive(self, inbound: Inbound) -> None:
+    def _start_liveness_probe(self, inbound: Inbound) -> None:
         """Start a background probe that closes ``inbound`` if its peer does not respond.
 
         A machine that lost power never closes its connections.
@@ -467,7 +470,7 @@ class Peers:
             conn.close("it is no longer a member")
             return
         try:
-            intro = self.identify(hello)
+            intro = self.validate_peer(hello)
             if intro.name != name:
                 raise ConfigError(f"{intro.name} answers at the address of {name}; check cluster.yaml")
         except ConfigError as error:
@@ -515,7 +518,10 @@ class Peers:
             self._listener.after_messages(lambda: self._record_clock(inbound, at, wall_ms))
 
     def _record_clock(self, inbound: Inbound, at: float, wall_ms: int) -> None:
-        """Record the peer's clock reading, unless the connection was closed, as it is after an invalid message."""
+        """Record the peer's clock reading if its connection is still open.
+
+        An invalid message closes the connection, so its timestamp is ignored.
+        """
         if inbound.is_open:
             self._clocks.record(inbound.name, at, wall_ms)
 

@@ -57,7 +57,7 @@ class Batch:
     seq: int = 0
     entry: bytes = b""
     commands: list[Command] = field(default_factory=list)
-    """Set when the batch is sealed into an entry, as are ``proposer``, ``seq`` and ``entry``."""
+    """The batch's commands. ``Proposals.seal`` sets them, along with ``proposer``, ``seq`` and ``entry``."""
     only_term: int | None = None
     """If set, only the leader of that term gets the batch."""
 
@@ -186,9 +186,10 @@ class Proposals:
             self._unplaced.append(batch)
         self.gathering.clear()
 
-    def hand_over(self, place: tuple[int, int, int]) -> list[Batch]:
-        """Return the sealed batches not yet sent to ``place`` (leader, term, link generation), and mark them as sent.
+    def take_unsent(self, place: tuple[int, int, int]) -> list[Batch]:
+        """Return the sealed batches that must be sent to the leader, and mark them as sent.
 
+        ``place`` is (leader, term, connection generation). When it changes, all in-flight batches are returned again.
         Batches that are restricted to another term are omitted.
         """
         batches = self._unplaced if place == self._placed_all else list(self.flying.values())
@@ -216,7 +217,7 @@ class Proposals:
         batch = self.flying.get(entry.seq)
         return batch if batch is not None and batch.proposer == (entry.origin, entry.boot) else None
 
-    def applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
+    def on_applied(self, batch: Batch, results: Sequence[Result], term: int, index: int) -> None:
         """Complete the proposals of a batch applied at (term, index), unless they are already complete."""
         if not self._remove_in_flight(batch):
             return

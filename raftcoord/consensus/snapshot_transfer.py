@@ -40,7 +40,7 @@ from raftcoord.storage.directory import check_room
 from raftcoord.storage.files import DB_FILE
 from raftcoord.storage.node_db import NodeDb, SnapshotInfo, Stored
 
-_NUMBERS: Final = re.compile(r"[0-9][0-9,]*")
+_NUMBER_PATTERN: Final = re.compile(r"[0-9][0-9,]*")
 
 log: Final = logging.getLogger("raftcoord.consensus")
 
@@ -74,7 +74,7 @@ class SnapshotSender:
             if node not in self._sending and loop.time() >= self._retry_at.get(node, 0.0):
                 conn = self._peers.connection(node)
                 if conn is not None and term is not None:
-                    work = self._copy(node, conn, term)
+                    work = self._run_transfer(node, conn, term)
                     self._sending[node] = loop.create_task(work, name=f"copy for {self._peers.name_of(node)}")
         behind.clear()
 
@@ -85,10 +85,10 @@ class SnapshotSender:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
 
-    async def _copy(self, node: int, conn: Connection, term: int) -> None:
+    async def _run_transfer(self, node: int, conn: Connection, term: int) -> None:
         peer = self._peers.name_of(node)
         try:
-            index = await self._send(node, conn, term)
+            index = await self._send_snapshot(node, conn, term)
             log.info("%s: node %s has installed the copy of the ledger up to index %d", self._name, peer, index)
             self._failures.pop(node, None)
             self._logged.pop(node, None)
@@ -100,7 +100,7 @@ class SnapshotSender:
             self._retry_at[node] = asyncio.get_running_loop().time() + pause_ms / 1000
             del self._sending[node]
 
-    async def _send(self, node: int, conn: Connection, term: int) -> int:
+    async def _send_snapshot(self, node: int, conn: Connection, term: int) -> int:
         """Create a snapshot, send it over ``conn``, and return its index once the peer has accepted it."""
         peer = self._peers.name_of(node)
         # A new node that replaces another has its name, but not its id. Both may be getting a snapshot.
@@ -123,9 +123,9 @@ class SnapshotSender:
             path.unlink(missing_ok=True)
 
     def _log_failure(self, node: int, why: str) -> None:
-        """Count a failed transfer, and log it unless the previous reason was the same apart from its numbers."""
+        """Count a failed transfer, and log the reason if it has changed. Numbers in the reason are not compared."""
         self._failures[node] = self._failures.get(node, 0) + 1
-        reason = _NUMBERS.sub("", why)
+        reason = _NUMBER_PATTERN.sub("", why)
         if self._logged.get(node) != reason:
             self._logged[node] = reason
             peer = self._peers.name_of(node)
@@ -145,16 +145,16 @@ def _check_free_space(directory: Path, size: int) -> None:
 
 
 def space_needed(size: int, node_db: Path) -> int:
-    """Return the bytes that a snapshot of ``size`` needs until it is installed.
+    """Return the free disk space (bytes) needed to install a snapshot of ``size`` bytes.
 
-    It is stored in the incoming file and, with its indexes, in node.db-wal and in ``node_db`` at the same time. The
-    present size of ``node_db`` is reused.
+    The data exists three times during installation: in the received file, in node.db-wal and in ``node_db``. The last
+    two also hold indexes. The space that ``node_db`` already occupies is reused.
     """
     there = node_db.stat().st_size if node_db.exists() else 0
     return 4 * size - min(size, there)
 
 
-def _is_number(value: object) -> bool:
+def _is_uint63(value: object) -> bool:
     return type(value) is int and 0 <= value <= NUMBER_MAX
 
 
@@ -173,7 +173,7 @@ class SnapshotReceiver:
         ``check(term, index, index_term)`` may raise first; then nothing changes.
         """
         match params:
-            case [int(term), int(index), int(index_term), int(size), int(crc)] if all(map(_is_number, params)):
+            case [int(term), int(index), int(index_term), int(size), int(crc)] if all(map(_is_uint63, params)):
                 check(term, index, index_term)
                 self.drop()  # free the space of any unfinished snapshot
                 _check_free_space(self._path.parent, space_needed(size, self._path.with_name(DB_FILE)))
@@ -260,7 +260,7 @@ class SnapshotInstaller:
         if step == "copy_begin":
             if self._complete is not None:  # a second snapshot would overwrite its file
                 raise Unavailable("this node is installing a copy of the ledger already; send another one later")
-            self._incoming.begin(sender, params, self._check)
+            self._incoming.begin(sender, params, self._check_position)
             reply(True)
         elif step == "copy_chunk":
             self._incoming.chunk(sender, params)
@@ -269,7 +269,7 @@ class SnapshotInstaller:
             path, info = self._incoming.end(sender)
             self._complete = (info, path, reply)
 
-    def _check(self, term: int, index: int, index_term: int) -> None:
+    def _check_position(self, term: int, index: int, index_term: int) -> None:
         group = self._group()
         check_snapshot_position(term, index, index_term, group.raft.term, group.applied_index)
         if term < group.raft.term:  # creating a snapshot takes minutes, and the sender may have lost its leadership

@@ -23,7 +23,7 @@ from raftcoord.consensus.engine import NUMBER_MAX, Message
 from raftcoord.errors import RemoteProtocolError
 from raftcoord.storage.records import Entry
 
-_FIELDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
+_LAYOUT_BY_NAME: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "append_entries": (1, ("term", "commit_index", "prevLogIdx", "prevLogTerm", "entries")),
     "next_node_idx": (2, ("term", "next_node_idx", "reset", "success")),
     "request_vote": (3, ("term", "last_log_index", "last_log_term")),
@@ -33,23 +33,23 @@ _FIELDS: Final[dict[str, tuple[int, tuple[str, ...]]]] = {
     "propose": (7, ("entries",)),
     "resignation": (8, ("term", "successor")),
 }
-_BY_KIND: Final = {kind: (name, fields) for name, (kind, fields) in _FIELDS.items()}
-_FLAGS: Final = frozenset({"reset", "success", "granted"})
+_LAYOUT_BY_KIND: Final = {kind: (name, fields) for name, (kind, fields) in _LAYOUT_BY_NAME.items()}
+_BOOLEAN_FIELDS: Final = frozenset({"reset", "success", "granted"})
 
 
 def encode(message: Message) -> list[Any]:
     """Return the array to pack for ``message``."""
-    kind, fields = _FIELDS[message["type"]]
+    kind, fields = _LAYOUT_BY_NAME[message["type"]]
     return [kind, *map(message.__getitem__, fields)]
 
 
 def decode(row: Any) -> Message:
     """Return the message in ``row``, an unpacked array. Raises RemoteProtocolError if it is malformed."""
-    if not isinstance(row, list) or not row or type(row[0]) is not int or row[0] not in _BY_KIND:
-        _refuse("a message of an unknown kind")
-    name, fields = _BY_KIND[row[0]]
+    if not isinstance(row, list) or not row or type(row[0]) is not int or row[0] not in _LAYOUT_BY_KIND:
+        _raise_protocol_error("a message of an unknown kind")
+    name, fields = _LAYOUT_BY_KIND[row[0]]
     if len(row) != len(fields) + 1:
-        _refuse(f"{name} with {len(row) - 1} fields instead of {len(fields)}")
+        _raise_protocol_error(f"{name} with {len(row) - 1} fields instead of {len(fields)}")
     message: Message = {"type": name}
     for field, value in zip(fields, row[1:], strict=True):
         message[field] = _validate_field(name, field, value)
@@ -76,21 +76,21 @@ def is_heartbeat(message: Message) -> bool:
 def _validate_field(name: str, field: str, value: Any) -> Any:
     if field == "entries":
         return _decode_entries(name, value)
-    if field in _FLAGS:
+    if field in _BOOLEAN_FIELDS:
         if type(value) is not bool:
-            _refuse(f"{name} whose {field} is not true or false")
+            _raise_protocol_error(f"{name} whose {field} is not true or false")
     elif type(value) is not int or not 0 <= value <= NUMBER_MAX:
-        _refuse(f"{name} whose {field} is not a number from 0 to 2^63-1")
+        _raise_protocol_error(f"{name} whose {field} is not a number from 0 to 2^63-1")
     return value
 
 
 def _decode_entries(name: str, rows: Any) -> list[Any]:
     if not isinstance(rows, list):
-        _refuse(f"{name} whose entries are not a list")
+        _raise_protocol_error(f"{name} whose entries are not a list")
     if name == "append_entries":
         return [_decode_entry(row) for row in rows]
     if not all(type(entry) is bytes for entry in rows):
-        _refuse(f"{name} with a malformed entry")
+        _raise_protocol_error(f"{name} with a malformed entry")
     return rows
 
 
@@ -100,16 +100,16 @@ def _decode_entry(row: Any) -> Entry:
             type(index) is type(term) is int and 0 < index <= NUMBER_MAX and 0 <= term <= NUMBER_MAX
         ):
             return Entry(data, index, term)
-    _refuse("append_entries with a malformed entry")
+    _raise_protocol_error("append_entries with a malformed entry")
 
 
 def _check_sequence(message: Message) -> None:
     index, term = message["prevLogIdx"], message["prevLogTerm"]
     for _, entry_index, entry_term in message["entries"]:
         if entry_index != index + 1 or not term <= entry_term <= message["term"]:
-            _refuse("append_entries whose entries do not follow each other")
+            _raise_protocol_error("append_entries whose entries do not follow each other")
         index, term = entry_index, entry_term
 
 
-def _refuse(what: str) -> NoReturn:
+def _raise_protocol_error(what: str) -> NoReturn:
     raise RemoteProtocolError(f"a peer sent {what}; run the same raftcoord release on every node")

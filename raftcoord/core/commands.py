@@ -64,9 +64,10 @@ _packb = msgpack.Packer(use_bin_type=True, autoreset=True).pack
 
 
 def encode_command(command: Command) -> bytes:
-    """Encode one command as MessagePack. This happens at proposal time, so that a growing batch's size is known.
+    """Encode one command as MessagePack.
 
-    Trailing None fields are omitted. Most decisions have no digest and no cause.
+    Commands are encoded when they are proposed, so that the size of a batch is always known. Trailing None fields are
+    omitted, because most decisions have no digest and no cause.
     """
     row = (_TYPE_CODES[type(command)], *command)
     end = len(row)
@@ -111,8 +112,8 @@ class RawEntry(NamedTuple):
 def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> RawEntry:
     """Decode an entry's header. Raises Halt if ``data`` is malformed or has an unknown format.
 
-    ``items_max`` limits array lengths, because the parser allocates memory for the length that each (possibly nested)
-    array header claims.
+    ``items_max`` limits the length of every array, including nested ones. The parser allocates memory for an array's
+    declared length before it reads the items.
     """
     try:
         value = msgpack.unpackb(

@@ -47,7 +47,10 @@ _NO_STORED_TABLES: Final[Mapping[str, Part]] = {}
 
 
 class Ledger:
-    """A node's tables after applying a prefix of the log. ``stored`` is the initial content, keyed by table name."""
+    """The replicated tables of one node.
+
+    ``stored`` is their initial content, keyed by table name.
+    """
 
     def __init__(self, stored: Mapping[str, Part] = _NO_STORED_TABLES) -> None:
         self._tables: dict[type[Table], Table] = {}
@@ -138,7 +141,10 @@ class Ledger:
 
     @property
     def enrolled(self) -> Mapping[str, str]:
-        """Identities of nodes that were replaced before the ledger stored membership, keyed by node name."""
+        """Legacy node identities, keyed by node name.
+
+        Releases without a membership table recorded an identity here when a node was replaced.
+        """
         return self[ClusterIdTable].enrolled
 
     @property
@@ -148,7 +154,10 @@ class Ledger:
 
     @property
     def lost_until_ms(self) -> int:
-        """The end of the lost range (Unix ms), before which decisions may be missing, or 0 if there is none."""
+        """The end of the lost range (Unix time, ms), or 0 if the cluster was never recovered.
+
+        Decisions from before this time may be missing.
+        """
         extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.until_ms
 

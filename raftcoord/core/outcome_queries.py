@@ -149,8 +149,8 @@ def recorded_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
 def final_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
     """Return the recorded outcome or FORGOTTEN, or None if the transaction is undecided.
 
-    Call it only after a read barrier. A node that lags may still have the horizon from before an operator lowered it
-    (``repairs.lower_horizon``), and newer decisions lie below that.
+    Call it only after a read barrier, because an operator may have lowered the horizon (``repairs.lower_horizon``). A
+    lagging node would still use the old horizon and report new transactions as FORGOTTEN.
     """
     return recorded_status(txid, applied) or (forgotten_status(txid, applied) if is_expired(txid, applied) else None)
 
@@ -279,7 +279,10 @@ def record(
 
 
 def complete(applied: AppliedState, txid: TxId, branches: tuple[str, ...] | None) -> Query[None]:
-    """Record that ``branches`` (None: all) have carried out the outcome. Does nothing if the decision was forgotten."""
+    """Record that ``branches`` have carried out the outcome.
+
+    None means all branches. Does nothing if the decision was forgotten.
+    """
     return complete_many(applied, ((txid, branches),))
 
 
@@ -373,12 +376,12 @@ def check_has_branch(decision: Decision, branch: str) -> None:
 
 
 def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) -> bool:
-    """Return whether ``decision`` applies to a resubmitted transaction with this digest (never if it is "").
+    """Return whether ``decision`` applies to a resubmitted transaction with this digest.
 
-    Two kinds of decisions have no digest and answer any transaction:
+    An empty ``digest`` never matches. Two kinds of decisions have no digest and match any transaction:
 
-    - an ABORT that another node or program proposed: nothing ever happens under that txid
-    - an outcome that an operator recorded in the lost range: the original digest is lost
+    - An ABORT that another node or program proposed. Nothing can commit under that txid.
+    - An outcome that an operator recorded in the lost range. The original digest is lost.
     """
     if decision.digest is not None:
         return decision.digest == digest
@@ -388,9 +391,8 @@ def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) 
 def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
     """Build the error for an already used txid. ``digest`` belongs to the new transaction.
 
-    If the decision is a COMMIT and either digest is missing, the two transactions may be the same, and a retry under a
-    new txid could pay twice. Digests are missing when an operator or an earlier release recorded the decision, or when
-    an earlier client release resubmits.
+    If either digest is missing, the two transactions may be the same. Retrying a committed transaction under a new txid
+    could then pay twice, so the message warns against it. Operators and earlier releases supply no digest.
     """
     names = ", ".join(decision.branches) or "no branches"
     recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"

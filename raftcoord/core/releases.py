@@ -21,7 +21,11 @@ from raftcoord.types import NodeName
 
 
 class NodeRelease(NamedTuple):
-    """A node's release ``name`` (for display), the range of cluster versions it supports, and its current version."""
+    """The release information that a node reports to its peers.
+
+    ``name`` is for display. The release supports the cluster versions ``oldest`` to ``newest``. ``version`` is the
+    cluster version that the node has applied, or 0 if it has no cluster yet.
+    """
 
     name: str
     oldest: int

@@ -47,7 +47,10 @@ _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confir
 
 
 def listed(applied: AppliedState, txid: TxId | None) -> list[Damage]:
-    """Return the damage records of ``txid`` (None: all), unacknowledged ones first and then newest first."""
+    """Return the damage records of ``txid``, or of all transactions if it is None.
+
+    Unacknowledged records come first. Each of the two groups is sorted newest first.
+    """
     found = [damage for damage in applied.ledger.damages() if txid is None or damage.txid == txid]
     found.sort(key=lambda damage: (bool(damage.acknowledged_by), -damage.at_ms, damage.txid, damage.branch))
     return found
@@ -62,10 +65,10 @@ def damage_limit_message(unseen: int) -> str:
 
 
 def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Query[None]:
-    """Record damage, unless the branch already has a record. Raises Overloaded at ``unseen_max`` open records.
+    """Record damage, unless the branch already has a record.
 
-    The read barrier matters: this node may lag, and still have a decision that was completed and forgotten. Such a
-    branch is not damaged.
+    Raises Overloaded if ``unseen_max`` records are unacknowledged. A read barrier comes first, because a lagging node
+    may still hold a decision that was completed and forgotten. Its branches are not damaged.
     """
     if applied.ledger.damage(txid, branch) is None:
         yield from read_barrier(
@@ -83,8 +86,8 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
         raise LocalProtocolError(
             f"transaction {txid} is {ledger.state(txid)}, and only branches of known decisions can be damaged"
         )
-    # An ABORT names only the branches that may have prepared, and an operator's COMMIT those that the operator knew.
-    # Other branches may be damaged, too.
+    # A decision may omit a damaged branch. An ABORT names only the branches that may have prepared. An operator's
+    # COMMIT names only the branches that the operator knew of.
     may_be_any = decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied)
     if not may_be_any:
         check_has_branch(decision, branch)
@@ -96,7 +99,10 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
 
 
 def record_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Query[None]:
-    """Record an operator's action in the audit log. Ignores an unknown result, because the action itself is done."""
+    """Record an operator's action in the audit log, on a best-effort basis.
+
+    An unconfirmed entry is not an error, because the action has already taken effect.
+    """
     with suppress(NotKnown):
         yield Propose(AuditEntry(TxId.new(now_ms, random_bytes), who, what, why))
 
@@ -288,7 +294,7 @@ def lower_horizon(
 
 
 def _max_clock_offset_ms(offsets: Mapping[NodeName, int | None], spread_ms_max: int) -> int:
-    """Return the largest lead of any node's clock over the leader's (ms), or 0 if none is ahead.
+    """Return how far the fastest clock is ahead of the leader's (ms), or 0 if none is ahead.
 
     Raises NotYet if an offset is unknown, or exceeds ``spread_ms_max`` in either direction.
     """

@@ -24,8 +24,9 @@ NETWORK_FILE_SYSTEMS: Final = {
     *("afs", "beegfs", "ceph", "cifs", "fuse.ceph", "fuse.glusterfs", "fuse.s3fs", "fuse.sshfs", "gfs2", "glusterfs"),
     *("lustre", "ncpfs", "nfs", "nfs4", "ocfs2", "smb3", "smbfs"),
 }
-"""File systems that several machines can mount at the same time. A directory lock may exclude only processes on the
-same machine there: on NFS, flock(2) on a directory is local to each client.
+"""File systems that several machines can mount at the same time.
+
+A directory lock on them may not exclude other machines. On NFS, flock(2) on a directory is local to each client.
 """
 
 HOST_SHARED_FILE_SYSTEMS: Final = {"9p", "virtiofs"}
@@ -81,10 +82,10 @@ def has_spare_space(directory: Path) -> bool:
 
 
 def check_room(directory: Path, bytes_needed: int, what: str) -> None:
-    """Raise StorageError unless the disk of ``directory`` has ``bytes_needed`` free, plus COPY_SPARE_BYTES for the log.
+    """Raise StorageError unless the disk of ``directory`` has room for ``bytes_needed``.
 
-    ``what`` names the data in the error message. A node stops when it cannot write its log, so nothing else may fill
-    the disk.
+    COPY_SPARE_BYTES are reserved for the log, because a node stops when it cannot write its log. ``what`` names the
+    data in the error message.
     """
     try:
         free = shutil.disk_usage(directory).free
@@ -100,8 +101,9 @@ def check_room(directory: Path, bytes_needed: int, what: str) -> None:
 
 
 def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
-    """Return the type of the file system that holds ``directory``, as mount(8) names it; "" if unknown (only Linux
-    reports it).
+    """Return the file system type of ``directory``, as mount(8) names it.
+
+    Returns "" if the type is unknown. It is available only on Linux.
     """
     try:
         lines = mounts.read_text(encoding="utf-8", errors="replace").splitlines()
@@ -117,9 +119,10 @@ def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str
 
 
 class ReadProgress:
-    """Progress of reading a data directory: the current phase, with ``done`` out of ``total`` rows (0 if unknown).
+    """The progress of reading a data directory.
 
-    One thread updates it, and other threads may read it.
+    ``what`` names the current phase. ``done`` and ``total`` count its rows or pages; ``total`` is 0 if unknown. One
+    thread updates this object, and other threads may read it.
     """
 
     def __init__(self) -> None:

@@ -128,21 +128,21 @@ def _make_access_error(path: Path, why: str) -> ConfigError:
 
 
 def _describe_cause(error: sqlite3.Error | OSError) -> str:
-    if _is_full(error):
+    if _is_disk_full(error):
         return "the disk, a quota or a file size limit is full"
     if isinstance(error, sqlite3.Error):
         return f"{error} ({getattr(error, 'sqlite_errorname', type(error).__name__)})"
     return str(error)
 
 
-def _is_full(error: sqlite3.Error | OSError) -> bool:
+def _is_disk_full(error: sqlite3.Error | OSError) -> bool:
     if isinstance(error, sqlite3.Error):
         return getattr(error, "sqlite_errorcode", 0) in _DISK_FULL_CODES
     return error.errno in NO_SPACE
 
 
 def _suggest_remedy(error: sqlite3.Error | OSError) -> str:
-    if _is_full(error):
+    if _is_disk_full(error):
         return "make room there"
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED}:
         return "close the other program that has the file open"

@@ -154,22 +154,22 @@ def owner(directory: Path, *, read_only: bool = False) -> Identity:
     Raises CorruptionError, or ConfigError for a newer format.
     """
     with closing(_open_checked(directory, read_only=read_only)) as checker:
-        checker.schema()
+        checker.check_schema()
         checker.check_meta_keys(_META_KEYS)
-        return checker.meta("identity", read_identity)
+        return checker.read_meta("identity", read_identity)
 
 
 def predates_journal(directory: Path) -> bool:
     """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``owner``."""
     with closing(_open_checked(directory)) as checker:
-        return checker.schema() < FIRST_JOURNAL_FORMAT
+        return checker.check_schema() < FIRST_JOURNAL_FORMAT
 
 
 def read_applied_position(directory: Path) -> tuple[int, int]:
     """Return the term and index of the last applied entry. The node may be running. Raises like ``owner``."""
     with closing(_open_checked(directory)) as checker:
-        checker.schema()
-        state = checker.meta("state", read_state)
+        checker.check_schema()
+        state = checker.read_meta("state", read_state)
     return state.applied_term, state.applied_index
 
 
@@ -184,7 +184,7 @@ def check_owner(directory: Path, found: Identity, *, cluster_name: str, node: st
 
 
 class EarlierFormat(NamedTuple):
-    """The log, term and vote in a node.db of a format before the journal."""
+    """The log, term and vote read from a node.db that predates the journal."""
 
     form: int
     hard_state: HardState
@@ -219,7 +219,7 @@ def check_data(
     """
     db = directory / DB_FILE
     with closing(_open_checked(directory, read_only=read_only)) as checker:
-        state = checker.meta("state", read_state)
+        state = checker.read_meta("state", read_state)
         mark = _read_watermark(directory)
         if mark is None:
             raise corruption_error(
@@ -230,14 +230,14 @@ def check_data(
             reading.begin(f"structure of {DB_FILE} ({db.stat().st_size / (1 << 20):,.0f} MiB)")
             checker.check_structure()
         reading.begin("log")
-        form = checker.schema()
+        form = checker.check_schema()
         journal: RecoveredJournal | EarlierFormat
         version = state.fields[ClusterVersion.name]
         if form >= FIRST_JOURNAL_FORMAT and form != version:
             raise corruption_error(db, f"it has format {form}, but its content was written in format {version}")
         if form < FIRST_JOURNAL_FORMAT:
-            log = checker.log()
-            journal = EarlierFormat(form, checker.meta("state", read_hard_state), log)
+            log = checker.read_legacy_log()
+            journal = EarlierFormat(form, checker.read_meta("state", read_hard_state), log)
             reach, ends = SyncPosition(state.writes, log[-1].index), "its log at entry"
             is_short = mark > reach
         else:
@@ -259,21 +259,21 @@ def check_data(
             )
         if not is_as_written:
             checker.tables(form, reading)
-        found = {name: checker.field(name, epoch) for name, epoch in state.epochs.items()}
+        found = {name: checker.read_versioned_field(name, epoch) for name, epoch in state.epochs.items()}
     fields = {name: field.default if found[name] is None else found[name] for name, field in OWN_ROWS.items()}
     epochs = {name: 0 if value is None else get_epoch(name, value) for name, value in found.items()}
     return CheckedData(state._replace(epochs=epochs), Extent(first, last), fields, found[JOINED], journal)
 
 
 def _wal_matches_db(db: Path, state: NodeState, pages: PageCheckResult) -> bool:
-    """Return whether node.db-wal, whose latest state row is ``state``, is known to belong to this node.db.
+    """Return whether node.db-wal is known to belong to this node.db.
 
-    Raises CorruptionError on a definite mismatch. Returns False if the comparison is inconclusive: after an interrupted
-    checkpoint, node.db alone has pages of different ages.
+    ``state`` is the latest state row, read through the WAL. Raises CorruptionError on a definite mismatch. Returns
+    False if the comparison is inconclusive, for example after an interrupted checkpoint.
     """
     try:
         with closing(_open_checked(db.parent, alone=True)) as checker:
-            alone = checker.meta("state", read_state)
+            alone = checker.read_meta("state", read_state)
     except (CorruptionError, sqlite3.Error):
         return False
     if state.moved <= alone.writes <= state.writes:
@@ -288,7 +288,7 @@ def _wal_matches_db(db: Path, state: NodeState, pages: PageCheckResult) -> bool:
 
 
 def load_journal(directory: Path, identity: Identity, state: NodeState) -> tuple[RecoveredJournal, list[Entry]]:
-    """Recover the journal, and return it with the log rebuilt from it and ``state``."""
+    """Recover the journal and rebuild the Raft log from it. Return both."""
     try:
         found = recover(directory, identity.uuid, state.segment)
         return found, rebuild_log(found, state)

@@ -28,8 +28,11 @@ T = TypeVar("T")
 def check_header(path: Path, application_id: int, refuse: ErrorFactory) -> None:
     """Check the fixed fields of the SQLite file header (https://sqlite.org/fileformat2.html, section 1.3).
 
-    Raises ConfigError for a newer format. Without this check SQLite would treat a changed version byte as "read-only",
-    a changed encoding as other text, and a short file as an empty database.
+    Raises ConfigError for a newer format. SQLite itself accepts some damaged headers:
+
+    - If the version byte is wrong, it opens the file as read-only.
+    - If the encoding field is wrong, it decodes text incorrectly.
+    - If the file is too short, it treats the database as empty.
     """
     with path.open("rb") as file:
         raw = file.read(_HEADER_BYTES)
@@ -69,7 +72,7 @@ class IntegrityChecker:
     def close(self) -> None:
         self._connection.close()
 
-    def schema(self) -> int:
+    def check_schema(self) -> int:
         """Check that the tables are exactly those of schema.py for the file's format, and return the format.
 
         The format is read again here, because a change that is still in node.db-wal is not in the header.
@@ -84,21 +87,22 @@ class IntegrityChecker:
         return int(form)
 
     def check_structure(self) -> None:
-        """Check pages, cells, free lists, and the index against its table.
+        """Check SQLite's pages, cells and free lists, and that each index matches its table.
 
-        quick_check would skip the index, where one flipped bit can hide decisions from the list of open ones.
+        quick_check is not enough, because it skips the last of these checks. One flipped bit in the index can hide open
+        decisions.
         """
         [(verdict,)] = self._connection.execute("PRAGMA integrity_check(1)").fetchall()
         if verdict != b"ok":
             raise self._refuse(f"integrity_check says {verdict.decode(errors='replace')!r}")
 
     def check_meta_keys(self, known: Collection[str]) -> None:
-        """Check that meta has only ``known`` rows. Others would be lost silently."""
+        """Check that the meta table has only the ``known`` keys. Any other row would be silently ignored."""
         for (key,) in self._connection.execute("SELECT key FROM meta").fetchall():
             if key not in {one.encode() for one in known}:
                 raise self._refuse(f"its table meta has a row {key!r}, which raftcoord does not write")
 
-    def meta(self, key: str, read: Callable[[bytes], T]) -> T:
+    def read_meta(self, key: str, read: Callable[[bytes], T]) -> T:
         """Return the meta row ``key``, decoded by ``read``."""
         rows = self._connection.execute("SELECT value, crc FROM meta WHERE key = ?", (key,)).fetchall()
         try:
@@ -109,21 +113,21 @@ class IntegrityChecker:
             pass
         raise self._refuse(f"the row '{key}' of its table meta is missing or has a wrong checksum")
 
-    def field(self, name: str, epoch: int) -> Any:
+    def read_versioned_field(self, name: str, epoch: int) -> Any:
         """Return the value of the meta row ``name``, or None if the row does not exist.
 
         ``epoch`` is the expected epoch from the 'state' row. It is 0 if none is recorded, as in earlier releases.
         """
         if not epoch and not self._connection.execute("SELECT 1 FROM meta WHERE key = ?", (name,)).fetchall():
             return None
-        value = self.meta(name, partial(read_field, name))
+        value = self.read_meta(name, partial(read_field, name))
         found = get_epoch(name, value)
         if epoch and found != epoch:
             raise self._refuse(f"the row '{name}' of its table meta has epoch {found}, but epoch {epoch} was stored")
         return value
 
-    def log(self) -> list[Entry]:
-        """Return the log in a node.db from before FIRST_JOURNAL_FORMAT. Checks every row, and that none is missing."""
+    def read_legacy_log(self) -> list[Entry]:
+        """Read the log from a node.db that predates the journal, checking for bad checksums and missing entries."""
         log: list[Entry] = []
         for index, term, data, crc in self._connection.execute("SELECT idx, term, data, crc FROM log ORDER BY idx"):
             if log and index != log[-1].index + 1:

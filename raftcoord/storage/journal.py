@@ -33,7 +33,7 @@ from raftcoord.storage.records import Entry
 from raftcoord.storage.schema import sync_file
 from raftcoord.storage.segment import NO_BATCH, SECTOR, BatchLink, BrokenJournal, Segment
 
-_PREFIX: Final = "journal-"
+_SEGMENT_PREFIX: Final = "journal-"
 UNFINISHED_JOURNAL: Final = "journal.new"
 _IMPORT_BATCH_BYTES: Final = 1 << 20
 
@@ -99,15 +99,15 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
     hard_state: HardState | None = None
     link, end = None, 0
     for at, number in enumerate(number for number in _list_segment_numbers(directory) if number >= oldest):
-        path = directory / f"{_PREFIX}{number}"
+        path = directory / f"{_SEGMENT_PREFIX}{number}"
         if number != oldest + at:
-            raise BrokenJournal("it is missing", f"{_PREFIX}{oldest + at}")
+            raise BrokenJournal("it is missing", f"{_SEGMENT_PREFIX}{oldest + at}")
         try:
             content = Segment(number, owner).read(path.read_bytes(), link)
             if not content.bodies:  # the newest segment: power failed before its first batch was written
                 continue
             first = content.last.number - len(content.bodies) + 1
-            begun = _hard_state(_unpack(content.bodies[0]))
+            begun = _decode_hard_state(_unpack(content.bodies[0]))
             read = [_decode_change(first + at, body) for at, body in enumerate(content.bodies[1:], 1)]
         except BrokenJournal as error:
             raise BrokenJournal(str(error), path.name) from None
@@ -117,7 +117,7 @@ def recover(directory: Path, owner: bytes, oldest: int) -> RecoveredJournal:
         held.append(StoredSegment(number, content.last.number, top))
         link, end = content.last, content.end
     if hard_state is None or link is None:
-        raise BrokenJournal("it is missing, or holds nothing but zeros", f"{_PREFIX}{oldest}")
+        raise BrokenJournal("it is missing, or holds nothing but zeros", f"{_SEGMENT_PREFIX}{oldest}")
     for change in changes:
         hard_state = change.hard_state or hard_state
     return RecoveredJournal(hard_state, changes, held, link, end)
@@ -130,7 +130,7 @@ def has_journal(directory: Path) -> bool:
 
 def _list_segment_numbers(directory: Path) -> list[int]:
     """Return the numbers of the segments in ``directory``, sorted."""
-    names = (path.name.removeprefix(_PREFIX) for path in directory.glob(f"{_PREFIX}*"))
+    names = (path.name.removeprefix(_SEGMENT_PREFIX) for path in directory.glob(f"{_SEGMENT_PREFIX}*"))
     return sorted(int(name) for name in names if name.isdecimal() and name == str(int(name)) != "0")
 
 
@@ -141,7 +141,7 @@ def _unpack(body: bytes) -> Any:
         raise BrokenJournal("a batch holds what raftcoord does not write") from None
 
 
-def _hard_state(value: Any) -> HardState:
+def _decode_hard_state(value: Any) -> HardState:
     match value:
         case (int(term), int() | None as vote):
             return term, vote
@@ -156,7 +156,7 @@ def _make_batch(truncate_from: int | None, hard_state: HardState | None, rows: I
 def _decode_change(number: int, body: bytes) -> Change:
     match _unpack(body):
         case (int() | None as truncate_from, hard_state, (*rows,)):
-            state = None if hard_state is None else _hard_state(hard_state)
+            state = None if hard_state is None else _decode_hard_state(hard_state)
             return Change(number, truncate_from, state, [Entry(data, index, term) for index, term, data in rows])
     raise BrokenJournal("a batch holds what raftcoord does not write")
 
@@ -188,11 +188,12 @@ def replay_log(changes: Iterable[Change], base: Entry, since: int, first: int) -
 def create_journal(
     directory: Path, owner: bytes, hard_state: HardState, log: Sequence[Entry], disk: JournalDisk
 ) -> None:
-    """Create a journal that holds ``log``, replacing any other. The caller syncs the directory. May be repeated after a
-    crash.
+    """Create a journal that holds ``log``, replacing any existing journal.
+
+    The caller must sync the directory. The call is safe to repeat after a crash.
     """
     for number in _list_segment_numbers(directory):
-        (directory / f"{_PREFIX}{number}").unlink()
+        (directory / f"{_SEGMENT_PREFIX}{number}").unlink()
     unfinished = directory / UNFINISHED_JOURNAL
     unfinished.unlink(missing_ok=True)
     permissions.make_file(unfinished)
@@ -209,7 +210,7 @@ def create_journal(
         disk.sync(descriptor)
     finally:
         os.close(descriptor)
-    unfinished.rename(directory / f"{_PREFIX}1")
+    unfinished.rename(directory / f"{_SEGMENT_PREFIX}1")
 
 
 def _split_into_batches(log: Sequence[Entry]) -> Iterator[list[Entry]]:
@@ -226,7 +227,10 @@ def _split_into_batches(log: Sequence[Entry]) -> Iterator[list[Entry]]:
 
 
 class RaftJournal:
-    """The journal of a running node. ``segment_bytes`` is the length of a segment, which its last batch may exceed."""
+    """The journal of a running node.
+
+    ``segment_bytes`` is the target size of a segment. The last batch in a segment may extend past it.
+    """
 
     def __init__(
         self, directory: Path, owner: bytes, found: RecoveredJournal, segment_bytes: int, disk: JournalDisk
@@ -246,10 +250,10 @@ class RaftJournal:
         self._rewrite_newest_segment()
         for number in _list_segment_numbers(directory):
             if number < found.held[0].number:  # a power failure undid its deletion
-                self._remove(number)
+                self._delete_segment(number)
 
     def _open_segment(self, number: int) -> int:
-        return os.open(self._directory / f"{_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
+        return os.open(self._directory / f"{_SEGMENT_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
 
     def _rewrite_newest_segment(self) -> None:
         """Rewrite and sync the newest segment, zeroing any torn batch at its end.
@@ -298,7 +302,7 @@ class RaftJournal:
             self._preallocate(descriptor, 0)
         finally:
             os.close(descriptor)
-        unfinished.rename(self._directory / f"{_PREFIX}{number}")
+        unfinished.rename(self._directory / f"{_SEGMENT_PREFIX}{number}")
         sync_file(self._directory)
         before, self._descriptor = self._descriptor, self._open_segment(number)
         os.close(before)
@@ -325,9 +329,10 @@ class RaftJournal:
     # -- deleting old segments ------------------------------------------------------------------------------------
 
     def oldest(self, first: int, since: int) -> int:
-        """Return the number of the oldest segment that is still needed, which is the current one at the latest.
+        """Return the number of the oldest segment that is still needed.
 
-        A segment is needed if it reaches log index ``first`` and has batches after number ``since``.
+        The current segment is always needed. An older one is needed if it reaches log index ``first`` and has batches
+        after number ``since``.
         """
         needed = (held.number for held in self._before if held.top >= first and held.last > since)
         return next(needed, self._segment.number)
@@ -335,10 +340,10 @@ class RaftJournal:
     def forget(self, before: int) -> None:
         """Delete the segments below ``before``. A synced node.db commit must already have marked them as obsolete."""
         while self._before and self._before[0].number < before:
-            self._remove(self._before.pop(0).number)
+            self._delete_segment(self._before.pop(0).number)
 
-    def _remove(self, number: int) -> None:
-        (self._directory / f"{_PREFIX}{number}").unlink(missing_ok=True)
+    def _delete_segment(self, number: int) -> None:
+        (self._directory / f"{_SEGMENT_PREFIX}{number}").unlink(missing_ok=True)
 
     def close(self) -> None:
         os.close(self._descriptor)

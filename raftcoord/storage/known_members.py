@@ -34,7 +34,7 @@ MemberRow = tuple[str, str, str]
 
 
 class MemberRecord(NamedTuple):
-    """The members of the cluster with the id ``cluster``, after the log entry ``applied``."""
+    """The cached membership of ``cluster`` as of log index ``applied``."""
 
     cluster: str
     applied: int
@@ -49,7 +49,10 @@ def members_of(config: Config) -> tuple[NodeConfig, ...]:
 
 
 def local_nodes(config: Config) -> tuple[NodeConfig, ...]:
-    """Return the nodes that can run from this directory. A joined node's file also lists nodes of other machines."""
+    """Return the nodes that can run from this directory.
+
+    After ``node join``, this is only the joined node. The other nodes in its cluster.yaml run elsewhere.
+    """
     name = joined_name(config)
     return tuple(node for node in config.nodes if node.name == name) or config.nodes
 
@@ -82,9 +85,9 @@ def has_grown_files(config: Config) -> bool:
 
 
 def find_leftovers(config_path: Path) -> list[Path]:
-    """Return the certificate directory and membership cache of a cluster grown by invitations, where they exist.
+    """Return the files that a cluster grown by invitations has left next to ``config_path``.
 
-    They are looked for next to ``config_path``, which need not exist.
+    These are its certificate directory and its membership cache. ``config_path`` itself need not exist.
     """
     certs, record = config_path.with_name("certs"), record_path(config_path)
     has_joined = _exists(certs) and _exists(config_path.with_name(JOINED))

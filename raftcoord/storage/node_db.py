@@ -142,7 +142,10 @@ class NodeDb:
         bounds: NodeBounds,
         disk: JournalDisk,
     ) -> None:
-        """Called by ``open`` on a locked, verified directory. ``close`` unwinds ``parts``, releasing the lock last."""
+        """Open the files in a locked, verified directory. Only ``open`` calls this.
+
+        This object takes ownership of the resources in ``parts``. ``close`` releases them, the directory lock last.
+        """
         self.directory = directory
         self.identity = identity
         self._bounds: Final = bounds
@@ -166,7 +169,7 @@ class NodeDb:
         self._is_counted = False
         """Whether the last node.db commit was synced and recorded in the watermark."""
         self._checkpoint("TRUNCATE")  # drops a torn WAL tail from the previous run, so that it is never replayed
-        if not sums.are_known:
+        if not sums.has_checksums:
             sums.rebuild()
         self._parts = parts.pop_all()
 
@@ -182,13 +185,16 @@ class NodeDb:
         bounds: NodeBounds = NodeBounds(),
         disk: JournalDisk = JOURNAL_DISK,
     ) -> Self:
-        """Open the data directory of ``node`` after checking all of it. Creates it if it is missing.
+        """Lock, verify and open the data directory of ``node``, creating it if it is missing.
 
-        ``entropy`` returns random bytes, from which the identity of a new node is made. ``reading`` receives the
-        progress.
+        ``entropy`` supplies the random bytes for a new node's identity. Progress is reported to ``reading``. An error
+        leaves existing data unchanged.
 
-        Raises ConfigError (not a directory, not writable, in use, of another node or cluster, of a newer format),
-        CorruptionError, or StorageError (disk full or failing). Existing data is unchanged then.
+        Raises:
+            ConfigError: The directory is not writable, is in use, has a newer format, or belongs to another node or
+                cluster.
+            CorruptionError: A file is damaged.
+            StorageError: The disk is full or failing.
         """
         directory = Path(directory).absolute()
         with convert_open_errors(directory / files.DB_FILE), contextlib.ExitStack() as held:
@@ -276,7 +282,7 @@ class NodeDb:
         return self._reader.txid_after(above, count)
 
     def snapshot_to(self, path: Path) -> SnapshotInfo:
-        """Copy the ledger to the new file ``path``, as it was after one log entry. Writes can continue.
+        """Write a consistent snapshot of the ledger to the new file ``path``, without blocking writes.
 
         Name the file ``copy-*.tmp`` and put it into the data directory: the next start deletes such leftovers. Raises
         StorageError if the disk fails or lacks room; the node is not affected. ``close`` cancels the copy, because a
@@ -288,7 +294,10 @@ class NodeDb:
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, w: Write) -> None:
-        """Store ``w``. The log, term and vote are on disk when this returns; changes of node.db only if ``w.synced``.
+        """Store ``w``.
+
+        The log, term and vote are durable on return. Changes to node.db are guaranteed to be durable only if
+        ``w.synced`` is set.
 
         Raises StorageError if the disk fails. Nothing of ``w`` counts as stored then, and later writes are refused.
         Raises Halt, before anything is written, if ``w`` breaks a rule of Raft.
@@ -351,7 +360,7 @@ class NodeDb:
                 execute(f"DELETE FROM main.{name}")
                 if execute("SELECT 1 FROM snapshot.sqlite_schema WHERE name = ?", (name,)).fetchall():
                     execute(f"INSERT INTO main.{name} SELECT * FROM snapshot.{name}")
-            self._put_own_rows(there)
+            self._store_meta_rows(there)
         self._own_rows, self._extent = own_rows, Extent(head.index, head.index)
         self._forget()
         with self._stop_on_error():
@@ -379,7 +388,7 @@ class NodeDb:
         for table in TABLES:
             if table.name in w.changes:
                 self._store_change(table, w.changes[table.name])
-        self._put_own_rows(collect_own_rows(w))
+        self._store_meta_rows(collect_own_rows(w))
 
     def _store_change(self, table: type[Table], change: TableChange) -> None:
         """Store a change, in the order that TableChange defines."""
@@ -397,10 +406,10 @@ class NodeDb:
             if table.rows.many is not None and change.forget_below is not None:
                 forgettable = f"{table.rows.columns[0]} < ? AND {table.rows.many.forgettable}"
                 self._writer.execute(f"DELETE FROM {table.name} WHERE {forgettable}", (change.forget_below,))
-                self._forget_in_groups(change.forget_below)
+                self._trim_decision_groups(change.forget_below)
 
-    def _forget_in_groups(self, bound: bytes) -> None:
-        """Remove the decisions with a txid below ``bound`` from the grouped rows that span it."""
+    def _trim_decision_groups(self, bound: bytes) -> None:
+        """Remove the decisions below ``bound`` from each group that has txids on both sides of ``bound``."""
         condition, parameters = group_lookup_sql(bound)
         for row in self._writer.execute(f"SELECT * FROM decisions {condition}", parameters).fetchall():
             if not ROWS.is_right(*row):  # otherwise the damaged group would get a valid checksum
@@ -409,7 +418,7 @@ class NodeDb:
             left = [decision for decision in decode_decisions(*row) if decision.txid >= bound]
             _BULK_INSERTS[Decisions.name].run(self._writer, decision_rows(left, 0))
 
-    def _put_own_rows(self, fields: Mapping[str, Any]) -> None:
+    def _store_meta_rows(self, fields: Mapping[str, Any]) -> None:
         for name, value in fields.items():
             self._writer.execute(_PUT_META, field_row(name, value))
 

@@ -49,7 +49,10 @@ _PAGE_COUNT_OFFSET, _COUNT_BYTES = 28, 4
 
 _WAL_HEADER: Final = struct.Struct(">16x8s8x")
 _FRAME_HEADER: Final = struct.Struct(">I4x8s8x")
-"""Headers in node.db-wal (https://sqlite.org/fileformat2.html, section 4.1): the salt; the page number and the salt."""
+"""The node.db-wal headers (https://sqlite.org/fileformat2.html, section 4.1).
+
+The file header unpacks to the salt. A frame header unpacks to the page number and the salt.
+"""
 
 WAL_FRAME_BYTES: Final = _FRAME_HEADER.size + PAGE_BYTES
 
@@ -104,7 +107,7 @@ class PageSums:
         return PageCheckResult.AS_WRITTEN if self._moving is None else PageCheckResult.MOVING
 
     @property
-    def are_known(self) -> bool:
+    def has_checksums(self) -> bool:
         """Whether valid page checksums are available for node.db."""
         return self._known is not None
 
@@ -148,7 +151,7 @@ class PageSums:
             descriptor = os.open(self._sums, os.O_WRONLY | os.O_CLOEXEC)
             try:
                 for first, run in _iter_runs(pages):
-                    known[first - 1 : first - 1 + run] = found = self._read(first, run)
+                    known[first - 1 : first - 1 + run] = found = self._compute_checksums(first, run)
                     os.pwrite(descriptor, found.tobytes(), (first - 1) * _SUM_BYTES)
                 portable.sync(descriptor)  # so that the next start is fast even after a power failure
             finally:
@@ -167,7 +170,7 @@ class PageSums:
 
         A page is damaged if it matches neither its checksum nor a version in node.db-wal.
         """
-        found, known = self._read(first, count), self._known or array("I")
+        found, known = self._compute_checksums(first, count), self._known or array("I")
         if found == known[first - 1 : first - 1 + count]:
             return None
         for page, checksum in enumerate(found, first):
@@ -180,7 +183,7 @@ class PageSums:
     def _count_pages(self) -> int:
         return os.fstat(self._db).st_size // PAGE_BYTES
 
-    def _read(self, first: int, count: int) -> array[int]:
+    def _compute_checksums(self, first: int, count: int) -> array[int]:
         """Read ``count`` pages of node.db, starting at page ``first``, and return their checksums."""
         data = memoryview(os.pread(self._db, count * PAGE_BYTES, (first - 1) * PAGE_BYTES))
         return array("I", [crc32(data[n * PAGE_BYTES : (n + 1) * PAGE_BYTES], first + n) for n in range(count)])
@@ -193,7 +196,10 @@ class PageSums:
         return self._moving
 
     def _iter_wal_frames(self, *, with_content: bool = False) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and, optionally, the content of each page written to the WAL since the last checkpoint."""
+        """Yield (page number, content) for each WAL frame since the last checkpoint.
+
+        The content is empty unless ``with_content`` is set.
+        """
         try:
             descriptor = os.open(self._wal, os.O_RDONLY | os.O_CLOEXEC)  # SQLite takes no locks on this file
         except FileNotFoundError:

@@ -26,7 +26,7 @@ from raftcoord.storage.errors import convert_read_error, corruption_error
 from raftcoord.storage.records import DECODE_ERRORS
 from raftcoord.storage.schema import connect, stored_tables
 
-_GROUPS: Final = (GROUP_FLAG, GROUP_FLAG + 1)
+_GROUP_FLAGS: Final = (GROUP_FLAG, GROUP_FLAG + 1)
 _FLAGS_BY_STATE: Final[dict[str, tuple[int, ...]]] = {
     "aborted": (0, 2, 8),
     "committed": (1, 3, 5, 7, 9),
@@ -58,7 +58,7 @@ class Reader:
         found = self._fetch_items(rows, sql, rows.key(key))
         if found or rows is not ROWS:
             return found[0] if found else None
-        for decision in self._read_groups_around(key, _GROUPS):
+        for decision in self._read_groups_around(key, _GROUP_FLAGS):
             if decision.txid == key:
                 return decision
         found = self._fetch_items(rows, sql, rows.key(key))  # a write may have moved it out of its group meanwhile
@@ -80,7 +80,7 @@ class Reader:
 
             if state is None:
                 return self._merge_newest(
-                    cursor(_SELECT_NEWEST, below), self._read_groups_around(below, _GROUPS), limit, below
+                    cursor(_SELECT_NEWEST, below), self._read_groups_around(below, _GROUP_FLAGS), limit, below
                 )
             flags = _FLAGS_BY_STATE[state]
             rows = [cursor(_NEWEST_WITH_FLAGS, each, below) for each in flags]

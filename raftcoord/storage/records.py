@@ -119,7 +119,10 @@ STATE_FIELDS: Final = {name: field for name, field in FIELDS.items() if field.ep
 OWN_ROWS: Final = {name: field for name, field in FIELDS.items() if field.epoch is not None}
 """Fields stored in the 'state' meta row, and fields stored in separate meta rows."""
 JOINED: Final = "joined"
-"""The meta row with the membership that a peer reported when this node joined, before its own log had one."""
+"""The key of the meta row that stores the membership with which this node joined.
+
+A peer reports that membership before the node's own log contains one.
+"""
 
 _META_ROWS: Final = {**OWN_ROWS, JOINED: ClusterMembers.fields["members"]}
 INITIAL_FIELDS: Final = {name: field.default for name, field in FIELDS.items()}
@@ -160,7 +163,10 @@ def state_row(state: NodeState) -> tuple[str, bytes, int]:
 
 
 def read_state(value: bytes) -> NodeState:
-    """Decode the 'state' meta row, including its pre-journal form, whose term and vote are ignored."""
+    """Decode the 'state' meta row.
+
+    Rows that predate the journal also hold a term and a vote. Those are ignored here.
+    """
     own, fields = _split_fields(value, STATE_FIELDS)
     epochs = {name: own.pop(f"{name}_epoch", 0) for name in _META_ROWS}
     base = LogBase(*own.pop("base", (0, 0, 0)))

@@ -34,8 +34,8 @@ PAGE_BYTES: Final = 4096
 _SMALL_INSERT_ROWS: Final = 64
 """An INSERT of at most this many rows is not split."""
 
-_META: Final = "CREATE TABLE meta(key TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID"
-_LOG: Final = (
+_CREATE_META: Final = "CREATE TABLE meta(key TEXT PRIMARY KEY, value BLOB NOT NULL, crc INTEGER NOT NULL) WITHOUT ROWID"
+_CREATE_LOG: Final = (
     "CREATE TABLE log(idx INTEGER PRIMARY KEY, term INTEGER NOT NULL, data BLOB NOT NULL, crc INTEGER NOT NULL)"
 )
 
@@ -57,7 +57,11 @@ def format_of(application_id: int, version: int = NEWEST) -> int:
 def schema(application_id: int, form: int) -> dict[str, str]:
     """Return the CREATE statements for this file type and format, keyed by table or index name."""
     is_node_db = application_id == NODE_DB_ID
-    tables = {"meta": _META, "log": _LOG} if is_node_db and form < FIRST_JOURNAL_FORMAT else {"meta": _META}
+    tables = (
+        {"meta": _CREATE_META, "log": _CREATE_LOG}
+        if is_node_db and form < FIRST_JOURNAL_FORMAT
+        else {"meta": _CREATE_META}
+    )
     for name, rows in stored_tables(form).items():
         tables[name] = rows.sql
         tables.update(rows.indexes if is_node_db else {})
@@ -143,14 +147,14 @@ class BulkInsert:
         """Insert ``rows`` in order. The first value of a row must not be None."""
         done = 0
         while done < len(rows):
-            size = self._next_size(len(rows) - done)
+            size = self._next_batch_size(len(rows) - done)
             part = rows[done : done + size]
             values = [value for row in part for value in row]
             values.extend([None] * (self._columns * (size - len(part))))
             connection.execute(self._statements[size], values)
             done += size
 
-    def _next_size(self, left: int) -> int:
+    def _next_batch_size(self, left: int) -> int:
         """Return the row count of the next INSERT, a power of two, when ``left`` rows remain.
 
         A large statement is halved if more than an eighth would be padding, because a NULL row costs half as much as a

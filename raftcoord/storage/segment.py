@@ -51,14 +51,14 @@ NO_BATCH: Final = BatchLink(0, 0)
 
 
 class SegmentContent(NamedTuple):
-    """The bodies of a segment's batches, the last batch, and where it ends (bytes)."""
+    """A decoded segment. ``last`` identifies its last batch, and ``end`` is the byte offset after that batch."""
 
     bodies: list[bytes]
     last: BatchLink
     end: int
 
 
-class _Head(NamedTuple):
+class _BatchHeader(NamedTuple):
     length: int
     number: int
     before: int
@@ -72,14 +72,14 @@ class Segment(NamedTuple):
     owner: bytes
 
     @property
-    def _seed(self) -> int:
+    def _crc_seed(self) -> int:
         return crc32(self.owner + self.number.to_bytes(8, "big"))
 
     def encode_batch(self, before: BatchLink, body: bytes) -> tuple[bytes, BatchLink]:
         """Encode the batch that follows ``before``, and return its bytes and its link."""
-        link = BatchLink(before.number + 1, crc32(body, self._seed))
+        link = BatchLink(before.number + 1, crc32(body, self._crc_seed))
         head = _HEAD.pack(len(body), link.number, before.crc, link.crc)
-        content = head + crc32(head, self._seed).to_bytes(4, "big") + body
+        content = head + crc32(head, self._crc_seed).to_bytes(4, "big") + body
         if len(content) <= _SECTOR_PAYLOAD_BYTES:
             return content.ljust(_SECTOR_PAYLOAD_BYTES, b"\0") + _MARKER, link
         parts = [content[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(content), _SECTOR_PAYLOAD_BYTES)]
@@ -87,13 +87,14 @@ class Segment(NamedTuple):
         return _MARKER.join(parts) + _MARKER, link
 
     def read(self, raw: bytes, before: BatchLink | None) -> SegmentContent:
-        """Decode a segment. ``before`` is the last batch of the previous one, None if unknown. Raises BrokenJournal.
+        """Decode a segment. Raises BrokenJournal if it is damaged.
 
-        After the last complete batch there may be a torn one, but nothing else.
+        ``before`` is the last batch of the previous segment, or None if it is unknown. A torn batch at the end is
+        ignored.
         """
         bodies: list[bytes] = []
         last, at = before, 0
-        while (head := self._read_head(raw, at)) is not None:
+        while (head := self._read_header(raw, at)) is not None:
             if last is not None and (head.number, head.before) != (last.number + 1, last.crc):
                 raise BrokenJournal(f"batch {head.number} is where batch {last.number + 1} belongs")
             sectors = _count_sectors(head.length)
@@ -105,33 +106,36 @@ class Segment(NamedTuple):
         self._check_tail(raw, at)
         return SegmentContent(bodies, last or NO_BATCH, at)
 
-    def _body(self, written: bytes, head: _Head) -> bytes | None:
+    def _body(self, written: bytes, head: _BatchHeader) -> bytes | None:
         """Return the body of a batch, or None if it is torn or cut off. Raises BrokenJournal if it is damaged."""
         if len(written) < _count_sectors(head.length) * SECTOR:
             return None
         parts = [written[at : at + _SECTOR_PAYLOAD_BYTES] for at in range(0, len(written), SECTOR)]
         body = b"".join(parts)[_HEAD_WITH_CRC.size : _HEAD_WITH_CRC.size + head.length]
-        if len(body) == head.length and crc32(body, self._seed) == head.crc:
+        if len(body) == head.length and crc32(body, self._crc_seed) == head.crc:
             return body
         if written[_SECTOR_PAYLOAD_BYTES::SECTOR] == _MARKER * _count_sectors(head.length):
             raise BrokenJournal(f"batch {head.number} has a wrong checksum")
         return None
 
-    def _read_head(self, raw: bytes, at: int) -> _Head | None:
-        """Return the head of the batch that starts at byte ``at``, or None if there is none."""
+    def _read_header(self, raw: bytes, at: int) -> _BatchHeader | None:
+        """Return the header of the batch at byte ``at``, or None if no valid header starts there."""
         if len(raw) < at + SECTOR:
             return None
         *head, seal = _HEAD_WITH_CRC.unpack_from(raw, at)
-        return _Head(*head) if crc32(raw[at : at + _HEAD.size], self._seed) == seal else None
+        return _BatchHeader(*head) if crc32(raw[at : at + _HEAD.size], self._crc_seed) == seal else None
 
     def _check_tail(self, raw: bytes, end: int) -> None:
-        """Check that nothing but a torn batch follows ``end``. Its first sector must be valid or entirely unwritten."""
-        if raw[end + _SECTOR_PAYLOAD_BYTES : end + SECTOR] == _MARKER and self._read_head(raw, end) is None:
+        """Raise BrokenJournal unless the data after ``end`` is unwritten or a single torn batch.
+
+        The first sector of a torn batch must be valid or entirely unwritten.
+        """
+        if raw[end + _SECTOR_PAYLOAD_BYTES : end + SECTOR] == _MARKER and self._read_header(raw, end) is None:
             raise BrokenJournal(f"no batch begins at byte {end}, where one was written")
         markers = raw[end + _SECTOR_PAYLOAD_BYTES :: SECTOR]
         at = markers.find(_MARKER, 1)
         while at > 0:
-            if self._read_head(raw, end + at * SECTOR) is not None:
+            if self._read_header(raw, end + at * SECTOR) is not None:
                 raise BrokenJournal(f"the batch at byte {end} is missing, and a later one exists")
             at = markers.find(_MARKER, at + 1)
 

@@ -105,11 +105,11 @@ def _read_meta(copy: sqlite3.Connection, node_db: Path, key: str, read: Callable
 
 
 def check_snapshot(path: Path, info: SnapshotInfo, *, cluster_name: str, cluster: str) -> SnapshotHead:
-    """Check all of the snapshot in ``path``, and return its head.
+    """Verify the whole snapshot in ``path``, and return its header.
 
-    ``cluster`` is the id of the cluster that it must belong to, or "" if unknown. Raises CorruptionError if the file
-    does not match ``info`` or belongs to another cluster, and ConfigError if a newer release wrote it. Older formats
-    are accepted: they lack only data that no log entry before the snapshot can have created.
+    ``cluster`` is the expected cluster id, or "" if unknown. Raises CorruptionError if the file does not match ``info``
+    or belongs to another cluster. Raises ConfigError if a newer release wrote it. Older formats are accepted, because
+    the tables that they lack were not in use yet.
     """
 
     def refuse(what: str) -> CorruptionError:
@@ -148,7 +148,7 @@ def rewrite_head(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> 
     """
     try:
         with closing(connect(path, "mode=rw")) as copy:
-            head = change(_read_head(copy))
+            head = change(_read_header(copy))
             copy.execute("PRAGMA synchronous=FULL").fetchall()
             copy.execute("INSERT OR REPLACE INTO meta VALUES(?, ?, ?)", snapshot_row(head))
         size, checksum = _compute_size_and_crc(path)
@@ -157,15 +157,15 @@ def rewrite_head(path: Path, change: Callable[[SnapshotHead], SnapshotHead]) -> 
     return head, SnapshotInfo(head.index, head.term, size, checksum)
 
 
-def _read_head(copy: sqlite3.Connection) -> SnapshotHead:
+def _read_header(copy: sqlite3.Connection) -> SnapshotHead:
     [(value,)] = copy.execute("SELECT value FROM meta WHERE key = 'snapshot'").fetchall()
     return read_snapshot_head(value)
 
 
 def _check_integrity(checker: IntegrityChecker) -> SnapshotHead:
-    form = checker.schema()
+    form = checker.check_schema()
     checker.check_meta_keys(_META_KEYS)
-    head = checker.meta("snapshot", read_snapshot_head)
+    head = checker.read_meta("snapshot", read_snapshot_head)
     checker.check_structure()
     checker.tables(form, ReadProgress())
     return head

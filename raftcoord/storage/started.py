@@ -72,9 +72,9 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
 
 
 def _check_can_rejoin(config: Config, starts_all: bool) -> None:
-    """Raise ConfigError if this directory's empty nodes cannot rejoin their cluster, which was grown by invitations.
+    """Raise ConfigError if the local nodes, which have no data, cannot rejoin their cluster.
 
-    Such nodes never found a new cluster.
+    This applies to clusters grown by invitations. Their nodes never found a new cluster.
     """
     members, others = known_members.members_of(config), known_members.other_members(config)
     if len(members) == len(others) and starts_all:
@@ -94,7 +94,7 @@ def check_no_leftovers(config_path: Path) -> None:
 
 
 def leftovers_error(found: Sequence[Path]) -> ConfigError:
-    """Return the error that refuses a new ledger because ``found`` are leftover files of another cluster."""
+    """Return the error for creating a cluster next to ``found``, the leftover files of another cluster."""
     return ConfigError(
         f"{found[0]} belongs to a cluster with nodes on other machines, and a second ledger must not use it. Nothing "
         f"was changed. {_EXISTING_CLUSTER_ADVICE} To create an unrelated cluster, move {' and '.join(map(str, found))} "

@@ -34,9 +34,9 @@ from raftcoord.storage.errors import primary_code
 from raftcoord.storage.schema import PAGE_BYTES, connect
 
 TRACE_ROWS_MAX: Final = 250
-"""Maximum rows read from past.db for one transaction, which takes 0.1 s.
+"""Maximum number of rows read from past.db for one transaction.
 
-A transaction that runs for days has a few dozen.
+Reading this many takes 0.1 s. Even a transaction that runs for days has only a few dozen rows.
 """
 GAPS_MAX: Final = 64
 """Maximum number of history gaps to report; the newest are kept. A node in a restart loop has many."""
@@ -106,7 +106,7 @@ class TraceStore:
         self._pages_max: Final = (bytes_max - _WAL_BYTES) // PAGE_BYTES
         self._connection: sqlite3.Connection | None = None
         self._from_ms = now_ms
-        """Events up to this time are written or lost."""
+        """The start time of the next row (ms). Earlier events were either written or dropped."""
         self._before_ms = now_ms
         """The end time of the last stored row (ms)."""
         self._writes = 0
@@ -118,7 +118,9 @@ class TraceStore:
         ``steps`` maps keys of KEY_BYTES bytes to lists of values that msgpack can encode.
         """
         packed = msgpack.packb(steps)
-        self._run_guarded(lambda connection: self._store(connection, until_ms, crc32(packed), b"".join(steps), packed))
+        self._run_suppressing_errors(
+            lambda connection: self._insert_row(connection, until_ms, crc32(packed), b"".join(steps), packed)
+        )
         self.skip_until(until_ms)
 
     def skip_until(self, until_ms: int) -> None:
@@ -126,11 +128,12 @@ class TraceStore:
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> StoredSteps | None:
-        """Return the events under ``key``, from the newest TRACE_ROWS_MAX rows that have it, or None if the file cannot
-        be read.
+        """Return the events stored under ``key``, or None if the file cannot be read.
+
+        Only the newest TRACE_ROWS_MAX matching rows are read.
         """
         found: list[StoredSteps] = []
-        self._run_guarded(lambda connection: found.append(_read(connection, key, self._before_ms)))
+        self._run_suppressing_errors(lambda connection: found.append(_read_events(connection, key, self._before_ms)))
         return found[0] if found else None
 
     def close(self) -> None:
@@ -139,7 +142,7 @@ class TraceStore:
                 self._connection.close()
             self._connection = None
 
-    def _run_guarded(self, work: Callable[[sqlite3.Connection], object]) -> None:
+    def _run_suppressing_errors(self, work: Callable[[sqlite3.Connection], object]) -> None:
         if time.monotonic() < self._paused_until:
             return
         try:
@@ -171,7 +174,7 @@ class TraceStore:
         self.close()
         self._paused_until = time.monotonic() + _ERROR_BACKOFF_S
 
-    def _store(self, connection: sqlite3.Connection, until_ms: int, *columns: object) -> None:
+    def _insert_row(self, connection: sqlite3.Connection, until_ms: int, *columns: object) -> None:
         if self._writes % _WRITES_PER_SPACE_CHECK == 0:
             check_room(self._path.parent, 0, PAST_FILE)
         self._writes += 1
@@ -218,7 +221,7 @@ def _open_database(path: Path, pages_max: int) -> sqlite3.Connection:
     return connection
 
 
-def _read(connection: sqlite3.Connection, key: bytes, began_ms: int) -> StoredSteps:
+def _read_events(connection: sqlite3.Connection, key: bytes, began_ms: int) -> StoredSteps:
     """Read the events for ``key``. If the file has no rows, the history is taken to start at ``began_ms``."""
     steps: list[Any] = []
     for crc, packed in reversed(connection.execute(_SELECT_STEPS, (key, TRACE_ROWS_MAX)).fetchall()):

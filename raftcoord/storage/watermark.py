@@ -70,7 +70,10 @@ def create_mark(directory: Path) -> None:
 
 
 class Watermark:
-    """The watermark, open for writing. It fits into one sector and is written in place, so it is never half written."""
+    """Writes the watermark file.
+
+    The file fits into one sector and is updated in place, so each write is atomic.
+    """
 
     def __init__(self, directory: Path) -> None:
         """Open the existing file."""

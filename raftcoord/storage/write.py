@@ -18,7 +18,9 @@ from raftcoord.storage.records import INDEX_MAX, JOINED, OWN_ROWS, Entry, NodeSt
 
 
 class Write(NamedTuple):
-    """Changes to store: first the log, term and vote in the journal, then the rest in node.db. None means unchanged.
+    """A set of changes to store. Fields that are None are left unchanged.
+
+    The log, term and vote are written to the journal first. Everything else is then written to node.db.
 
     Attributes:
         truncate_from: Delete the log from this index on. Must be above the applied index.

@@ -75,10 +75,10 @@ CLOCK: Final = Clock()
 class _NoPickle:
     """A pickle replacement that raises Halt on any use."""
 
-    def _refuse(self, *_: Any, **__: Any) -> NoReturn:
+    def _raise_halt(self, *_: Any, **__: Any) -> NoReturn:
         raise Halt("PySyncObj tried to use pickle, which raftcoord never does; keep the data directory and report it")
 
-    loads = dumps = load = dump = to_bytes = _refuse
+    loads = dumps = load = dump = to_bytes = _raise_halt
 
 
 def _make_silent_logger() -> logging.Logger:
@@ -87,7 +87,7 @@ def _make_silent_logger() -> logging.Logger:
     return logger
 
 
-def _load() -> ModuleType:
+def _load_patched_module() -> ModuleType:
     spec = importlib.util.find_spec("pysyncobj.syncobj")
     if spec is None or spec.loader is None:
         raise Halt("pysyncobj is not installed; install raftcoord again with pip")
@@ -102,7 +102,7 @@ def _load() -> ModuleType:
     return module
 
 
-_module: Final = _load()
+_module: Final = _load_patched_module()
 
 SyncObj: Final[Any] = _module.SyncObj
 SyncObjConf: Final[Any] = _module.SyncObjConf

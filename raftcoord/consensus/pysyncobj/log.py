@@ -105,7 +105,10 @@ class RaftLog:
         return len(self) > self.bounds.log_returning_entries or self._bytes > self.bounds.log_returning_bytes
 
     def compact(self, applied_index: int) -> int | None:
-        """Drop applied entries beyond the retained tail. Return the new first index, or None if none were dropped."""
+        """Drop all but the most recent applied entries.
+
+        Returns the new first index, or None if no entries were dropped.
+        """
         bounds = self.bounds
         behind = applied_index - self._entries[0][1]
         tail, slack, is_short = bounds.log_tail_entries, bounds.log_compact_slack, self._bytes <= bounds.log_tail_bytes
@@ -180,12 +183,13 @@ class RaftLog:
         return self._vote
 
     def getRaftCommitIndex(self) -> int:
-        """Return the applied index from startup or the last snapshot, which is PySyncObj's initial commit index."""
+        """Return PySyncObj's initial commit index: the applied index at startup or at the last snapshot."""
         return self._applied_index
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """Does nothing. The ledger stores the applied index, and a restarted node gets the commit index from the
-        leader.
+        """Do nothing, because the commit index is not stored.
+
+        The ledger stores the applied index. A restarted node gets the commit index from the leader.
         """
 
     def onOneSecondTimer(self) -> None:

@@ -28,10 +28,10 @@ from raftcoord.errors import check
 from raftcoord.storage.records import Entry
 
 _REDIAL_S: Final = 0.1
-"""How long a leader that is still running needs to reconnect (s): see rpc/dial.py, plus time for the network."""
+"""The time that a running leader needs to reconnect (s): the backoff in rpc/dial.py plus network delay."""
 
 
-def _log_end(message: Message) -> tuple[int, int]:
+def _last_log_position(message: Message) -> tuple[int, int]:
     return message["last_log_term"], message["last_log_index"]
 
 
@@ -70,15 +70,17 @@ class PatchedRaft(Raft):
         self._now = CLOCK.now = now
         check_term(message["term"], self.term)
         if self.admitted:  # H16
-            self._HANDLERS[message["type"]](self, self._node(sender), message)
+            self._HANDLERS[message["type"]](self, self._get_node(sender), message)
 
     @property
     def may_campaign(self) -> bool:
-        """Whether this node may campaign: it is a voter in a membership that it founded or has in its own log.
+        """Whether this node may start an election.
 
-        A leader that removes itself may be the only node with that entry, and then no other node can be elected. So it
-        may stand for election until the entry is committed, without a vote of its own (Ongaro's dissertation, section
-        4.2.2).
+        It must be a voter. A membership that was only reported by a peer does not count.
+
+        A leader that removes itself may also campaign until the removal is committed, but its own vote does not count.
+        It may be the only node with that entry, in which case no other node can be elected (Ongaro's dissertation,
+        section 4.2.2).
         """
         removes_itself = self._id != 0 and not self.is_member and self._in_force.at > self.commit_index
         return (self.is_voter or removes_itself) and not self._in_force.from_peer
@@ -135,9 +137,10 @@ class PatchedRaft(Raft):
         self._SyncObj__raftElectionDeadline = self._now + self._SyncObj__generateRaftTimeout()
 
     def _elect(self, now: float) -> None:
-        """Request pre-votes if the election timeout has expired. A sole voter starts the election directly.
+        """Request pre-votes if the election timeout has expired.
 
-        Otherwise the election starts once a majority grants them (H12; Ongaro's dissertation, section 9.6).
+        The election starts once a majority grants them (H12; Ongaro's dissertation, section 9.6). A sole voter skips
+        the pre-vote.
         """
         if not self.admitted or not self.may_campaign or not self._is_overdue(now):
             return
@@ -156,14 +159,14 @@ class PatchedRaft(Raft):
 
     def _is_up_to_date(self, message: Message) -> bool:
         """Return whether the candidate's log is at least as complete as ours (Raft section 5.4.1)."""
-        return _log_end(message) >= self._log_end
+        return _last_log_position(message) >= self._last_log_position
 
     def _is_behind(self, message: Message) -> bool:
         """Return whether the candidate's log is more complete than ours, so that we could not get its vote."""
-        return _log_end(message) > self._log_end
+        return _last_log_position(message) > self._last_log_position
 
     @property
-    def _log_end(self) -> tuple[int, int]:
+    def _last_log_position(self) -> tuple[int, int]:
         last = self.log.last_index
         return self.log.term_at(last) or 0, last
 

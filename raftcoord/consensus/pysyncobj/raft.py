@@ -28,13 +28,15 @@ from raftcoord.limits import APPEND_BYTES_MAX, NodeBounds
 from raftcoord.storage.records import Entry
 
 _ELECTION_ROUND_TRIPS: Final = 6.0
-"""The minimum election timeout, in round trips to a majority. An election takes two round trips, and the first
-candidate should finish before a second one starts.
+"""The minimum election timeout, in round trips to a majority.
+
+An election takes two round trips. The first candidate should finish before a second one starts.
 """
 
 _TIMEOUT_FACTOR_MAX: Final = 10.0
-"""The maximum factor by which slow round trips can stretch the election timeouts. It keeps a cluster from waiting for
-minutes after its processes stall.
+"""The maximum factor by which slow round trips can stretch the election timeouts.
+
+Without this limit, a cluster could wait for minutes after its processes stall.
 """
 
 _LEADER: Final[int] = STATE.LEADER
@@ -49,7 +51,7 @@ class _Outbox(Transport):  # type: ignore[misc]
         self.messages: list[tuple[int, Message]] = []
 
     def setOnUtilityMessageCallback(self, message: str, callback: Any) -> None:
-        """Does nothing: status, add, remove, set_version and transfer must not be available on the port (H15)."""
+        """Ignore the callback, so that PySyncObj's admin commands are not exposed on the peer port (H15)."""
 
     def send(self, node: Any, message: Message) -> bool:
         self.messages.append((node.id, message))
@@ -169,7 +171,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         return self._SyncObj__raftLastApplied
 
     def match_index(self, node: int) -> int:
-        return self._SyncObj__raftMatchIndex.get(self._node(node), 0)
+        return self._SyncObj__raftMatchIndex.get(self._get_node(node), 0)
 
     @property
     def id(self) -> int:
@@ -192,7 +194,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     def connected(self, node: int, now: float) -> None:
         self._now = CLOCK.now = now
-        peer = self._node(node)
+        peer = self._get_node(node)
         self._SyncObj__onNodeConnected(peer)
         if self.is_leader and peer in self._SyncObj__otherNodes:
             # Entries in flight may be lost with the old connection. Continue after the last acknowledged one.
@@ -202,7 +204,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     def disconnected(self, node: int, now: float) -> None:
         self._now = CLOCK.now = now
-        self._SyncObj__onNodeDisconnected(self._node(node))
+        self._SyncObj__onNodeDisconnected(self._get_node(node))
         self._adapt_timeouts()
 
     def follow(self, in_force: CurrentMembers) -> None:
@@ -215,10 +217,10 @@ class Raft(SyncObj):  # type: ignore[misc]
         if own is not None and own.id != self._id:
             check(not self.is_leader, "the id of a leader changed")
             self._id = own.id
-            self._SyncObj__selfNode = self._node(own.id)
+            self._SyncObj__selfNode = self._get_node(own.id)
         self.is_member = own is not None
         self.voters = frozenset(member.id for member in members if member.voter)
-        self._peers = [self._node(member.id) for member in members if member is not own]
+        self._peers = [self._get_node(member.id) for member in members if member is not own]
         known, self._SyncObj__otherNodes = self._SyncObj__otherNodes, set(self._peers)
         for node in known - self._SyncObj__otherNodes:
             for table in (self._SyncObj__raftNextIndex, self._SyncObj__raftMatchIndex, self._SyncObj__lastResponseTime):
@@ -249,7 +251,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     def patience_s(self, node: int) -> float:
         return max(self._timing.election_min, _ELECTION_ROUND_TRIPS * self._round_trips.get(node, 0.0))
 
-    def _node(self, number: int) -> Any:
+    def _get_node(self, number: int) -> Any:
         node = self._nodes.get(number)
         if node is None:
             node = self._nodes[number] = Peer(number)
@@ -298,9 +300,10 @@ class Raft(SyncObj):  # type: ignore[misc]
         self.log.synced(index)
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
-        """Compact the log, unless a peer is catching up from a snapshot and would then need another one.
+        """Compact the log, unless a peer is catching up from a snapshot.
 
-        The log is compacted anyway if it is too long or the disk is short of space.
+        Compaction would force that peer to fetch another snapshot. The log is compacted anyway if it is too long or the
+        disk is short of space.
         """
         log, match = self.log, self._SyncObj__raftMatchIndex
         enough = max(applied_index - log.tail_entries // 4, log.first_index)
@@ -398,10 +401,10 @@ class Raft(SyncObj):  # type: ignore[misc]
                 self._send_to(node)
 
     def _send_between_heartbeats(self) -> None:
-        """Send new entries to the followers that Recipients chooses, and backlogs to peers that are not congested.
+        """Send the entries and commit updates that should not wait for a heartbeat.
 
-        A peer whose forwarded entry is committed gets the commit index at once, because its clients wait for it (H13).
-        The others get it with the next entries or the next heartbeat.
+        New entries go to the followers that Recipients chooses. Backlogs go to peers that are not congested. A peer
+        whose forwarded entry was committed gets the commit index at once, because its clients are waiting (H13).
         """
         wanted = self._take_peers_to_notify() | {node.id for node in self._unsent if node.id not in self._congested}
         if self._send_now:
@@ -409,7 +412,7 @@ class Raft(SyncObj):  # type: ignore[misc]
             able = [
                 node for node in self._peers if node in self._SyncObj__connectedNodes and node.id not in self._congested
             ]
-            waiting = {self._node(forwarded_by) for _, forwarded_by in self._forwarded}
+            waiting = {self._get_node(forwarded_by) for _, forwarded_by in self._forwarded}
             voters, needed = [node for node in able if node.id in self.voters], self.majority - self.is_voter
             wanted.update(node.id for node in self._recipients.choose(voters, needed, waiting))
             enough, following = self.log.last_index - LAG_ENTRIES_MAX, self._SyncObj__raftNextIndex

@@ -20,10 +20,16 @@ from typing import Any, Final
 NEVER: Final = float("inf")
 
 FOLLOWER_WAIT_S_MIN: Final = 0.01
-"""Minimum wait for the chosen followers before an entry is sent to all (s). A round on a busy machine takes 5 ms."""
+"""Minimum time (s) to wait for the chosen followers before sending an entry to all followers.
+
+A replication round takes about 5 ms on a busy machine.
+"""
 
 LAG_ENTRIES_MAX: Final = 200
-"""A follower that lacks more entries than this does not wait for a heartbeat. The log keeps thousands."""
+"""A follower that lags by this many entries receives them without waiting for a heartbeat.
+
+The value is far below the thousands of entries that the log keeps.
+"""
 
 _TIMEOUT_FACTOR: Final = 3.0
 _AVERAGE_WEIGHT: Final = 0.1
@@ -65,7 +71,7 @@ class Recipients:
         if self._awaited:
             self._usual_s += _AVERAGE_WEIGHT * (now - self._began_at - self._usual_s)
         if self._late:
-            # Only followers that still lack the entry caused the delay, not a slow one that completed the majority.
+            # Penalise only the followers that still lack the entry. A slow follower that has it is not penalised.
             self._silences += 1
             self._silent.update({node: self._silences for node in self._late if match.get(node, 0) < self._awaited})
             self._late = []

@@ -53,7 +53,10 @@ class Started(NamedTuple):
 
 
 class NotBegun(NamedTuple):
-    """The transaction aborts before any prepare is sent. ``branch`` names a disconnected participant, or is ""."""
+    """Event: the transaction aborts before any prepare request is sent.
+
+    ``branch`` names the disconnected participant that caused the abort, or is "".
+    """
 
     reason: str
     branch: str = ""
@@ -72,7 +75,10 @@ class BranchVoted(NamedTuple):
 
 
 class Lost(NamedTuple):
-    """A branch will not vote, because its session ended or it failed. ``why`` becomes part of the abort reason."""
+    """Event: a branch will not vote, because its participant disconnected or failed.
+
+    ``why`` becomes part of the abort reason.
+    """
 
     branch: str
     why: str
@@ -96,7 +102,7 @@ class ProposalDecided(NamedTuple):
 
 
 class ProposalNotKnown(NamedTuple):
-    """At the deadline it is unknown whether the proposal was or will be applied."""
+    """Event: the proposal timed out, and may or may not be applied."""
 
 
 class BranchAcknowledged(NamedTuple):

@@ -1,4 +1,4 @@
-"""The ledger table that stores the cluster id, and node identities from releases that had no member table."""
+"""The ledger table that stores the cluster id and legacy node identities."""
 
 from __future__ import annotations
 

@@ -52,7 +52,10 @@ class Damage(NamedTuple):
 
 
 class Heuristic(NamedTuple):
-    """Record damage: ``branch`` of ``txid`` was ended outside the protocol, with or against the decision."""
+    """Record that ``branch`` of ``txid`` was ended outside the protocol.
+
+    Its actual outcome may or may not match the decision.
+    """
 
     txid: TxId
     branch: str
@@ -186,7 +189,7 @@ class Damages(Table):
         self.put(known._replace(acknowledged_by=command.who))
         return CHANGED
 
-    def _settle(self, command: Settle, term: int, index: int) -> Done:
+    def _acknowledge_and_close(self, command: Settle, term: int, index: int) -> Done:
         changed = False
         decisions = self.ledger[Decisions]
         for txid, branches in command.damages:
@@ -204,5 +207,5 @@ class Damages(Table):
     commands: ClassVar[dict[int, CommandKind]] = {
         5: CommandKind(Heuristic, _record_damage),
         6: CommandKind(Acknowledge, _acknowledge),
-        12: CommandKind(Settle, _settle),
+        12: CommandKind(Settle, _acknowledge_and_close),
     }

@@ -33,7 +33,7 @@ GROUPED_ROWS_VERSION: Final = 5
 COMMIT_FLAG: Final = 1
 OPEN_FLAG: Final = 2
 CLOSED_FLAG: Final = 4
-"""Row flags, meaning: the verdict is COMMIT; a branch is outstanding; an operator closed a branch.
+"""Row flags for a COMMIT verdict, an outstanding branch and a closed branch, respectively.
 
 A COMMIT with an outstanding or closed branch is kept even below the horizon.
 """
@@ -56,7 +56,7 @@ _new_txid: Final = bytes.__new__
 
 
 class ClosedBranch(NamedTuple):
-    """A branch that operator ``who`` closed, for the reason ``why``: the cluster no longer waits for it."""
+    """A branch that the cluster no longer waits for. Operator ``who`` closed it for the reason ``why``."""
 
     branch: str
     who: str

@@ -140,9 +140,10 @@ make_decide: Final = fast_constructor(Decide)
 
 
 def decode_plain_decides(rows: Sequence[Any]) -> list[Decide] | None:
-    """Decode ``rows`` in bulk, or return None unless all are valid, in-bounds decisions without optional fields.
+    """Decode ``rows`` in bulk as Decide commands.
 
-    Most entries qualify. Checking column by column is five times faster than ``read`` and ``bounds_error``.
+    Returns None if any row is another command, is invalid, or has optional fields. That is uncommon. Checking column by
+    column is five times faster than calling ``read`` and ``bounds_error`` on each row.
     """
     try:
         kinds, txids, verdicts, branches, reasons, branch, at_ms = zip(*rows, strict=True)
@@ -259,7 +260,10 @@ class Decisions(Table):
         return found
 
     def _read_from_disk(self, txid: TxId) -> Decision | None:
-        """Read a decision from disk, hiding forgotten rows that remain until a lowered horizon is stored."""
+        """Read a decision from disk, or return None if it is missing or forgotten.
+
+        After the horizon is lowered, forgotten rows may remain on disk until that change is stored.
+        """
         found: Decision | None = self._older(txid)
         if found is not None and found.retirable and any(low <= txid < high for low, high in self._lowered):
             return None
@@ -284,8 +288,8 @@ class Decisions(Table):
     def open_since(self, index: int) -> list[Decision]:
         """Return the open decisions recorded after log index ``index``, oldest first.
 
-        ``index`` must be 0 or one that this object has applied: ``_open`` is ordered by index from then on. The cost
-        depends on the number of results, not of open decisions.
+        ``index`` must be 0 or an index that this object has applied. The cost is proportional to the number of results,
+        because ``_open`` is ordered by index.
         """
         found = []
         for decision in reversed(self._open.values()):
@@ -318,17 +322,17 @@ class Decisions(Table):
 
     def are_new(self, txids: Sequence[TxId]) -> bool:
         """Return whether the in-memory state proves that all ``txids`` are undecided."""
-        return min(txids) >= self._cached_from and self._decisions.keys().isdisjoint(txids)
+        return min(txids) >= self._cache_lower_bound and self._decisions.keys().isdisjoint(txids)
 
     @property
-    def _cached_from(self) -> bytes:
-        """The lowest txid from which a cache miss proves that a transaction is undecided."""
+    def _cache_lower_bound(self) -> bytes:
+        """The lower bound of the fully cached txids. At or above it, a cache miss means undecided."""
         return max(self.floor, self.bound, self.gap[1])
 
     def decide_all(self, commands: Sequence[Decide], term: int, index: int) -> list[DecideResult]:
         """Apply the decisions of one entry. Same results as ``_decide``, with less work for new txids."""
         decisions, puts, still_open = self._decisions, self.pending.puts, self._open
-        known_from = self._cached_from
+        known_from = self._cache_lower_bound
         results: list[DecideResult] = []
         for command in commands:
             txid, verdict, branches, reason, branch, at_ms, digest, cause, code = command
@@ -355,7 +359,7 @@ class Decisions(Table):
         since, until = self.gap
         if txid < self.bound or since <= txid < until:
             return FORGOTTEN
-        return self._record(command, term, index)
+        return self._record_decision(command, term, index)
 
     def record_lost_outcome(self, command: Decide, term: int, index: int) -> DecideResult:
         """Record the outcome of a transaction in the lost range, or return its existing decision.
@@ -367,9 +371,9 @@ class Decisions(Table):
             return DecideResult(known.state, known, False)
         if command.txid < self.bound or not self.in_gap(command.txid):
             return FORGOTTEN
-        return self._record(command, term, index)
+        return self._record_decision(command, term, index)
 
-    def _record(self, command: Decide, term: int, index: int) -> DecideResult:
+    def _record_decision(self, command: Decide, term: int, index: int) -> DecideResult:
         txid = command.txid
         branches = tuple(dict.fromkeys(command.branches)) if command.branches else ()
         _, verdict, _, reason, branch, at_ms, digest, cause, code = command

@@ -29,7 +29,10 @@ from raftcoord.errors import check
 from raftcoord.types import TxId, first_txid_of
 
 HORIZON_PSEUDO_BRANCH: Final = "horizon"
-"""The pseudo branch name of the pre-acknowledged damage record that documents a lowered horizon."""
+"""The branch name under which a lowered horizon is logged in the damage table.
+
+The record is created as already acknowledged.
+"""
 
 
 class AdvanceHorizon(NamedTuple):
@@ -50,11 +53,11 @@ class AdvanceHorizon(NamedTuple):
 
 
 class LowerHorizon(NamedTuple):
-    """Move a horizon that wrong clocks have set into the future from ``was_ms`` back to ``horizon_ms``.
+    """Move the horizon back from ``was_ms`` to ``horizon_ms``, after wrong clocks advanced it too far.
 
-    This does nothing if the horizon is no longer at ``was_ms``, or if a decision between the two is open.
-    ``horizon_ms`` must be later than every txid that was made; ``repairs.lower_horizon`` chooses it. ``at_ms``: the
-    proposer's clock.
+    Does nothing if the horizon is no longer at ``was_ms``, or if a decision between the two times is open.
+    ``horizon_ms`` must be later than every existing txid; ``repairs.lower_horizon`` chooses it. ``at_ms`` is the time
+    of the proposal.
     """
 
     was_ms: int

@@ -192,7 +192,7 @@ class Release(NamedTuple):
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
-            case (_, str(lease), numbers) if _are_numbers(numbers):
+            case (_, str(lease), numbers) if _is_int_tuple(numbers):
                 return cls(lease, numbers)
         return None
 
@@ -205,7 +205,10 @@ class ReleaseResult(NamedTuple):
 
 
 class Renew(NamedTuple):
-    """Renew the lease, and drop its tickets that are numbered below ``below`` and not listed in ``numbers``."""
+    """Renew the lease, and drop the tickets that the program no longer uses.
+
+    A ticket is dropped if its number is less than ``below`` and not in ``numbers``.
+    """
 
     lease: str
     below: int
@@ -217,13 +220,17 @@ class Renew(NamedTuple):
     @classmethod
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
-            case (_, str(lease), int(below), numbers) if type(below) is int and _are_numbers(numbers):
+            case (_, str(lease), int(below), numbers) if type(below) is int and _is_int_tuple(numbers):
                 return cls(lease, below, numbers)
         return None
 
 
 class Expire(NamedTuple):
-    """Expire leases, given as (lease, last renewal applied by the leader), unless they were renewed since."""
+    """Expire leases that were not renewed in time.
+
+    ``leases`` pairs each lease id with the last renewal that the leader had applied. A lease with a later renewal is
+    kept.
+    """
 
     leases: tuple[tuple[str, int], ...]
 
@@ -241,9 +248,10 @@ class Expire(NamedTuple):
 
 
 class Break(NamedTuple):
-    """Revoke the lock ``name`` from holders with a token up to ``newest``, who receive ``why`` as the reason.
+    """Revoke the lock ``name`` from every holder whose fencing token is at most ``newest``.
 
-    Later holders keep it. So does a transaction that may still commit, because it relies on the lock.
+    The holders receive ``why`` as the reason. A transaction that may still commit keeps the lock, because it relies on
+    it.
     """
 
     name: str
@@ -262,14 +270,14 @@ class Break(NamedTuple):
         return None
 
 
-def _are_numbers(values: Any) -> bool:
+def _is_int_tuple(values: Any) -> bool:
     return type(values) is tuple and all(type(value) is int for value in values)
 
 
 # -- the queue of one lock ----------------------------------------------------------------------------------------
 
 
-class _Queue:
+class _LockQueue:
     """The holders and waiters of one lock, as sorted lists of their tickets' ``since`` values.
 
     The methods take and return tickets as ``since`` values.
@@ -302,7 +310,7 @@ class _Queue:
         """Return whether a later ticket in the queue conflicts with ticket ``since``."""
         return self.exclusive[-1:] > [since] or (not shared and self.shared[-1:] > [since])
 
-    def unblocked(self) -> list[int]:
+    def unblocked_tickets(self) -> list[int]:
         """Return the tickets that conflict with no earlier one."""
         if not self.exclusive:
             return self.shared
@@ -361,13 +369,13 @@ class LockTable(Table):
         self.transactions: dict[TxId, Lease] = {}
         """The leases of transactions. This dict is never replaced, so others may keep a reference."""
         self.settled: list[tuple[str, int]] | None = None
-        """Tickets that have stopped waiting since the consumer last drained this list, or None without a consumer."""
+        """The tickets that have stopped waiting, or None if they are not tracked. The reader empties the list."""
         self.number: int = stored.fields.get("lock_number", 0)
         """The last sequence number issued. Every later token is larger."""
         self._tickets: dict[int, Ticket] = {}  # by ``since``
         self._by_lease: dict[str, dict[int, int]] = {}  # lease -> number -> since
         self._by_flow: dict[int, list[int]] = {}
-        self._queues: dict[str, _Queue] = {}
+        self._queues: dict[str, _LockQueue] = {}
         self._unstored: set[tuple[str, int]] = set()
         for item in stored.rows:
             if isinstance(item, Lease):
@@ -401,7 +409,7 @@ class LockTable(Table):
     def holders(self, name: str) -> list[Ticket]:
         """Return the tickets that hold the lock ``name``."""
         queue = self._queues.get(name)
-        first = [] if queue is None else [self._tickets[since] for since in queue.unblocked()]
+        first = [] if queue is None else [self._tickets[since] for since in queue.unblocked_tickets()]
         return [ticket for ticket in first if ticket.token]
 
     def full(self, command: Acquire) -> str:
@@ -436,9 +444,9 @@ class LockTable(Table):
         if self._is_free(ticket):
             self._hold(ticket, since)
         else:
-            self._put(ticket)
+            self._store_ticket(ticket)
             if wounds:
-                self._wound(ticket, index)
+                self._preempt_younger_tickets(ticket, index)
             while flows := self._find_deadlock(flow):
                 self._end_deadlock(flows, index)
         return CHANGED
@@ -482,7 +490,7 @@ class LockTable(Table):
             self._end_tickets(lease, list(self._by_lease.get(lease, ())), index)
         return Done(bool(ended))
 
-    def _break(self, command: Break, term: int, index: int) -> Done:
+    def _break_lock(self, command: Break, term: int, index: int) -> Done:
         undecided = self.undecided(command.name)
         held = [
             ticket
@@ -496,7 +504,10 @@ class LockTable(Table):
         return Done(bool(held))
 
     def undecided(self, name: str) -> dict[str, TxId]:
-        """Return the undecided transactions that hold lock ``name``, keyed by lease, excluding the lost range."""
+        """Return the undecided transactions that hold lock ``name``, keyed by lease.
+
+        Transactions whose decision may be lost are omitted.
+        """
         open_decision = self.ledger[Decisions].open_decision
         held = (
             (ticket.lease, TxId.parse(ticket.lease))
@@ -545,14 +556,20 @@ class LockTable(Table):
         return self._tickets[since]
 
     def _may_have_prepared(self, txid: TxId) -> tuple[str, ...]:
-        """Return the participants that may have received a prepare, which is sent only once the locks are held."""
+        """Return the participants that may have received a prepare request.
+
+        No request is sent before the transaction holds its locks.
+        """
         return (self.transactions[txid].branches or ()) if self._transaction_ticket(txid).token else ()
 
     def _detach_from_flow(self, ticket: Ticket) -> None:
-        """Remove the decided transaction from the flow of its program, which may want the same locks again."""
+        """Detach a decided transaction's ticket from its flow.
+
+        The program can then request the same locks again without being reported as deadlocked.
+        """
         if ticket.flow:
             self._leave_flow(ticket)
-            self._put(ticket._replace(flow=0))
+            self._store_ticket(ticket._replace(flow=0))
 
     # -- helpers --------------------------------------------------------------------------------------------------
 
@@ -572,11 +589,11 @@ class LockTable(Table):
         if lease.branches is not None:
             self.transactions[TxId.parse(lease.id)] = lease
 
-    def _put(self, ticket: Ticket) -> None:
+    def _store_ticket(self, ticket: Ticket) -> None:
         self._tickets[ticket.since] = self.pending.puts[ticket.lease, ticket.number] = ticket
 
     def _delete_row(self, key: tuple[str, int]) -> None:
-        """Delete a row, skipping the disk if the row was never stored, as with most short-lived locks."""
+        """Delete a row. A row that was never stored needs no disk write, which is common for short-lived locks."""
         self.pending.puts.pop(key, None)
         if key in self._unstored:
             self._unstored.remove(key)
@@ -594,7 +611,7 @@ class LockTable(Table):
     def _enqueue(self, ticket: Ticket) -> None:
         """Put the ticket into the queues of its locks."""
         for name in ticket.names:
-            self._queues.setdefault(name, _Queue()).add(ticket.since, ticket.shared)
+            self._queues.setdefault(name, _LockQueue()).add(ticket.since, ticket.shared)
         if ticket.flow:
             self._by_flow.setdefault(ticket.flow, []).append(ticket.since)
 
@@ -613,7 +630,7 @@ class LockTable(Table):
         ):  # its coordinator continues, even if the program waits for something else
             self._leave_flow(ticket)
             ticket = ticket._replace(flow=0)
-        self._put(ticket._replace(token=token, state=TicketState.HELD))
+        self._store_ticket(ticket._replace(token=token, state=TicketState.HELD))
         self._report_wait_ended(ticket)
 
     def _dequeue(self, tickets: list[Ticket], index: int) -> None:
@@ -630,7 +647,7 @@ class LockTable(Table):
                 if not len(queue):
                     del self._queues[name]
             left.update(ticket.names)
-        next_ones = {since for name in left if name in self._queues for since in self._queues[name].unblocked()}
+        next_ones = {since for name in left if name in self._queues for since in self._queues[name].unblocked_tickets()}
         for since in sorted(next_ones):
             ticket = self._tickets[since]
             if not ticket.token and self._is_free(ticket):
@@ -643,9 +660,9 @@ class LockTable(Table):
         return Done(bool(gone))
 
     def _delete_tickets(self, lease: str, numbers: list[int]) -> list[Ticket]:
-        """Delete these tickets, and the lease after its last one.
+        """Delete and return these tickets. Delete the lease too if it has no tickets left.
 
-        The tickets are still in their queues; see ``_dequeue``.
+        The caller must remove the tickets from their queues with ``_dequeue``.
         """
         mine = self._by_lease.get(lease, {})
         gone = [self._tickets.pop(mine.pop(number)) for number in numbers]
@@ -662,7 +679,7 @@ class LockTable(Table):
     def _revoke(self, tickets: list[Ticket], state: TicketState, why: str, index: int) -> None:
         """Revoke the tickets' locks. The tickets keep the reason until their programs have read it."""
         for ticket in tickets:
-            self._put(ticket._replace(state=state, why=why, token=0))
+            self._store_ticket(ticket._replace(state=state, why=why, token=0))
             self._report_wait_ended(ticket)
         self._dequeue(tickets, index)
 
@@ -705,14 +722,17 @@ class LockTable(Table):
         return [ticket for ticket in tickets if not ticket.token]
 
     def _end_deadlock(self, flows: set[int], index: int) -> None:
-        """Break a deadlock by cancelling the youngest flow's waits, because the others have waited or worked longer."""
+        """Break a deadlock by cancelling the youngest flow's waiting tickets.
+
+        The older flows have waited or worked longer, so they continue.
+        """
         by_age = sorted(flows, key=lambda flow: self._by_flow[flow][0])
         waiting = [ticket for flow in by_age for ticket in self._waiting(flow)]
         itself = ", and holds it" if len(by_age) == 1 else ""
         told = "; ".join(f"{self.leases[each.lease]} waits for {', '.join(each.names)}{itself}" for each in waiting)
         self._revoke(self._waiting(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
 
-    def _wound(self, ticket: Ticket, index: int) -> None:
+    def _preempt_younger_tickets(self, ticket: Ticket, index: int) -> None:
         """Preempt younger conflicting tickets that also have the ``wounds`` flag."""
 
         def flow_start(one: Ticket) -> int:
@@ -733,7 +753,7 @@ class LockTable(Table):
         21: CommandKind(Release, _release),
         22: CommandKind(Renew, _renew),
         23: CommandKind(Expire, _expire),
-        24: CommandKind(Break, _break),
+        24: CommandKind(Break, _break_lock),
     }
 
 

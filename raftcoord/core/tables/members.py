@@ -251,7 +251,7 @@ def _parse_member(row: object, next_id: int) -> Member | None:
         case [int(number), name, str(identity), bool(voter), str(peer), str(client)] if (
             type(number) is int
             and 0 < number < next_id
-            and _is_name(name)
+            and _is_node_name(name)
             and is_identity(identity)
             and max(len(peer), len(client)) <= limits.ADDRESS_LENGTH_MAX
         ):
@@ -261,12 +261,12 @@ def _parse_member(row: object, next_id: int) -> Member | None:
 
 def _parse_names(value: object) -> tuple[NodeName, ...] | None:
     match value:
-        case [*names] if len(names) <= limits.MEMBERS_MAX and all(map(_is_name, names)):
+        case [*names] if len(names) <= limits.MEMBERS_MAX and all(map(_is_node_name, names)):
             return tuple(NodeName(str(name)) for name in names)
     return None
 
 
-def _is_name(value: object) -> bool:
+def _is_node_name(value: object) -> bool:
     try:
         checked_name(value, "node")
     except LocalProtocolError:
@@ -287,7 +287,7 @@ def _is_consistent(made: Members) -> bool:
 # -- the table --------------------------------------------------------------------------------------------------------
 
 
-def _parse_stored(lists: object) -> Members | None:
+def _parse_stored_members(lists: object) -> Members | None:
     """Decode a stored membership. Raises ValueError if it is invalid."""
     members = None if lists is None else from_list(lists)
     if members is None and lists is not None:
@@ -304,7 +304,7 @@ class ClusterMembers(Table):
             None,
             epoch=lambda members: members.epoch,
             write=lambda members: members and to_list(members),
-            read=_parse_stored,
+            read=_parse_stored_members,
         )
     }
 

@@ -44,7 +44,7 @@ UNCHANGED: Final = Done(False)
 
 
 class Command(Protocol):
-    """A replicated command: a NamedTuple whose fields are what the log holds."""
+    """A replicated command. It is a NamedTuple whose fields are written to the log."""
 
     def __iter__(self) -> Iterator[Any]:
         """Return the fields in order."""
@@ -240,10 +240,11 @@ def _no_older_row(key: Any) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A table's content as loaded from disk. A partly cached table gets its pinned rows and those from ``floor`` on.
+    """A table's content as loaded from disk.
 
-    ``older`` looks up any stored item by key, or returns None. It must reflect every change that was reported with
-    ``stored``.
+    For a partly cached table, ``rows`` holds the pinned rows and the rows with a key of at least ``floor``. ``older``
+    looks up any stored item by key, or returns None. It must reflect every change that was reported to the table as
+    stored.
     """
 
     fields: Mapping[str, Any] = field(default_factory=dict)
@@ -257,9 +258,10 @@ EMPTY: Final = Part()
 
 @dataclass(slots=True)
 class TableChange:
-    """One table's changes, stored in one commit in this order: ``before``, deletes, puts, ``forget_below``.
+    """The changes to one table that are stored in a single commit.
 
-    ``forget_below`` deletes the forgettable rows below that key. ``fields`` holds new field values.
+    They are applied in this order: ``before``, ``deletes``, ``puts``, ``forget_below``. ``forget_below`` deletes the
+    forgettable rows below that key. ``fields`` holds new field values.
     """
 
     puts: dict[Any, Any] = field(default_factory=dict)
@@ -270,7 +272,7 @@ class TableChange:
 
     @property
     def count(self) -> int:
-        """The number of puts, deletes and field updates, plus one each for ``forget_below`` and ``before`` if set."""
+        """The number of changes. ``forget_below`` and ``before`` each count as one if they are set."""
         others = (self.forget_below is not None) + (self.before is not None)
         return len(self.puts) + len(self.deletes) + len(self.fields) + others
 
@@ -326,7 +328,7 @@ class Table:
 
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
-        """Raise Halt if ``change`` must not follow a state with the fields ``before``.
+        """Raise Halt if ``change`` is invalid, given the current field values ``before``.
 
-        That would be a bug in a rule.
+        An invalid change indicates a bug in a command handler.
         """
