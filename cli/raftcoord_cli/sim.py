@@ -104,7 +104,7 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
                     bar.print_line(f"seed {result.seed}: {why}", in_pipes=False)
                 broken = len(summary.broken) + len(summary.failed)
                 bar.step(f"seeds, {broken} broken" if broken else "seeds")
-        _explain(summary, recipe, cases, unexplained)
+        _build_failure_cases(summary, recipe, cases, unexplained)
     except KeyboardInterrupt:
         interrupted = True
     finally:
@@ -184,10 +184,10 @@ def _build_recipe(
     return recipe
 
 
-def _explain(summary: Summary, recipe: Recipe, cases: list[FailureCase], unexplained: list[str]) -> None:
-    """Reduce the lowest failing seed to a minimal case, for up to _EXPLANATIONS_MAX violated invariants.
+def _build_failure_cases(summary: Summary, recipe: Recipe, cases: list[FailureCase], unexplained: list[str]) -> None:
+    """Build a minimal failure case for each violated invariant, up to _EXPLANATIONS_MAX.
 
-    The cases are appended to ``cases``, and error messages to ``unexplained``.
+    Each case uses the lowest failing seed. Cases are appended to ``cases``, and error messages to ``unexplained``.
     """
     from raftcoord.errors import RaftcoordError
     from raftcoord.tools.sim.case import explain
@@ -234,9 +234,9 @@ def _save_plan(case: FailureCase) -> str:
 
 
 def _format_case(case: FailureCase, file: str, recipe: Recipe) -> list[str]:
-    from raftcoord.tools.sim.case import command, describe_build
+    from raftcoord.tools.sim.case import describe_build, format_command_line
 
-    shrunk = command(
+    shrunk = format_command_line(
         "replay", str(case.seed), replace(recipe, nodes=None, kinds=None, duration_s=None), ["--plan", file]
     )
     return [
@@ -262,7 +262,7 @@ def _summary_table(summary: Summary) -> Table:
     settled = ", ".join(f"{name} {value:.2f}" for name, value in data["settled_s"].items())
     table = Table(box=box.SIMPLE_HEAD, pad_edge=False, show_header=False)
     rows = {
-        "seeds": f"{data['seeds']:,}: {_format_counts(summary.parts())}",
+        "seeds": f"{data['seeds']:,}: {_format_counts(summary.seed_counts_by_result())}",
         **{f"broke: {name}": _format_seeds(seeds) for name, seeds in data["violations"].items()},
         **{f"seed {seed}": why for seed, why in data["failures"].items()},
         "decisions": f"{data['decisions']:,}",

@@ -31,7 +31,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftcoord.tools.history.operations import RecordedCall
-from raftcoord.tools.history.rules import Assumptions, Evidence, HistoryViolation, first_violation, first_writer
+from raftcoord.tools.history.rules import Assumptions, Evidence, HistoryViolation, find_first_violation, first_writer
 from raftcoord.types import State, TxId
 
 
@@ -53,10 +53,13 @@ class HistoryReport:
 
 
 def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
-    """Check a history, given in any order. operations.py lists the calls that it must contain.
+    """Check a client history and return the violations found.
 
-    Set ``unseen_resolves`` if resolves, such as the participants', may be missing; an ABORTED then needs no writer in
-    the history. ``horizon_ms`` is the highest horizon that any node reports at the end, or 0 if none was set.
+    The calls can be in any order. operations.py lists the calls that the history must contain.
+
+    Set ``unseen_resolves`` if some resolve calls were not recorded, such as those of participants. An ABORTED response
+    is then valid even if no recorded call wrote it. ``horizon_ms`` is the highest horizon that any node reports at the
+    end, or 0 if none was set.
     """
     premises = Assumptions(unseen_resolves, horizon_ms)
     evidences: dict[TxId, Evidence] = {}
@@ -70,7 +73,7 @@ def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_
     violations: list[HistoryViolation] = []
     valid: list[Evidence] = []
     for evidence in evidences.values():
-        found = first_violation(evidence, premises)
+        found = find_first_violation(evidence, premises)
         if found is None:
             valid.append(evidence)
         else:
@@ -84,7 +87,10 @@ def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_
 
 
 def _calls_with_index(evidences: Iterable[Evidence]) -> list[tuple[TxId, RecordedCall]]:
-    """Return the calls that reported a log index, keeping one call per transaction for the decision's index."""
+    """Return the calls that reported a log index.
+
+    If several calls reported the same transaction's decision, only one is included.
+    """
     found: list[tuple[TxId, RecordedCall]] = []
     for e in evidences:
         if e.entry is not None:
@@ -124,12 +130,12 @@ _RETURN: Final = 1
 """Sort keys. At equal times, calls sort before returns, so that the operations count as concurrent."""
 
 Bound = tuple[float, int, int, int, RecordedCall, RecordedCall, Evidence]
-"""A bound on the commit index: (time, _CALL or _RETURN, tie-breaker, index, call, call that reported the index,
-evidence).
+"""A bound on the commit index.
 
-With _CALL, the log reached ``index`` after the call began; with _RETURN, before it returned. Index 0 means that no call
-reported an index. With _RETURN, the index is then inferred. With _CALL, the bound marks the last call that returned
-UNDECIDED.
+The fields are (time, _CALL or _RETURN, tie-breaker, index, call, call that reported the index, evidence).
+
+- _CALL: The log reached the index after the call began. Index 0 marks the last call that returned UNDECIDED.
+- _RETURN: The log reached the index before the call returned. Index 0 means that the index must be inferred.
 """
 
 

@@ -216,7 +216,10 @@ def _check_single_entry(e: Evidence, p: Assumptions) -> RuleResult:
 
 
 def first_writer(e: Evidence, p: Assumptions) -> tuple[RecordedCall | None, bool]:
-    """Return the first call that can have written the outcome, and whether an unseen resolve can have written it."""
+    """Return the first recorded call that could have written the outcome, and a flag.
+
+    The flag is true if an unrecorded resolve could have written the outcome instead.
+    """
     if e.committed is not None:
         return e.commit_by, False
     return e.abort_by, p.unseen_resolves
@@ -327,7 +330,7 @@ ABSENCE_RULES: Final[dict[str, Rule]] = {
 """Additional rules for transactions that were reported as UNDECIDED or FORGOTTEN."""
 
 
-def first_violation(e: Evidence, p: Assumptions) -> HistoryViolation | None:
+def find_first_violation(e: Evidence, p: Assumptions) -> HistoryViolation | None:
     """Return the first rule violation in a transaction's responses, or None."""
     for kind, rule in RULES.items():
         if (found := rule(e, p)) is not None:

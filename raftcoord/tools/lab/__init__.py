@@ -1,5 +1,5 @@
-"""Compares commit protocols, written as tables, on the simulator's network, clocks and disks, under the same faults.
+"""Compares commit protocols under identical simulated faults.
 
-A custom protocol is a ``raftcoord.tools.lab.catalog.CommitProtocol`` of tables; ``raftcoord.tools.lab.machine``
-explains them.
+Each protocol is a set of transition tables that runs on the simulator's network, clocks and disks. To add one, define a
+``raftcoord.tools.lab.catalog.CommitProtocol``. ``raftcoord.tools.lab.machine`` explains the tables.
 """

@@ -1,8 +1,7 @@
-"""Draws the history of one transaction as a sequence diagram, in text and in SVG. Each site has a lane, and time
-runs downwards.
+"""Draws one transaction as a sequence diagram, in text or SVG.
 
-Time is not to scale: each moment has one line, and long waits are labelled. Repeated messages are drawn once
-and counted.
+Each site has a lane, and time runs downwards. Time is not to scale: each moment has one line, and long waits are
+labelled. Repeated messages are drawn once and counted.
 """
 
 from __future__ import annotations
@@ -228,7 +227,10 @@ def _arrowhead_path(x1: float, y1: float, x2: float, y2: float) -> str:
 
 
 def _deduplicate_messages(letters: Sequence[MessageRecord]) -> tuple[list[MessageRecord], int]:
-    """Keep the first delivered and first lost copy of each message. Return them and the number dropped."""
+    """Return the messages without repeats, and the number of repeats dropped.
+
+    The first delivered copy and the first lost copy of each message are kept.
+    """
     shown: dict[tuple[str, str, str, bool], MessageRecord] = {}
     for letter in letters:
         shown.setdefault((letter.name, letter.sender, letter.to, letter.heard_s < math.inf), letter)

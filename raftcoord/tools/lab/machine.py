@@ -196,9 +196,10 @@ class TableMachine:
         return (*(["my turn"] if mine else []), f"timeout {self._timeouts}", "timeout")
 
     def happens(self, *names: str, sender: str = "") -> list[SiteEffect]:
-        """Apply the first of the events ``names`` that has a transition in the current state, and return the effects.
+        """Apply one transition and return its effects.
 
-        If every awaited reply has now arrived, the "all <reply>" transition is applied too.
+        ``names`` lists candidate events. The first event with a transition from the current state is used. If every
+        awaited reply has now arrived, the "all <reply>" transition is applied too.
         """
         row = next((self._table[self.state, name] for name in names if (self.state, name) in self._table), None)
         effects = [] if row is None else self._apply_transition(row, sender)

@@ -252,7 +252,10 @@ def format_seconds(value: float | None) -> str:
 
 
 def _render_paragraph(text: str) -> Markup:
-    """Render a paragraph as HTML. Indented text becomes a list, with names and descriptions split at two spaces."""
+    """Render a paragraph as HTML.
+
+    Indented text becomes a list. In each item, two or more spaces separate the name from the description.
+    """
     if not text.startswith(" "):
         return element("p", " ".join(text.split()))
     items = re.split(r"^    (?=\S)", text, flags=re.MULTILINE)[1:]

@@ -75,8 +75,8 @@ def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, 
     if len(course.letters) > MESSAGES_MAX:
         course.cut_short = f"it was ended after {MESSAGES_MAX:,} messages, at {loop.now:.3f} s"
     course.end_s = loop.now
-    loop.finish()
-    loop.drop()
+    loop.mark_closed()
+    loop.release_resources()
     return course
 
 
@@ -89,7 +89,7 @@ class LabWorld:
         self._protocol = protocol
         self._refused_by = {transaction.name: transaction.refused_by for transaction in scenario.transactions}
         self._steady = steady
-        self.loop = SimLoop(self.rng("loop"), _raise)  # type: ignore[abstract]
+        self.loop = SimLoop(self.rng("loop"), _reraise_loop_error)  # type: ignore[abstract]
         self.network = Network(self.loop, self.rng("network"))
         if steady:
             self.network.latency_s = FIXED_LATENCY_S
@@ -198,7 +198,10 @@ class _ParticipantDisk:
 
 
 class _TransactionDriver:
-    """Drives a site's state machine for one transaction, queueing events until earlier effects have finished."""
+    """Drives a site's state machine for one transaction.
+
+    New events wait in a queue until the effects of earlier events have finished.
+    """
 
     def __init__(self, site: LabSite, transaction: str) -> None:
         self._site = site
@@ -258,5 +261,5 @@ class _TransactionDriver:
             self.dispatch(TimeIsUp())
 
 
-def _raise(process: Process | None, error: BaseException | None, message: str) -> None:
+def _reraise_loop_error(process: Process | None, error: BaseException | None, message: str) -> None:
     raise error if error is not None else AssertionError(message)

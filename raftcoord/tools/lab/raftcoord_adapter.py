@@ -84,7 +84,7 @@ class _RecordingChecker(Invariants):
                     state = COMMITTED
                 case _:
                     continue
-            self.reached(name, request.txid, state)
+            self.record_state_change(name, request.txid, state)
         self._record_forced_write(name, replies[0][0].txid if replies else None)
         super().on_replies(name, replies, prepared)
 
@@ -99,7 +99,7 @@ class _RecordingChecker(Invariants):
         if txid in self.names:
             self.course.writes.append(ForcedWrite(self.world.loop.now - self.begin_s, machine, self.names[txid]))
 
-    def reached(self, site: str, txid: TxId, state: str) -> None:
+    def record_state_change(self, site: str, txid: TxId, state: str) -> None:
         """Record that ``site`` has entered ``state``."""
         self.course.reached.append(StateChange(self.world.loop.now - self.begin_s, site, self.names[txid], state))
 
@@ -171,7 +171,7 @@ def _run_transactions(world: World, watcher: _RecordingChecker, steady: bool, le
     scenario = watcher.course.scenario
     process, client = world.client(_CLIENT, prefer="leader")
     participants = scenario.sites.participants
-    warm = partial(_begin, watcher, process, client, _WARM_UP, participants)
+    warm = partial(_start_transaction, watcher, process, client, _WARM_UP, participants)
     world.run(warm)  # this connects the client to the leader
     world.loop.run_until(world.loop.now + 0.2 + FOLLOW_MS / 1000)
     leader = _find_leader(world)
@@ -189,15 +189,19 @@ def _run_transactions(world: World, watcher: _RecordingChecker, steady: bool, le
         MessageRecorder(world.network, watcher.course, sites, watcher.names).begin_s = begin_s
     FaultInjector(world, watcher.course, machines, begin_s)
     for transaction in scenario.transactions:
-        submit = partial(_begin, watcher, process, client, transaction, participants)
+        submit = partial(_start_transaction, watcher, process, client, transaction, participants)
         world.loop.at(begin_s + transaction.at_s, world.loop.world, submit)
     end_s = begin_s + scenario.last_event_s
     world.loop.run_until(end_s + 1.0)
-    while world.loop.now < end_s + RECOVERY_WINDOW_S and not watcher.course.cut_short and watcher.in_doubt():
+    while (
+        world.loop.now < end_s + RECOVERY_WINDOW_S
+        and not watcher.course.cut_short
+        and watcher.in_doubt_by_participant()
+    ):
         world.loop.run_until(world.loop.now + 0.5)
 
 
-def _begin(
+def _start_transaction(
     watcher: _RecordingChecker,
     process: Any,
     client: AsyncClient,
@@ -226,7 +230,7 @@ async def _submit(watcher: _RecordingChecker, client: AsyncClient, txid: TxId, p
         outcome = await client.submit(payloads, timeout=VOTES_S, txid=txid)
     except RaftcoordError:
         return  # not attempted, or in doubt: the application has no outcome
-    watcher.reached(COORDINATOR, txid, COMMITTED if outcome.committed else ABORTED)
+    watcher.record_state_change(COORDINATOR, txid, COMMITTED if outcome.committed else ABORTED)
 
 
 # -- the messages ------------------------------------------------------------------------------------------------------
@@ -242,9 +246,14 @@ _APPEND_REPLY: Final = 2
 class MessageRecorder:
     """Decodes raftcoord's transaction messages on the simulated network, and records them for the lab.
 
-    Heartbeats are omitted. So are client messages, because in the other protocols the application runs at the
-    coordinator, and completions, which nodes replicate later in batches. Messages held by a partition count as lost.
-    ``sites`` maps machines to sites, and ``names`` maps txids to transaction names.
+    These messages are not recorded:
+
+    - Heartbeats.
+    - Client messages, because the other protocols run the application at the coordinator.
+    - Completions, which the nodes replicate later in batches.
+
+    Messages held by a partition count as lost. ``sites`` maps machines to sites. ``names`` maps txids to transaction
+    names.
     """
 
     def __init__(self, network: Network, course: RunTrace, sites: Mapping[str, str], names: Mapping[TxId, str]) -> None:

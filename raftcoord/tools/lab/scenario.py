@@ -71,7 +71,7 @@ class Scenario(NamedTuple):
 
     @property
     def last_event_s(self) -> float:
-        """The later of the last transaction's start time and the last temporary fault's end time (s)."""
+        """The time by which all transactions have started and all temporary faults have ended (s)."""
         ends = [fault.until for fault in self.faults if fault.until < math.inf]
         return max([*ends, self.transactions[-1].at_s])
 
@@ -254,9 +254,9 @@ class FaultInjector:
         self._usual_s = place.network.latency_s
         for fault in course.scenario.faults:
             if fault.kind == "split" or machines.keys() >= set(fault.who):
-                self._schedule(fault.at, self._begin, fault)
+                self._schedule(fault.at, self._start_fault, fault)
                 if fault.until < math.inf:
-                    self._schedule(fault.until, self._end, fault)
+                    self._schedule(fault.until, self._end_fault, fault)
 
     def _schedule(self, at_s: float, what: Callable[[Fault], None], fault: Fault) -> None:
         self._place.loop.at(self._begin_s + at_s, self._place.loop.world, what, fault)
@@ -267,7 +267,7 @@ class FaultInjector:
     def _now(self) -> float:
         return self._place.loop.now - self._begin_s
 
-    def _begin(self, fault: Fault) -> None:
+    def _start_fault(self, fault: Fault) -> None:
         if fault.kind == "split":
             here, there = self._partition_sides(fault)
             self._add_note(f"the network is cut: {', '.join(here) or 'nobody'} | {', '.join(there) or 'nobody'}")
@@ -277,9 +277,9 @@ class FaultInjector:
             self._add_note(f"every message takes up to {fault.value:g} s")
             self._place.network.latency_s = fault.value
         else:
-            self._stop(fault.who[0], fault.kind)
+            self._stop_site(fault.who[0], fault.kind)
 
-    def _end(self, fault: Fault) -> None:
+    def _end_fault(self, fault: Fault) -> None:
         if fault.kind == "split":
             self._add_note("the network is whole again")
             for pair in self._links_between(*self._partition_sides(fault)):
@@ -290,7 +290,7 @@ class FaultInjector:
         else:
             self._resume_site(fault.who[0], fault.kind)
 
-    def _stop(self, site: str, kind: str) -> None:
+    def _stop_site(self, site: str, kind: str) -> None:
         severity, remark = _STOPPING_FAULTS[kind]
         before, absence = self._stopped.get(site, (0, None))
         if severity <= before:

@@ -97,7 +97,10 @@ def evaluate_run(course: RunTrace) -> RunResult:
 
 
 def _first_outcomes(reached: Iterable[StateChange]) -> dict[str, str]:
-    """Return each site's first outcome, which is binding because the site may already have reported it."""
+    """Return each site's first outcome.
+
+    Later outcomes are ignored, because the site may already have reported the first one.
+    """
     found: dict[str, str] = {}
     for each in reached:
         if each.state in _DECIDED:
@@ -186,7 +189,10 @@ class ProtocolStats:
 
 
 def _severity_key(ruling: RunResult) -> tuple[float, ...]:
-    """Return a sort key for finding the worst run. Ties favour fewer participants, which are easier to follow."""
+    """Return a sort key for finding the worst run.
+
+    On a tie, the run with fewer participants wins, because its diagram is easier to read.
+    """
     contradicted, for_ever, longest_s = ruling.severity
     participants = max((len(fate.in_doubt_s) for fate in ruling.fates), default=0)
     return (contradicted, for_ever, -participants, longest_s, -ruling.seed)
@@ -209,11 +215,11 @@ def study(
     check_faults(kinds)
     # Run number = seed * number of protocols + protocol index.
     runs = range(seeds.start * len(protocols), seeds.stop * len(protocols))
-    job = SeedJob(partial(_run, protocols, kinds), "the lab")
+    job = SeedJob(partial(_run_protocol_on_seed, protocols, kinds), "the lab")
     return _group_by_seed(protocols, run_seeds(job, runs, workers=workers, seed_s_max=run_s_max))
 
 
-def _run(protocols: Sequence[str], kinds: Sequence[str], run: int) -> RunResult:
+def _run_protocol_on_seed(protocols: Sequence[str], kinds: Sequence[str], run: int) -> RunResult:
     seed, number = divmod(run, len(protocols))
     try:
         return evaluate_run(play(protocol_named(protocols[number]), draw(seed, kinds)))

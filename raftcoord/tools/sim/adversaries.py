@@ -28,7 +28,7 @@ class Adversary:
     """
 
     step: Callable[[], None]
-    """The current stage: a method that inspects the cluster, acts if it can, and may install the next stage."""
+    """The method to call on each poll. It advances to the next stage by reassigning this attribute."""
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
         self.world = world
@@ -43,7 +43,7 @@ class Adversary:
         """Stop polling and release all held links."""
         self.until = 0.0
         for pair in sorted(self._held):
-            self.release(pair)
+            self.release_links(pair)
 
     def _poll(self) -> None:
         loop = self.world.loop
@@ -55,7 +55,7 @@ class Adversary:
 
     # -- the nodes -----------------------------------------------------------------------------------------------------
 
-    def replica(self, name: str) -> Group | None:
+    def get_consensus_group(self, name: str) -> Group | None:
         """Return the node's consensus group (its Raft state and log), or None if the node is down."""
         machine = self.world.machines[name]
         return machine.consensus.group if machine.consensus is not None and machine.is_running else None
@@ -63,14 +63,14 @@ class Adversary:
     @property
     def leader(self) -> str:
         """The name of a current leader, or "" if there is none."""
-        replicas = {name: self.replica(name) for name in self.world.nodes}
+        replicas = {name: self.get_consensus_group(name) for name in self.world.nodes}
         return next((name for name, replica in replicas.items() if replica and replica.raft.is_leader), "")
 
     def other_nodes(self, *names: str) -> list[str]:
         """Return the names of all nodes except ``names``."""
         return [name for name in self.world.nodes if name not in names]
 
-    def decide(self, name: str, count: int, gap_s: float) -> None:
+    def start_abort_traffic(self, name: str, count: int, gap_s: float) -> None:
         """Start a client that sends ``count`` ABORT decisions to node ``name``, one every ``gap_s`` seconds."""
         process, client = self.world.client(f"adversary at {name}", at=name)
         process.spawn(self._send_decisions(client, count, gap_s), "decide")
@@ -87,14 +87,14 @@ class Adversary:
 
     # -- links ---------------------------------------------------------------------------------------------------------
 
-    def hold(self, *pairs: tuple[str, str]) -> None:
+    def hold_links(self, *pairs: tuple[str, str]) -> None:
         """Hold back all messages on the given (source, destination) links."""
         for pair in pairs:
             if pair not in self._held:
                 self._held.add(pair)
                 self.network.clog(*pair)
 
-    def release(self, *pairs: tuple[str, str]) -> None:
+    def release_links(self, *pairs: tuple[str, str]) -> None:
         """Resume delivery on the given (source, destination) links."""
         for pair in pairs:
             if pair in self._held:
@@ -116,7 +116,7 @@ class LaggingVoterAdversary(Adversary):
     def _wait_for_learner(self) -> None:
         """Once a learner exists, delay the leader's messages to it and schedule the isolation of the voters."""
         leader = self.leader
-        replica = self.replica(leader) if leader else None
+        replica = self.get_consensus_group(leader) if leader else None
         learner = None if replica is None or replica.members is None else replica.members.learner
         if learner is None:
             return
@@ -124,17 +124,17 @@ class LaggingVoterAdversary(Adversary):
         self.step = lambda: None
         to_learner = (leader, str(learner.name))
         to_voters = [(leader, name) for name in self.other_nodes(*to_learner)]
-        self.hold(to_learner)
-        self.decide(leader, 150, 0.004)
+        self.hold_links(to_learner)
+        self.start_abort_traffic(leader, 150, 0.004)
         learns_at = loop.now + rng.uniform(0.0, 0.4)
         lags_at = learns_at + rng.uniform(0.0, 0.1)
-        loop.at(learns_at, loop.world, self.release, to_learner)
+        loop.at(learns_at, loop.world, self.release_links, to_learner)
         loop.at(lags_at, loop.world, self._isolate, to_voters)
         self.until = min(self.until, lags_at + rng.uniform(0.1, 0.5))
 
     def _isolate(self, links: list[tuple[str, str]]) -> None:
         if self.until:
-            self.hold(*links)
+            self.hold_links(*links)
             self.done()
 
 
@@ -181,52 +181,54 @@ class DelayedCopyAdversary(Adversary):
             self._leader = leader
             self._behind = self.rng.choice(self.other_nodes(leader))
             for name in self.other_nodes(self._behind):
-                self.hold((self._behind, name), (name, self._behind))
+                self.hold_links((self._behind, name), (name, self._behind))
             for end in list(self.network.ends):  # otherwise, in-flight messages would arrive later
                 if end.out.src == self._behind and end.out.dst in self.world.nodes:
                     self.network.break_connection(end)
             self.step = self._block_leader
 
     def _block_leader(self) -> None:
-        leader, behind = self.replica(self._leader), self.replica(self._behind)
+        leader, behind = self.get_consensus_group(self._leader), self.get_consensus_group(self._behind)
         if leader is None or behind is None:
             return
         missing = behind.log.last_index + 1
         if leader.log.first_index <= missing:
             return
-        third = [self.replica(name) for name in self._remaining_nodes()]
+        third = [self.get_consensus_group(name) for name in self._remaining_nodes()]
         if any(other and other.log.first_index <= missing for other in third):
-            self.hold(*((self._leader, name) for name in self._remaining_nodes()))
+            self.hold_links(*((self._leader, name) for name in self._remaining_nodes()))
             self.step = self._allow_ledger_copy
 
     def _allow_ledger_copy(self) -> None:
-        leader = self.replica(self._leader)
-        known = [other.raft.commit_index for name in self._remaining_nodes() if (other := self.replica(name))]
+        leader = self.get_consensus_group(self._leader)
+        known = [
+            other.raft.commit_index for name in self._remaining_nodes() if (other := self.get_consensus_group(name))
+        ]
         if leader is not None and known and leader.stored_index > max(known):
             self._index, self._term = leader.stored_index, leader.raft.term
             self._awaits_copy_end = True
-            self.release((self._leader, self._behind))
-            self.release((self._behind, self._leader))
+            self.release_links((self._leader, self._behind))
+            self.release_links((self._behind, self._leader))
             self.step = lambda: None
 
     def _intercept_copy_end(self, end: SimTransport, data: bytes) -> None:
         self._previous_write_hook(end, data)
         if self._awaits_copy_end and b"copy_end" in data and (end.out.src, end.out.dst) == (self._leader, self._behind):
             self._awaits_copy_end = False
-            self.hold((self._leader, self._behind))
+            self.hold_links((self._leader, self._behind))
             for name in self._remaining_nodes():
-                self.release((name, self._behind))
-                self.release((self._behind, name))
+                self.release_links((name, self._behind))
+                self.release_links((self._behind, name))
             self.step = self._deliver_delayed_messages
 
     def _deliver_delayed_messages(self) -> None:
-        behind = self.replica(self._behind)
+        behind = self.get_consensus_group(self._behind)
         if behind is None or behind.applied_index >= self._index:
             self.stop()
         elif behind.log.last_index > self._index and (behind.log.term_at(behind.log.last_index) or 0) > self._term:
-            self.hold(*((name, self._behind) for name in self._remaining_nodes()))
+            self.hold_links(*((name, self._behind) for name in self._remaining_nodes()))
             loop = self.world.loop
-            loop.after(_ACK_DELAY_S, self.release, (self._leader, self._behind))
+            loop.after(_ACK_DELAY_S, self.release_links, (self._leader, self._behind))
             self.done()
             self.until = min(self.until, loop.now + self.rng.uniform(0.05, 1.0))
             self.step = lambda: None
@@ -236,11 +238,12 @@ class DelayedCopyAdversary(Adversary):
 
 
 class StaleEntriesAdversary(Adversary):
-    """Delays a deposed leader's entries until its successor has sent different entries for the same indexes.
+    """Delays a deposed leader's entries until the new leader has sent conflicting entries.
 
-    1  The leader's messages stop. It keeps appending entries, and the others elect a new leader.
-    2  One node, "behind", has uncommitted entries of the new leader where the old leader has its own.
-    3  "Behind" receives the old leader's entries, and then the news that the new ones are committed.
+    1. The leader's messages are held back. It keeps appending entries while the other nodes elect a new leader.
+    2. A follower stores uncommitted entries from the new leader, at indexes that the old leader has also used.
+    3. That follower receives the old leader's entries.
+    4. The follower then receives the new leader's commit index.
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -253,22 +256,22 @@ class StaleEntriesAdversary(Adversary):
 
     def _block_leader(self) -> None:
         leader = self.leader
-        replica = self.replica(leader) if leader else None
+        replica = self.get_consensus_group(leader) if leader else None
         if replica is None:
             return
         self._deposed, self._term = leader, replica.raft.term
         others = self.other_nodes(leader)
-        self.hold(*((leader, name) for name in others))
-        self.decide(leader, 12, 0.004)
-        self.decide(self.rng.choice(others), 60, 0.01)
+        self.hold_links(*((leader, name) for name in others))
+        self.start_abort_traffic(leader, 12, 0.004)
+        self.start_abort_traffic(self.rng.choice(others), 60, 0.01)
         self.step = self._wait_for_conflicting_entries
 
     def _wait_for_conflicting_entries(self) -> None:
-        old = self.replica(self._deposed)
+        old = self.get_consensus_group(self._deposed)
         if old is not None and old.raft.is_leader and old.raft.term == self._term:
             self._last = old.log.last_index
         for name in self.other_nodes(self._deposed):
-            replica = self.replica(name)
+            replica = self.get_consensus_group(name)
             if replica is None or replica.raft.is_leader:
                 continue
             waiting = range(replica.raft.commit_index + 1, min(self._last, replica.log.last_index) + 1)
@@ -277,8 +280,8 @@ class StaleEntriesAdversary(Adversary):
                 return
 
     def _deliver_delayed_messages(self, behind: str) -> None:
-        self.hold(*((name, behind) for name in self.other_nodes(self._deposed, behind)))
-        self.release((self._deposed, behind))
+        self.hold_links(*((name, behind) for name in self.other_nodes(self._deposed, behind)))
+        self.release_links((self._deposed, behind))
         self.done()
         self.until = min(self.until, self.world.loop.now + self.rng.uniform(0.05, 0.2))
         self.step = lambda: None

@@ -61,7 +61,10 @@ def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
 def make_overlapping_transfer(
     payloads: Mapping[str, Payload], banks: Sequence[str], rng: random.Random
 ) -> dict[str, Payload]:
-    """Generate a transfer that shares one branch with ``payloads`` and adds another bank, or {} if impossible."""
+    """Generate a transfer that reuses one branch of ``payloads`` and adds a different bank.
+
+    Return {} if there is no suitable branch or no unused bank.
+    """
     plain = [name for name in payloads if name in banks and all(each.get("op") == "add" for each in payloads[name])]
     others = [bank for bank in banks if bank not in payloads]
     if not plain or not others:
@@ -74,7 +77,10 @@ def make_overlapping_transfer(
 
 
 def _make_add_operations(amount: int, rng: random.Random) -> list[dict[str, Any]]:
-    """Return operations that add ``amount``, sometimes across several accounts so that they need several locks."""
+    """Return operations that add ``amount`` in total.
+
+    The amount is sometimes split across accounts, so that the branch needs several locks.
+    """
     keys = rng.sample(ACCOUNTS, k=rng.choice((1, 1, 2, 3)))
     parts = [amount // len(keys)] * (len(keys) - 1)
     amounts = [*parts, amount - sum(parts)]

@@ -73,7 +73,10 @@ _SWITCHER_CLASS: Final = _GreenletSwitcher if find_spec("greenlet") else _Thread
 
 
 class BlockingRunner:
-    """Runs ``work`` on a separate stack, where it blocks with ``wait``. Spawn ``run()`` as a task of the process."""
+    """Runs the blocking function ``work`` on a separate stack.
+
+    Spawn ``run()`` as a task of the simulated process. Inside ``work``, call ``wait`` to block on a coroutine.
+    """
 
     def __init__(self, work: Callable[[BlockingRunner], None]) -> None:
         self._work = work

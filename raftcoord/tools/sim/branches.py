@@ -37,9 +37,7 @@ class BranchChecker(DurabilityChecker):
         self.completed_by_caller: set[tuple[TxId, str]] = set()
         """Branches that callers have completed themselves, or are about to complete."""
         self.committed_unprepared: set[TxId] = set()
-        """Transactions that a caller committed although some participants had not prepared. The ledger must record this
-        damage.
-        """
+        """Transactions that a caller committed with an unprepared branch. The ledger must record them as damaged."""
         self.not_attempted: set[TxId] = set()
         """Transactions that were reported to their only caller as not attempted."""
         self.given_up: set[tuple[TxId, str]] = set()
@@ -51,11 +49,14 @@ class BranchChecker(DurabilityChecker):
         self.locks: dict[TxId, frozenset[str]] = {}
         """Requested lock names, keyed by txid."""
         self.program_with: Callable[[frozenset[str]], str] = lambda names: ""
-        """Callback that describes a program holding one of the given locks and unaware of any loss, or returns ""."""
+        """Callback that describes a program that holds one of the given locks.
+
+        It returns "" if there is none. Programs that have detected the loss of their lock are ignored.
+        """
         self.forgotten: set[TxId] = set()
         """Transactions that a node has reported as FORGOTTEN. They must never be decided again."""
         self.reused: set[TxId] = set()
-        """Txids that a second program has also submitted. Their latest vote may not be the deciding one."""
+        """Txids that a second program has also submitted. The recorded votes may belong to either submission."""
         self.on_decided: Callable[[TxId, ModelDecision], None] = lambda txid, decided: None
         self.on_command: Callable[[Command], None] = lambda command: None
         """Called with each committed command."""
@@ -74,7 +75,7 @@ class BranchChecker(DurabilityChecker):
         """Payloads that received a yes or read-only vote, keyed by (txid, participant)."""
         self._in_doubt: dict[str, set[TxId]] = {name: set() for name in participants}
         self._unconfirmed: dict[str, dict[TxId, Request]] = {name: {} for name in participants}
-        """Commit and abort requests with an unknown effect after a disk failure, keyed by participant and txid."""
+        """Commit and abort requests that may or may not have taken effect, keyed by participant and txid."""
         self._keys: dict[tuple[TxId, str], set[str]] = {}
         self._ended: dict[tuple[TxId, str], Verdict] = {}
 
@@ -97,7 +98,7 @@ class BranchChecker(DurabilityChecker):
         )
 
     def check_complete(self, command: Command) -> None:
-        """Check that a Complete command acknowledges a branch of a COMMIT only after the branch has committed."""
+        """Check that no branch of a committed transaction is marked complete before the branch has committed."""
         if not isinstance(command, Complete):
             return
         for txid, branches in command.acks:
@@ -108,7 +109,7 @@ class BranchChecker(DurabilityChecker):
                 mine = known is not None and name in known.branches
                 self.must(done or not mine, "complete", f"{name} is called complete and has not committed", txid)
 
-    def decided(self, txid: TxId, made: ModelDecision) -> None:
+    def check_decision(self, txid: TxId, made: ModelDecision) -> None:
         """Check a new decision: COMMIT needs every yes vote, and no decision may contradict an earlier result."""
         if self.events.wanted:
             self.events.tell(OutcomeMade(txid, made.verdict, made.branches))
@@ -135,7 +136,7 @@ class BranchChecker(DurabilityChecker):
         self.on_decided(txid, made)
 
     def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
-        """Check that the participants prepared exactly the payloads for which a client received COMMITTED.
+        """Check, after a client has received COMMITTED, that the participants prepared that client's payloads.
 
         The check is skipped while the cluster version is too old to store payload digests, as after a bootstrap with a
         node missing. Such a cluster cannot always detect different payloads under the same txid.
@@ -275,7 +276,10 @@ class BranchChecker(DurabilityChecker):
             )
 
     def describe_unfinished_holder(self, names: frozenset[str], but: TxId | None = None) -> str:
-        """Describe a prepared transaction other than ``but`` that holds one of these locks, or return ""."""
+        """Describe a prepared transaction that holds one of the locks in ``names``.
+
+        The transaction ``but`` is ignored. Return "" if there is no other holder.
+        """
         for bank, doubts in self._in_doubt.items():
             for txid in sorted(doubts - self.reused):
                 held = names & self.locks.get(txid, frozenset())
@@ -311,7 +315,10 @@ class BranchChecker(DurabilityChecker):
         self.not_attempted.discard(txid)
 
     def on_not_attempted(self, txid: TxId) -> None:
-        """Record that the transaction was reported to its only client as not attempted, so it must never commit."""
+        """Record that a client received "not attempted" for this transaction.
+
+        The transaction must then never commit, unless another program has reused its txid.
+        """
         if txid not in self.reused:
             self.not_attempted.add(txid)
             known = self.model.decided.get(txid)
@@ -321,7 +328,7 @@ class BranchChecker(DurabilityChecker):
     def _report_unexpected_commit(self, txid: TxId) -> None:
         self.violate("one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid)
 
-    def in_doubt(self) -> dict[str, set[TxId]]:
+    def in_doubt_by_participant(self) -> dict[str, set[TxId]]:
         """Return the prepared but unfinished transactions, keyed by participant."""
         return {name: doubts for name, doubts in self._in_doubt.items() if doubts}
 

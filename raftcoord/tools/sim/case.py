@@ -25,8 +25,8 @@ _GIT_TIMEOUT_S: Final = 5.0
 class FailureCase:
     """A minimised, reproducible invariant violation.
 
-    ``plan`` is the smallest failing subset of the ``drawn`` original faults. ``replay`` is the command line that reruns
-    the full seed.
+    ``plan`` holds the faults that remain after shrinking. ``drawn`` is the original number of faults. ``replay`` is the
+    command line that reruns the seed with all its faults.
     """
 
     seed: int
@@ -80,11 +80,11 @@ def explain(seed: int, recipe: Recipe) -> FailureCase:
         shrunk.drawn,
         traced.report.digest,
         traced.about(broken.txid),
-        command("replay", str(seed), recipe),
+        format_command_line("replay", str(seed), recipe),
     )
 
 
-def command(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> str:
+def format_command_line(verb: str, what: str, recipe: Recipe, more: Sequence[str] = ()) -> str:
     """Return the ``raftcoord sim`` command line that runs ``recipe``."""
     options: list[str] = []
     if recipe.nodes is not None:

@@ -35,7 +35,7 @@ READ: Final = "SELECT amount FROM account"
 """The query that reads the balance."""
 
 
-Table = tuple[tuple[re.Pattern[str], Callable[..., Result]], ...]
+HandlerTable = tuple[tuple[re.Pattern[str], Callable[..., Result]], ...]
 """Statement handlers, as (SQL pattern, handler) pairs."""
 
 
@@ -89,7 +89,7 @@ class SimConnection:
             raise ConnectionLost("the connection to the simulated database is closed")
         loop = self.server.loop
         self._waiting = answer = loop.create_future()
-        loop.at(loop.now + self.server.delay(), self.server.process, self.server.receive, self, statement)
+        loop.at(loop.now + self.server.draw_latency_s(), self.server.process, self.server.receive, self, statement)
         return await answer  # type: ignore[no-any-return]
 
     def deliver_response(self, result: Result | SqlError) -> None:
@@ -124,7 +124,7 @@ class SimServer:
 
     kind: str
     """"postgresql" or "mariadb"."""
-    statements: Table
+    statements: HandlerTable
     """Dialect-specific statement handlers, which are tried before the common ones."""
 
     def __init__(self, loop: SimLoop, name: str, rng: random.Random, effects: DatabaseChecker, epoch_ms: int) -> None:
@@ -149,7 +149,7 @@ class SimServer:
         """Whether the server is running."""
         return self.process.alive
 
-    def delay(self) -> float:
+    def draw_latency_s(self) -> float:
         """Return a random network delay for the next message (s)."""
         return self.rng.random() * _LATENCY_S_MAX
 
@@ -168,7 +168,7 @@ class SimServer:
         self.process.kill()
         for connection in list(self._connections):
             self._release_branch(connection, "server")
-            self.loop.at(self.loop.now + self.delay(), connection.process, connection.mark_closed)
+            self.loop.at(self.loop.now + self.draw_latency_s(), connection.process, connection.mark_closed)
         self._connections.clear()
 
     def start(self) -> None:
@@ -178,12 +178,12 @@ class SimServer:
             for branch in self.prepared.values():
                 branch.listed, branch.gone_at = True, float("-inf")
 
-    def arm(self, passes: int, ends: Callable[[], None]) -> None:
+    def schedule_fault(self, passes: int, ends: Callable[[], None]) -> None:
         """Let ``passes`` statements run, then call the fault callback ``ends`` just before or after the next one."""
         self._armed = (passes, ends)
 
-    def disarm(self) -> None:
-        """Cancel the fault scheduled by ``arm``."""
+    def cancel_fault(self) -> None:
+        """Cancel the fault scheduled by ``schedule_fault``."""
         self._armed = None
 
     def on_disconnect(self, connection: SimConnection) -> None:
@@ -234,7 +234,7 @@ class SimServer:
 
     def _send_response(self, connection: SimConnection, result: Result | SqlError) -> None:
         """Schedule the response in the client's process, so that delivery survives a server crash."""
-        self.loop.at(self.loop.now + self.delay(), connection.process, connection.deliver_response, result)
+        self.loop.at(self.loop.now + self.draw_latency_s(), connection.process, connection.deliver_response, result)
 
     def _take_due_fault(self) -> Callable[[], None] | None:
         """Count one statement and return the armed fault if it is now due, else None."""
@@ -302,7 +302,7 @@ class SimServer:
         self._effects.on_commit(self, branch.gid, by, prepared=was_prepared)
         return command_result(0)
 
-    def revert(self, branch: SimBranch) -> None:
+    def revert_to_prepared(self, branch: SimBranch) -> None:
         """Simulate a lost commit by returning the branch to the prepared state."""
         self.amount -= branch.amount
         if branch.marked is not None:
@@ -327,7 +327,7 @@ class SimServer:
         """Return the marker rows that identify the owning cluster."""
         return [(gid,) for gid in sorted(self.marks) if owners.RANGE_START <= gid < owners.RANGE_END]
 
-    def add_mark(self, connection: SimConnection, gid: str) -> Result:
+    def insert_standalone_marker(self, connection: SimConnection, gid: str) -> Result:
         """Insert a marker outside any branch."""
         self.marks.setdefault(gid, self.loop.now)
         return command_result(1)
@@ -352,7 +352,7 @@ class SimServer:
         found = sorted(mark for mark in self.marks if first <= mark < last)
         return query_result([(mark,) for mark in found[int(skipped) :][:1]])
 
-    def delete_marks(self, connection: SimConnection, first: str, last: str, limit: str | None = None) -> Result:
+    def delete_markers(self, connection: SimConnection, first: str, last: str, limit: str | None = None) -> Result:
         """Delete up to ``limit`` markers (default: all) in the range [``first``, ``last``)."""
         gone = sorted(mark for mark in self.marks if first <= mark < last)[: None if limit is None else int(limit)]
         for mark in gone:
@@ -370,7 +370,7 @@ def query_result(found: list[Any]) -> Result:
     return Result(found, None, len(found))
 
 
-def compile_handlers(*entries: tuple[str, Callable[..., Result]]) -> Table:
+def compile_handlers(*entries: tuple[str, Callable[..., Result]]) -> HandlerTable:
     """Compile (SQL pattern, handler) pairs into a dispatch table."""
     return tuple((re.compile(pattern, re.DOTALL), carry_out) for pattern, carry_out in entries)
 

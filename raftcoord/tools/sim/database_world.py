@@ -83,7 +83,7 @@ class DatabaseWorld:
         self.stopped = False
         """Whether programs have stopped starting new transactions."""
         self._pauses: dict[str, tuple[int, float]] = {}
-        self.effects.watch(self.servers)
+        self.effects.register_servers(self.servers)
         self.living = RunningProgramChecker(world.loop, invariants, self._safety_s == max(_RESOLVER_GRACE_CHOICES_S))
         invariants.on_command = self._on_command
 
@@ -125,11 +125,11 @@ class DatabaseWorld:
         else:
             client._settings.resolves = tuple(self.servers) if self.joins else ()
             for server in self.servers.values():
-                process.spawn(self._resolve(process, client, server, rng), f"resolver of {server.name}")
+                process.spawn(self._run_resolver(process, client, server, rng), f"resolver of {server.name}")
 
     # -- resolvers ------------------------------------------------------------------------------------------------
 
-    async def _resolve(self, process: Process, client: AsyncClient, server: SimServer, rng: random.Random) -> None:
+    async def _run_resolver(self, process: Process, client: AsyncClient, server: SimServer, rng: random.Random) -> None:
         def connect(url: str) -> DriverSession:
             return ResolverSession(server.connect(process, "resolver"), Branch(server.name), blocking)
 
@@ -158,7 +158,7 @@ class DatabaseWorld:
                     blocking.wait(asyncio.sleep(pause_s))
                     continue
                 until = self._world.loop.time() + pause_s
-                while handed := blocking.wait(pollers.next(until)):
+                while handed := blocking.wait(pollers.wait_for_batch(until)):
                     outcomes, done = handed
                     done.set_result(resource.carry_out(outcomes))
                     check(resource)
@@ -169,7 +169,7 @@ class DatabaseWorld:
 
     # -- faults ---------------------------------------------------------------------------------------------------
 
-    def pause_later(self, name: str, passes: int, seconds: float) -> None:
+    def schedule_suspension(self, name: str, passes: int, seconds: float) -> None:
         """Suspend a program for ``seconds`` once it has passed ``passes`` more crash points."""
         self._pauses[name] = (passes, seconds)
 
@@ -229,7 +229,7 @@ class DatabaseWorld:
         self.stopped = True
         self._pauses.clear()
         for server in self.servers.values():
-            server.disarm()
+            server.cancel_fault()
         for name in (*self.servers, *self.programs, *self.resolvers):
             self.resume(name)
             self.start_process(name)
@@ -253,14 +253,14 @@ class DatabaseWorld:
             if not server.is_running:
                 return f"{server.name} does not run"
             for gid in server.prepared:
-                if self.effects.is_ours(gid):
+                if self.effects.is_own_cluster_gid(gid):
                     return f"{gid} is prepared at {server.name}"
         return ""
 
     def audit(self) -> None:
         """Check that foreign branches are still prepared, balances sum to zero, and reported commits took effect."""
         for server in self.servers.values():
-            left = [gid for gid in server.prepared if not self.effects.is_ours(gid)]
+            left = [gid for gid in server.prepared if not self.effects.is_own_cluster_gid(gid)]
             self._invariants.must(
                 len(left) == len(FOREIGN_CLUSTER_IDS), "foreign", f"{server.name} holds {left} of other clusters"
             )
@@ -281,7 +281,7 @@ class DatabaseWorld:
         self.outcomes[f"block {outcome}"] = self.outcomes.get(f"block {outcome}", 0) + 1
 
     @property
-    def states(self) -> dict[str, int]:
+    def coverage_counters(self) -> dict[str, int]:
         """Coverage counters for the report."""
         return {
             "branches committed by a resolver": self.effects.by_resolver[Verdict.COMMIT],
@@ -300,8 +300,11 @@ class _OutcomePollers:
         self._links: list[Link] = []
         self._handed: asyncio.Queue[_HandoffBatch] = asyncio.Queue()
 
-    async def next(self, until: float) -> _HandoffBatch | None:
-        """Return the next batch of outcomes and a future for the finished txids, or None at the deadline ``until``."""
+    async def wait_for_batch(self, until: float) -> _HandoffBatch | None:
+        """Wait for the next batch of outcomes. Return None if the deadline ``until`` passes first.
+
+        The batch includes a future. The caller resolves it with the txids that it has finished.
+        """
         for link in self._requests.nodes.links:
             if self._resource.takes_outcomes and link not in self._links:
                 self._links.append(link)
@@ -331,15 +334,18 @@ class _OutcomePollers:
 class DatabaseChecker:
     """Compares the outcome of each branch in a simulated database with the ledger.
 
-    together      A branch is committed only if the ledger has decided COMMIT and names the branch. It is rolled back
-                  only if the ledger has not decided COMMIT and never will. A resolver acts only on a decision in the
-                  ledger. An outcome that a program has received stays true.
-    votes first   A COMMIT names a branch of a server only while the branch is prepared there.
-    complete      A branch is marked complete only when it is committed, and damaged only when its server has lost it.
-                  ``finish`` succeeds only when its branches are no longer prepared.
-    foreign       Nobody touches a branch of another cluster.
+    It checks these invariants:
 
-    ``unlisted``: branches that a server has lost sight of. ``by``: the owner of the connection that ended a branch.
+    - "together": A prepared branch commits only if a COMMIT decision lists it. A listed branch is never rolled back. A
+      single branch may commit in one phase without a decision, unless the program has read the txid. A resolver rolls
+      back only decided or forgotten transactions. An outcome reported to a program never changes.
+    - "votes first": Every database branch in a COMMIT decision is prepared at the time of the decision.
+    - "complete": A branch of a COMMIT is marked complete only after it has committed. A branch is marked damaged only
+      if its server has lost it. ``finish`` succeeds only when its branches are no longer prepared.
+    - "foreign": Branches of other clusters are never committed or rolled back.
+
+    ``unlisted`` holds the gids of the branches that a server has lost. The ``by`` arguments give the role that ended a
+    branch, such as "program" or "resolver".
     """
 
     def __init__(self, invariants: Invariants) -> None:
@@ -361,7 +367,7 @@ class DatabaseChecker:
         """Add an event from the server or program ``who`` to the transaction's timeline."""
         emit_note(self._invariants.events, who, what, txid)
 
-    def watch(self, servers: dict[str, SimServer]) -> None:
+    def register_servers(self, servers: dict[str, SimServer]) -> None:
         """Register ``servers`` with the invariant checker and subscribe to decisions."""
         self._servers = servers
         self._invariants.databases = frozenset(servers)
@@ -374,7 +380,7 @@ class DatabaseChecker:
 
         self._invariants.on_decided = decided
 
-    def is_ours(self, gid: str) -> bool:
+    def is_own_cluster_gid(self, gid: str) -> bool:
         """Return whether the gid belongs to this cluster."""
         read = gids.parse(gid)
         return read is not None and read.cluster not in FOREIGN_CLUSTER_IDS
@@ -386,7 +392,7 @@ class DatabaseChecker:
         read = gids.parse(gid)
         self.log(server.name, f"commits {gid} for a {by}", read and read.txid)
         must = self._invariants.must
-        must(read is not None and self.is_ours(gid), "foreign", f"a {by} committed {gid} at {server.name}")
+        must(read is not None and self.is_own_cluster_gid(gid), "foreign", f"a {by} committed {gid} at {server.name}")
         if read is None:
             return
         txid, name = read.txid, str(read.branch)
@@ -406,7 +412,7 @@ class DatabaseChecker:
         read = gids.parse(gid)
         self.log(server.name, f"rolls {gid} back for a {by}", read and read.txid)
         must, model = self._invariants.must, self._invariants.model
-        must(read is not None and self.is_ours(gid), "foreign", f"a {by} rolled {gid} back at {server.name}")
+        must(read is not None and self.is_own_cluster_gid(gid), "foreign", f"a {by} rolled {gid} back at {server.name}")
         if read is None:
             return
         txid, name = read.txid, str(read.branch)
@@ -458,7 +464,7 @@ class DatabaseChecker:
             what = f"{command.branch} is recorded as damaged, but is not"
             self._invariants.must(lost, "complete", what, command.txid)
 
-    def committed(self, txid: TxId, written: Iterable[str]) -> None:
+    def on_reported_committed(self, txid: TxId, written: Iterable[str]) -> None:
         """Record that a program received COMMITTED for the branches in ``written``."""
         self._reported.update((txid, name) for name in written)
 

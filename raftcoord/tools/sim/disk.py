@@ -38,11 +38,11 @@ _PAGE_BYTES: Final = 4096
 _SYNC_MODE_QUERY: Final = "PRAGMA synchronous"
 
 
-def wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]:
-    """Return a write-ahead log's salts and the end offset of its valid frames, or (b"", 0) if there is no log.
+def find_wal_end(wal: Path, known: tuple[bytes, int] = (b"", 0)) -> tuple[bytes, int]:
+    """Return a write-ahead log's salts and the offset at which its valid frames end.
 
-    Pass an earlier result for the same file as ``known`` to resume the scan there. Source: "WAL-mode File Format",
-    https://sqlite.org/walformat.html.
+    Return (b"", 0) if there is no log. To resume an earlier scan of the same file, pass its result as ``known``.
+    Source: "WAL-mode File Format", https://sqlite.org/walformat.html.
     """
     try:
         file = os.open(wal, os.O_RDONLY | os.O_CLOEXEC)
@@ -98,16 +98,16 @@ class SimJournalDisk(JournalDisk):
         file.append((at, os.pread(descriptor, len(data), at).ljust(len(data), b"\0")))
         if self.fails is not None and self.fails[1] < 0.5:
             super().write(descriptor, data[: int(len(data) * self.fails[1] * 2)], at)
-            self._fail()
+            self._raise_injected_error()
         super().write(descriptor, data, at)
 
     def sync(self, descriptor: int) -> None:
         self.point("in-sync")
         if self.fails is not None:
-            self._fail()
+            self._raise_injected_error()
         self._unsynced.pop(os.fstat(descriptor).st_ino, None)
 
-    def _fail(self) -> None:
+    def _raise_injected_error(self) -> None:
         code, self.fails = (self.fails or (errno.EIO, 0.0))[0], None
         raise OSError(code, os.strerror(code))
 
@@ -149,15 +149,15 @@ class SimDisk:
     def before_commit(self, synced: bool) -> None:
         """Record the synced WAL position before the first unsynced commit to node.db."""
         if not synced and self.all_synced:
-            self.synced, self.all_synced = wal_end(self.wal, self.synced), False
+            self.synced, self.all_synced = find_wal_end(self.wal, self.synced), False
 
     def write_crash_image(self, target: Path, rng: random.Random, *, power_cut: bool) -> None:
         """Copy the files to ``target`` for the next restart, dropping random unsynced data after a power cut."""
-        _copy(self.directory, target)
+        _copy_data_files(self.directory, target)
         if power_cut:
             self.journal.drop_unsynced_writes(target, rng)
         if power_cut and not self.all_synced:
-            salts, end = wal_end(self.wal)
+            salts, end = find_wal_end(self.wal)
             kept = self.synced[1] if salts == self.synced[0] else _WAL_HEADER_BYTES
             kept = max(
                 kept,
@@ -167,7 +167,7 @@ class SimDisk:
                 _drop_unsynced_tail(target / "node.db-wal", kept, end, rng)
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_data_files(source: Path, target: Path) -> None:
     target.mkdir(parents=True)
     for file in sorted(source.iterdir()):
         if not file.name.endswith("-shm"):
@@ -191,16 +191,20 @@ def write_participant_crash_image(
     participant: Participant, source: Path, target: Path, rng: random.Random, *, power_cut: bool
 ) -> None:
     """Copy a participant's files for its next restart, dropping random unsynced data after a power cut."""
-    _copy(source, target)
+    _copy_data_files(source, target)
     if power_cut and isinstance(participant, SqliteParticipant) and not _is_synchronous(participant._file._db):
         for wal in sorted(target.glob("*-wal")):
-            _, end = wal_end(wal)
+            _, end = find_wal_end(wal)
             if end > _WAL_HEADER_BYTES:
                 _drop_unsynced_tail(wal, _WAL_HEADER_BYTES, end, rng)
 
 
 class _FailingConnection:
-    """An SQLite connection wrapper that raises a disk error after ``at`` statements, or at an earlier COMMIT."""
+    """An SQLite connection wrapper that injects a disk error.
+
+    The first ``at`` statements succeed, except that a COMMIT always raises. If ``stored`` is true, the COMMIT takes
+    effect before it raises.
+    """
 
     def __init__(self, connection: sqlite3.Connection, at: int, code: int, *, stored: bool) -> None:
         self.connection = connection
@@ -249,7 +253,9 @@ class _FailingCommitConnection:
         return getattr(self._connection, name)
 
 
-def fail_participant(participant: Participant | None, code: Callable[[], int], rng: random.Random) -> bool:
+def inject_participant_disk_errors(
+    participant: Participant | None, code: Callable[[], int], rng: random.Random
+) -> bool:
     """Make the participant's commits fail with the SQLite result code that ``code()`` returns.
 
     Only SQLITE_FULL guarantees that nothing was stored. Return False if the participant has no simulated disk.
@@ -294,13 +300,13 @@ class SimNodeDb(NodeDb):
         self.disk.all_synced = True
         self.disk.on_installed(info)
 
-    def repair(self) -> None:
+    def cancel_injected_failure(self) -> None:
         """Cancel any pending injected failure."""
         while isinstance(self._writer, _FailingConnection):
             self._writer = self._writer.connection
         self.disk.journal.fails = None
 
-    def abandon(self) -> None:
+    def close_without_writing(self) -> None:
         """Close the files of a killed process without writing to them."""
         self._refusal = "its process is dead"
         with suppress(sqlite3.Error, OSError):
@@ -339,7 +345,7 @@ class SimRunner(Runner):
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("after-stage")
-        self._loop.at(self._loop.now + self._delay(), self._process, self._work, work, done)
+        self._loop.at(self._loop.now + self._draw_delay_s(), self._process, self._work, work, done)
 
     @property
     def is_quick(self) -> bool:
@@ -361,9 +367,9 @@ class SimRunner(Runner):
         except Exception as caught:
             error = caught
         self._point("after-sync")
-        self._loop.at(self._loop.now + self._delay(), self._process, done, result, error)
+        self._loop.at(self._loop.now + self._draw_delay_s(), self._process, done, result, error)
 
-    def _delay(self) -> float:
+    def _draw_delay_s(self) -> float:
         delay = self.sync_s * self._rng.random()
         return delay * 50 if self._rng.random() < 0.01 else delay
 

@@ -31,8 +31,9 @@ PROGRAM_CRASH_POINTS: Final = ("before-statement", "after-statement", "before-se
 """Crash points at which a program can be killed."""
 
 HTTP_FAILURE_MODES: Final = ("slow", "fails", "nonsense", "repeats", "hangs up")
-"""Failure modes of an HTTP service: a delay of up to 3 s, a 500, a malformed response, duplicate execution, or
-execution without a response.
+"""The failure modes of an HTTP service.
+
+In order: a delay of up to 3 s, status 500, a malformed response, duplicate execution, and a lost response.
 """
 
 

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Final
 from raftcoord.storage.node_db import Write
 from raftcoord.tools.sim import malformed_peers, operators
 from raftcoord.tools.sim.adversaries import DelayedCopyAdversary, LaggingVoterAdversary, StaleEntriesAdversary
-from raftcoord.tools.sim.disk import SimNodeDb, fail_participant, flip_journal_bit
+from raftcoord.tools.sim.disk import SimNodeDb, flip_journal_bit, inject_participant_disk_errors
 from raftcoord.tools.sim.fault import (
     ALL_NODES,
     BELOW_1,
@@ -105,26 +105,26 @@ def _draw_early_interval(draw: DrawContext) -> tuple[float, float]:
 
 @_fault_kind("clog-one-way", 4, 2.0, MACHINE_PAIR)
 def _clog_one_way(run: Nemesis, fault: Fault) -> None:
-    """A link passes nothing in one direction."""
+    """A link holds back all messages in one direction."""
     run.clog([(fault.who[0], fault.who[1])], fault.until)
 
 
 @_fault_kind("clog-two-way", 3, 2.0, MACHINE_PAIR)
 def _clog_two_way(run: Nemesis, fault: Fault) -> None:
-    """A link passes nothing."""
+    """A link holds back all messages in both directions."""
     a, b = fault.who
     run.clog([(a, b), (b, a)], fault.until)
 
 
 @_fault_kind("isolate", 2, 2.5, MACHINE)
 def _isolate(run: Nemesis, fault: Fault) -> None:
-    """A node or participant reaches nobody."""
+    """A node or participant is cut off from all other machines."""
     run.cut_off(fault.who[0], run.other_machines(fault.who[0]), fault.until)
 
 
 @_fault_kind("isolate-leader", 2, 2.5, needs_several=True)
 def _isolate_leader(run: Nemesis, fault: Fault) -> None:
-    """The leader of that moment is cut off from the other nodes, or from everybody."""
+    """The current leader is cut off from the other nodes, or from all other machines."""
     if leaders := run.leaders:
         name = run.rng.choice(leaders)
         nodes = [other for other in run.world.nodes if other != name]
@@ -140,7 +140,7 @@ def _partition_minority(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("ring", 1, 2.5, needs_several=True)
 def _partition_into_ring(run: Nemesis, fault: Fault) -> None:
-    """Each node receives from one other only: a majority is connected, and no node has one."""
+    """The nodes form a one-way ring: each can send messages only to the next."""
     nodes = run.world.nodes
     pairs = [(a, b) for at, a in enumerate(nodes) for b in nodes if b not in (a, nodes[(at + 1) % len(nodes)])]
     run.clog(pairs, fault.until)
@@ -148,7 +148,7 @@ def _partition_into_ring(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("break", 12, 0.1, value=RANDOM_FRACTION)
 def _break_connection(run: Nemesis, fault: Fault) -> None:
-    """A connection breaks, and everything on its way is lost."""
+    """A connection is reset, and the data in flight is lost."""
     ends = list(run.network.ends)
     if ends:
         run.network.break_connection(ends[int(fault.value * len(ends))])
@@ -173,14 +173,14 @@ def _duplicate_messages(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("kill", 4, 1.5, MACHINES)
 def _kill(run: Nemesis, fault: Fault) -> None:
-    """A process is killed, and starts again from its disk."""
+    """A process is killed, and restarts from its disk."""
     for name in fault.who:
         run.kill_until(name, fault.until + run.rng.random() * 0.3, power_cut=False)
 
 
 @_fault_kind("power", 3, 1.5, MACHINES)
 def _cut_power(run: Nemesis, fault: Fault) -> None:
-    """A machine loses its power: data that was not synced is lost, and connections are not closed."""
+    """A machine loses power. Unsynced data is lost, and its connections are left half-open."""
     for name in fault.who:
         run.kill_until(name, fault.until + run.rng.random() * 0.3, power_cut=True)
 
@@ -199,13 +199,13 @@ def _kill_all(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("power-all", 1, 1.0, ALL_NODES)
 def _cut_power_to_all(run: Nemesis, fault: Fault) -> None:
-    """Every node loses its power at once."""
+    """All nodes lose power at the same time."""
     _cut_power(run, fault)
 
 
 @_fault_kind("late-start", 1, lambda draw: (0.0, draw.rng.uniform(0.2, 2.0)), NODE)
 def _delay_first_start(run: Nemesis, fault: Fault) -> None:
-    """A node is started for the first time after the others."""
+    """One node's first start is delayed while the other nodes start."""
     name = fault.who[0]
 
     def start() -> None:
@@ -218,7 +218,7 @@ def _delay_first_start(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("storm", 1, 1.5, MANY_MACHINES)
 def _restart_storm(run: Nemesis, fault: Fault) -> None:
-    """Processes are killed one at a time, and start again at once."""
+    """Several processes are killed and restarted in quick succession."""
     for at, name in enumerate(fault.who):
         when = fault.at + at * (fault.until - fault.at) / len(fault.who)
         power_cut = run.rng.random() < 0.3
@@ -230,7 +230,7 @@ def _restart_storm(run: Nemesis, fault: Fault) -> None:
     "crash-at", 8, 1.5, MACHINE, CRASH_POINT_SKIPS, {NODES: NODE_CRASH_POINTS, PARTICIPANTS: PARTICIPANT_CRASH_POINTS}
 )
 def _crash_at(run: Nemesis, fault: Fault) -> None:
-    """A process ends at a chosen moment: between stage, sync, apply and send, or around a prepare or commit."""
+    """A process crashes at a chosen crash point, such as just before a sync or just after a prepare."""
     name, point = fault.who[0], (fault.who[0], fault.label)
 
     def start() -> None:
@@ -243,7 +243,7 @@ def _crash_at(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("pause", 3, 2.0, MACHINE)
 def _pause(run: Nemesis, fault: Fault) -> None:
-    """A process stops (SIGSTOP) and continues."""
+    """A process is suspended (SIGSTOP) and later resumed."""
     run.world.pause(fault.who[0])
     run.at(fault.until, run.world.resume, fault.who[0])
 
@@ -277,7 +277,7 @@ def _slow_disk(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("disk-error", 2, 1.0, NODE, RANDOM_FRACTION)
 def _inject_disk_error(run: Nemesis, fault: Fault) -> None:
-    """A node's disk is full, or a write or fsync fails. The power often fails right after the next start."""
+    """A node's disk is full, or a write or fsync fails. A power cut often follows the node's restart."""
     machine = run.world.machines[fault.who[0]]
     if machine.disk is None or not machine.is_running:
         return
@@ -312,7 +312,7 @@ def _inject_disk_error(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("participant-disk", 6, 4.0, PARTICIPANT, RANDOM_FRACTION)
 def _fail_participant_disk(run: Nemesis, fault: Fault) -> None:
-    """A participant's disk is full for a while, or a commit fails and the participant must be opened again."""
+    """A participant's disk is temporarily full, or an I/O error forces the participant to restart."""
     rng, loop = run.rng, run.world.loop
     full, left = fault.value < 0.7, rng.randrange(4)
 
@@ -324,13 +324,13 @@ def _fail_participant_disk(run: Nemesis, fault: Fault) -> None:
         return sqlite3.SQLITE_FULL if full else sqlite3.SQLITE_IOERR if left == -1 else sqlite3.SQLITE_OK
 
     for name in (fault.who[0], *run.world.serves):  # some participants have no simulated disk
-        if fail_participant(run.world.machines[name].participant, code, rng):
+        if inject_participant_disk_errors(run.world.machines[name].participant, code, rng):
             break
 
 
 @_fault_kind("flip-bit", 1, 1.0, NODE, needs_several=True)
 def _flip_bit(run: Nemesis, fault: Fault) -> None:
-    """A node is killed and a bit on its disk is flipped: it must refuse to start, and is replaced."""
+    """A node is killed, and one bit of its journal is flipped. If it refuses to start, an operator replaces it."""
     name, world = fault.who[0], run.world
 
     def start() -> None:
@@ -349,7 +349,7 @@ def _flip_bit(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("wipe", 1, 1.0, NODE, needs_several=True)
 def _wipe(run: Nemesis, fault: Fault) -> None:
-    """A node is killed and its disk is lost: it is replaced."""
+    """A node is killed and loses its disk. An operator then replaces it."""
     name = fault.who[0]
     if run.world.watcher.is_bootstrapped and run.world.kill(name):
         run.at(fault.until, _wipe_and_replace, run, name)
@@ -365,7 +365,7 @@ def _wipe_and_replace(run: Nemesis, name: str) -> None:
     world.machines[name].names = None
     world.report_wiped(name)
     world.start(name)
-    run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace, world, name)
+    run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace_node, world, name)
 
 
 # -- ledger copies, rogue peers, operators ------------------------------------------------------------------------
@@ -407,7 +407,7 @@ def _connect_rogue_peer(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("late-copy", 1, _draw_early_interval, needs_several=True)
 def _delay_ledger_copy(run: Nemesis, fault: Fault) -> None:
-    """A ledger copy arrives after another leader has sent the entries instead."""
+    """A ledger copy is delayed until a new leader has replicated the same entries."""
     run.adversaries.append(
         DelayedCopyAdversary(run.world, run.rng, fault.until, run.make_counter_callback("a copy was late"))
     )
@@ -436,7 +436,7 @@ def _move_horizon_ahead(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("silent", 2, 4.0, MINORITY, needs_several=True)
 def _suspend_minority_and_skew_leader(run: Nemesis, fault: Fault) -> None:
-    """A minority stops with its links up, while the leader's clock is up to two days ahead."""
+    """A minority of nodes is suspended but stays connected. The leader's clock jumps ahead by up to 56 hours."""
     for name in fault.who:
         _pause(run, fault._replace(who=(name,)))
     for name in [name for name in run.leaders if name not in fault.who][:1]:
@@ -445,26 +445,26 @@ def _suspend_minority_and_skew_leader(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("twin", 3, 0.5, PARTICIPANT, RANDOM_FRACTION)
 def _connect_impostor(run: Nemesis, fault: Fault) -> None:
-    """Another state is started under the name of a participant: no node may accept it."""
+    """An impostor connects with a participant's name but a different identity. Every node must reject it."""
     malformed_peers.start_impostor(run.world, fault.who[0], fault.value)
 
 
 @_fault_kind("close", 3, 0.5, PARTICIPANT, RANDOM_FRACTION)
 def _close_branches(run: Nemesis, fault: Fault) -> None:
-    """An operator closes the branches of a participant, which comes back later."""
+    """An operator wrongly assumes that a participant is lost, and closes some of its unfinished COMMIT branches."""
     operators.close_branches(run.world, fault.who[0], fault.value)
 
 
 @_fault_kind("node-remove", 1, 0.5, NODE, RANDOM_FRACTION, needs_several=True)
 def _remove_node(run: Nemesis, fault: Fault) -> None:
-    """A node is removed from the members, and added again as a new one with an empty disk."""
+    """An operator removes a node from the cluster, then adds it back with an empty disk."""
     if run.world.watcher.is_bootstrapped:
         operators.remove_and_rejoin(run.world, fault.who[0], fault.value)
 
 
 @_fault_kind("other-file", 2, 1.0, NODE, needs_several=True)
 def _restart_with_wrong_config(run: Nemesis, fault: Fault) -> None:
-    """A node is started again with a cluster.yaml that names others: it must refuse."""
+    """A node restarts with a cluster.yaml that lists the wrong nodes. It must refuse to start."""
     name = fault.who[0]
     machine = run.world.machines[name]
     if name in run.world.changing or not run.world.watcher.is_bootstrapped or not run.world.kill(name):
@@ -476,7 +476,7 @@ def _restart_with_wrong_config(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("late-entries", 1, lambda draw: (draw.rng.uniform(0.6, 5.0), draw.end), needs_several=True)
 def _delay_stale_entries(run: Nemesis, fault: Fault) -> None:
-    """Entries of a deposed leader arrive when the new one has sent others in their place."""
+    """A deposed leader's log entries arrive after the new leader has sent conflicting entries."""
     run.adversaries.append(
         StaleEntriesAdversary(run.world, run.rng, fault.until, run.make_counter_callback("entries were late"))
     )
@@ -484,13 +484,13 @@ def _delay_stale_entries(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("silent-instance", 3, 3.0, INSTANCE)
 def _suspend_instance(run: Nemesis, fault: Fault) -> None:
-    """One of several instances of a participant stops."""
+    """One instance of a participant is suspended and later resumed."""
     _pause(run, fault)
 
 
 @_fault_kind("lagging-voter", 1, lambda draw: (0.6, draw.end), needs_several=True)
 def _delay_voter_behind_learner(run: Nemesis, fault: Fault) -> None:
-    """A voter receives nothing while a new node learns."""
+    """The leader's messages to the other voters are delayed while a learner catches up."""
     done = run.make_counter_callback("a voter lagged behind a learner")
     run.adversaries.append(LaggingVoterAdversary(run.world, run.rng, fault.until, done))
 
@@ -508,7 +508,7 @@ def _delay_voter_behind_learner(run: Nemesis, fault: Fault) -> None:
     scene=SERVICES,
 )
 def _degrade_service(run: Nemesis, fault: Fault) -> None:
-    """A service over HTTP is slow, fails, answers nonsense, does a request twice, or hangs up after it has done it."""
+    """An HTTP service is slow, returns an error or a malformed response, runs a request twice, or disconnects."""
     service = run.network.services.get(fault.who[0])
     if service is not None:
         service.failure_rates[fault.label] = fault.value
@@ -517,7 +517,7 @@ def _degrade_service(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("program-crash", 10, 1.5, PROGRAM, STATEMENTS_BEFORE_FAULT, PROGRAM_CRASH_POINTS, scene=DATABASES)
 def _crash_program(run: Nemesis, fault: Fault) -> None:
-    """A program that commits over two databases ends before or after one of its steps, and starts again."""
+    """A program crashes during a database transaction, and is restarted."""
     world, name = run.world, fault.who[0]
     world.points.armed[name, fault.label] = (int(fault.value), False)
     run.at(fault.until + 0.3, run.databases.start_process, name)
@@ -525,40 +525,40 @@ def _crash_program(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("program-pause", 5, 5.0, PROGRAM, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
 def _suspend_program(run: Nemesis, fault: Fault) -> None:
-    """Such a program stops between two of its steps (SIGSTOP) and continues."""
-    run.databases.pause_later(fault.who[0], int(fault.value), fault.until - fault.at)
+    """A program is suspended (SIGSTOP) during a database transaction, and later resumed."""
+    run.databases.schedule_suspension(fault.who[0], int(fault.value), fault.until - fault.at)
 
 
 @_fault_kind("program-jump", 2, 4.0, DATABASE_CLIENT, CLOCK_ERROR_MS, scene=DATABASES)
 def _skew_program_clock(run: Nemesis, fault: Fault) -> None:
-    """The wall clock of such a program, or of a resolver, is wrong by up to 2 hours for a while."""
+    """The wall clock of a database program or a resolver is temporarily wrong by up to 2 hours."""
     run.set_clock_ahead(fault.who[0], int(fault.value), fault.until)
 
 
 @_fault_kind("resolver-kill", 3, 1.5, RESOLVER, scene=DATABASES)
 def _kill_resolver(run: Nemesis, fault: Fault) -> None:
-    """A resolver is killed, and starts again."""
+    """A resolver is killed and restarted."""
     run.databases.kill_and_restart(fault.who[0], fault.until - fault.at)
 
 
 @_fault_kind("resolver-pause", 3, 2.0, RESOLVER, scene=DATABASES)
 def _suspend_resolver(run: Nemesis, fault: Fault) -> None:
-    """A resolver stops (SIGSTOP) and continues."""
+    """A resolver is suspended (SIGSTOP) and later resumed."""
     run.databases.suspend_for(fault.who[0], fault.until - fault.at)
 
 
 @_fault_kind("database-kill", 4, 1.5, SERVER, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
 def _kill_database(run: Nemesis, fault: Fault) -> None:
-    """A database server is killed, and starts again with its prepared branches."""
+    """A database server is killed and restarted. Its prepared branches survive."""
     away = partial(run.databases.kill_and_restart, fault.who[0], fault.until - fault.at)
-    run.databases.servers[fault.who[0]].arm(int(fault.value), away)
+    run.databases.servers[fault.who[0]].schedule_fault(int(fault.value), away)
 
 
 @_fault_kind("database-silent", 3, 2.5, SERVER, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
 def _suspend_database(run: Nemesis, fault: Fault) -> None:
-    """A database server does not answer for a while."""
+    """A database server stops responding for a while."""
     still = partial(run.databases.suspend_for, fault.who[0], fault.until - fault.at)
-    run.databases.servers[fault.who[0]].arm(int(fault.value), still)
+    run.databases.servers[fault.who[0]].schedule_fault(int(fault.value), still)
 
 
 # -- the plan of a seed -------------------------------------------------------------------------------------------

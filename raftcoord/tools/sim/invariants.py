@@ -72,9 +72,7 @@ class Invariants(BranchChecker):
         self.decisions_committed = 0
         self.retention_ms = limits.RETENTION_MS_DEFAULT
         self.clocks: Callable[[str], list[int]] = lambda reader: []
-        """Callback that returns the latest time that the given node may assume for each node's clock (ms). See
-        ``World.clocks``.
-        """
+        """Callback that returns upper bounds for all node clocks (ms), as seen by the given node."""
         self._majority = len(nodes) // 2 + 1
         self._replicas: dict[str, Group] = {}
         self._ids: dict[int, str] = {}
@@ -93,13 +91,13 @@ class Invariants(BranchChecker):
         if self.node_checks is not None:
             self.node_checks.on_receive(name, sender, message)
 
-    def on_link(self, name: str, peer: int, up: bool) -> None:
+    def on_link_changed(self, name: str, peer: int, up: bool) -> None:
         """Forward a link state change to the node checks."""
         if self.node_checks is not None:
             self.node_checks.on_link_changed(name, peer, up)
 
-    def on_messages(self, name: str, replica: Group, messages: list[tuple[int, dict[str, Any]]]) -> None:
-        """Check that the term, vote and entries behind a node's outgoing messages are already on its disk."""
+    def on_messages_sent(self, name: str, replica: Group, messages: list[tuple[int, dict[str, Any]]]) -> None:
+        """Check that a node has synced the term, vote and entries that its outgoing messages depend on."""
         disk = self._disks[name]
         term, vote = disk.hard
         for to, message in messages:
@@ -116,12 +114,12 @@ class Invariants(BranchChecker):
                     good = message["term"] < term or (message["term"], to) == (term, vote)
                 case "next_node_idx":
                     good = message["term"] <= term and (
-                        not message["success"] or message["next_node_idx"] <= disk.last + 1
+                        not message["success"] or message["next_node_idx"] <= disk.last_index + 1
                     )
                 case _:
                     good = True
             if not good:
-                shown = f"its disk (term {term}, vote {vote}, log to {disk.last})"
+                shown = f"its disk (term {term}, vote {vote}, log to {disk.last_index})"
                 self.violate("disk first", f"{name} sent {message['type']}, which {shown} does not show")
             if message["type"] == "next_node_idx" and message["success"]:
                 self._check_acknowledgement(name, replica, to, message)
@@ -186,7 +184,7 @@ class Invariants(BranchChecker):
         for index in range(before[2] + 1 if before else 2, raft.commit_index + 1):
             self._check_committed_entry(name, replica, index)
         if before is None or before[3] != seen[3]:
-            self.compare_recent(name, replica.ledger, replica.applied_index)
+            self.check_recent_transactions(name, replica.ledger, replica.applied_index)
         if raft.is_leader and before is not None and before[2] < raft.commit_index:
             own = replica.log.term_at(raft.commit_index) == raft.term
             self.must(
@@ -213,7 +211,7 @@ class Invariants(BranchChecker):
             self.violate("verified", f"{name} commits entry {index} before entry {len(self.log)}")
             return
         disks = (*self._disks.items(), *self._lost.items())
-        holders = sorted({node for node, disk in disks if disk.holds(index, term)})
+        holders = sorted({node for node, disk in disks if disk.has_entry(index, term)})
         members = replica.members
         voters = {member.name for member in members.members if member.voter} if members is not None else set()
         self.must(
@@ -259,7 +257,7 @@ class Invariants(BranchChecker):
             made = self.ledger_model.apply(command, term, index)
             if made is not None and isinstance(command, Decide):
                 self.decisions_committed += 1
-                self.decided(command.txid, made)
+                self.check_decision(command.txid, made)
 
     def _check_membership_change(self, members: Members) -> None:
         """Check a committed membership change: node ids are never reused, and at most one voter changes."""
@@ -278,7 +276,10 @@ class Invariants(BranchChecker):
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def on_query_rejected(self, who: str, txid: TxId, why: str, since: int) -> None:
-        """Check that a node did not reject a query for a transaction decided by commit index ``since``."""
+        """Check that a rejected query was not about an already decided transaction.
+
+        ``since`` is the commit index at the time of the request.
+        """
         known = self.model.decided.get(txid)
         hidden = known is not None and known.index <= since
         self.must(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
@@ -290,7 +291,7 @@ class Invariants(BranchChecker):
             case State.COMMITTED | State.ABORTED:
                 good = known is not None and (known.verdict is Verdict.COMMIT) == (state is State.COMMITTED)
             case State.FORGOTTEN:
-                # Valid only between request and response, because the horizon can be lowered.
+                # The horizon can be lowered, so FORGOTTEN must have been true at an index committed during the request.
                 good = index > since and self.model.state(txid, index) is State.FORGOTTEN
                 self.forgotten.add(txid)
             case _:

@@ -58,7 +58,7 @@ class LivenessCheck:
         self._lockers = cast.lockers
         self._since = since
 
-    def settle(self) -> float:
+    def run_until_settled(self) -> float:
         """Run until all work is finished, and return the virtual seconds since the faults stopped.
 
         Taking longer than LIVENESS_S is a violation. After any violation, the result is not meaningful.
@@ -69,7 +69,7 @@ class LivenessCheck:
             world.loop.run_until(world.loop.now + _POLL_INTERVAL_S)
             if invariants.violation is not None:
                 return 0.0
-            world.run(self._workload.finish)
+            world.run(self._workload.complete_outstanding_branches)
             took = world.loop.now - self._since
             down = "" if linked else self._describe_down_link()
             linked = not down
@@ -90,7 +90,7 @@ class LivenessCheck:
 
         Replaced nodes are ignored, because their links open only after enrolment.
         """
-        new = {name for name in self._world.nodes if self._is_new(name)} | self._world.changing
+        new = {name for name in self._world.nodes if self._is_not_yet_admitted(name)} | self._world.changing
         for name in self._world.nodes:
             consensus = self._world.machines[name].consensus
             for peer, link in {} if consensus is None or name in new else consensus.peers_status().items():
@@ -98,21 +98,21 @@ class LivenessCheck:
                     return f"{name} has no link to {peer}: {link['why']}"
         return ""
 
-    def _is_new(self, name: str) -> bool:
+    def _is_not_yet_admitted(self, name: str) -> bool:
         consensus = self._world.machines[name].consensus
         return name in self._invariants.wiped or consensus is None or not consensus.group.raft.admitted
 
     def _describe_pending_work(self) -> str:
         """Describe the first piece of unfinished work, or return "" if the cluster has settled."""
         world, model = self._world, self._invariants.model
-        if not self._workload.idle:
+        if not self._workload.is_idle:
             return "a request has no answer"
         if world.changing:
             return f"{', '.join(sorted(world.changing))} is not a voter again"
         down = [name for name in (*world.nodes, *world.serves) if not world.machines[name].is_running]
         if down:
             return f"{', '.join(down)} does not run"
-        for name, txids in self._invariants.in_doubt().items():
+        for name, txids in self._invariants.in_doubt_by_participant().items():
             return f"{name} is in doubt about {min(txids)}"
         opened = [txid for txid, left in model.outstanding.items() if left and model.decided[txid].verdict]
         opened = [txid for txid in opened if txid not in self._invariants.committed_unprepared]
@@ -153,9 +153,9 @@ class LivenessCheck:
         if self._databases is not None:
             self._databases.audit()
         if invariants.violation is None:
-            self._probe()
+            self._check_follower_latency()
 
-    def _probe(self) -> None:
+    def _check_follower_latency(self) -> None:
         """Check that most decisions sent to a follower of an idle cluster take a single message round.
 
         This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with
@@ -169,7 +169,7 @@ class LivenessCheck:
             return
         process, client = world.client("probe", at=followers[0])
         took: list[float] = []
-        process.spawn(self._decide(client, took), "probe")
+        process.spawn(self._time_probe_decisions(client, took), "probe")
         world.loop.run_until(world.loop.now + 2.0, until=lambda: len(took) == _PROBES)
         usual = sorted(took)[len(took) // 2] if took else float("inf")
         self._invariants.must(
@@ -178,7 +178,7 @@ class LivenessCheck:
             f"a decision at follower {followers[0]} of a calm cluster took {usual:.4f} s",
         )
 
-    async def _decide(self, client: AsyncClient, took: list[float]) -> None:
+    async def _time_probe_decisions(self, client: AsyncClient, took: list[float]) -> None:
         rng = self._world.rng("probe")
         while len(took) < _PROBES:
             txid = TxId.new(self._world.now_ms, rng.randbytes(10))

@@ -1,10 +1,10 @@
 """Invariants for programs that keep running. blocks.py has the settings that exercise them.
 
-    kept        no resolver or participant aborts the transaction of a living program before its timeout
-    released    a called participant carries out its abort soon after the program has given the call up
+- "kept": No resolver or participant aborts a running program's transaction before its timeout.
+- "released": A participant aborts its branch soon after the program abandons the call.
 
-Some faults can stop a program or cut it off, so both are checked only as long as all faults were of the
-kinds in PROGRAM_SAFE_FAULTS.
+Both checks stop after the first fault that is not in PROGRAM_SAFE_FAULTS. Such a fault may have stopped or disconnected
+the program.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ PROGRAM_SAFE_FAULTS: Final = (*_INTERRUPTING_FAULTS, "database-silent", "databas
 
 _RELEASE_DEADLINE_S: Final = 1.5
 _RECOVERY_S: Final = 3.0
-"""How long after its end an interrupting fault may still delay a release (s)."""
+"""How long a release may still be delayed after an interrupting fault has ended (s)."""
 
 
 class RunningProgramChecker:
@@ -59,7 +59,7 @@ class RunningProgramChecker:
             what = f"it was aborted {left_s:.2f} s before its timeout: {command.reason}"
             self._invariants.must(left_s <= 0, "kept", what, command.txid)
 
-    def given_up(self, txid: TxId, participants: Iterable[str]) -> None:
+    def on_calls_abandoned(self, txid: TxId, participants: Iterable[str]) -> None:
         """Record abandoned participant calls, and schedule a check that their reservations are released."""
         for name in participants:
             self._invariants.given_up.add((txid, name))
@@ -71,7 +71,7 @@ class RunningProgramChecker:
             for fault in self.plan
         )
         if self._is_undisturbed() and not interrupted:
-            holds = txid in self._invariants.in_doubt().get(name, ())
+            holds = txid in self._invariants.in_doubt_by_participant().get(name, ())
             what = f"{name} still holds its reservation {_RELEASE_DEADLINE_S} s after the program gave it up"
             self._invariants.must(not holds, "released", what, txid)
 

@@ -48,7 +48,7 @@ class LockPrograms:
         self._programs = [f"k{number}" for number in range(1, count + 1)]
         self._holding: list[_HeldLock] = []
         self._newest = dict.fromkeys(NAMES, 0)
-        """The highest fencing token of a successfully finished exclusive hold, keyed by lock name."""
+        """The highest fencing token among the exclusive holders that finished normally, keyed by lock name."""
         self._stopped = False
         self._unfinished: set[str] = set(self._programs)
         self.outcomes: dict[str, int] = {}
@@ -66,7 +66,10 @@ class LockPrograms:
             self._world.resume(name)
 
     def describe_pending_work(self) -> str:
-        """Describe a program that still waits for a lock or a transaction that still holds one, or return ""."""
+        """Describe a program that still waits for a lock, or a transaction that still holds one.
+
+        Return "" if there is neither.
+        """
         if self._unfinished:
             return f"{', '.join(sorted(self._unfinished))} waits for a lock"
         for name in self._world.nodes:
@@ -163,7 +166,11 @@ class LockPrograms:
         self._check_mutual_exclusion(now)
 
     def _check_mutual_exclusion(self, now: _HeldLock) -> None:
-        """Check that any other holder of a conflicting lock has a smaller token, and has lost it or uses wound-wait."""
+        """Check ``now`` against every other holder of a conflicting lock.
+
+        The earlier holder must have detected its loss, unless it uses wound-wait. ``now`` must have the larger token,
+        unless it was preempted.
+        """
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
                 continue

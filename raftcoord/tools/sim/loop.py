@@ -29,10 +29,10 @@ if TYPE_CHECKING:
     from raftcoord.tools.sim.network import Network
 
 PASS_DELAY_S_MAX: Final = 0.0001
-"""Maximum random delay before a runnable process is scheduled (s). It then runs all its ready callbacks."""
+"""Maximum random delay before a runnable process executes its ready callbacks (s)."""
 
 TIMER_SLACK_S: Final = 1e-6
-"""The extra delay of a timer (s), which ensures that the clock of the process has reached the requested time."""
+"""Delay added to each timer (s), so that it never fires early on the process's clock."""
 
 
 class Killed(BaseException):
@@ -257,14 +257,14 @@ class SimLoop(asyncio.AbstractEventLoop):
         self._retained.append((process, list(process.ready), list(asyncio.all_tasks(self))))
         process.ready.clear()
 
-    def finish(self) -> None:
+    def mark_closed(self) -> None:
         """Mark the loop as closed, so that finalizers can no longer schedule calls."""
         self._closed = True
         self._retained.append(self._heap)
         self._heap = []
 
-    def drop(self) -> None:
-        """Close all coroutines and release the retained objects. Call ``finish`` first."""
+    def release_resources(self) -> None:
+        """Close all coroutines and release the retained objects. Call ``mark_closed`` first."""
         check(self._closed, "the loop is dropped while it may run")
         hook, sys.unraisablehook = sys.unraisablehook, lambda _: None
         asyncio._set_running_loop(self)
@@ -276,7 +276,10 @@ class SimLoop(asyncio.AbstractEventLoop):
             sys.unraisablehook = hook
 
     def _close_coroutines(self) -> None:
-        """Close every task's coroutine, including tasks created during cleanup, before garbage collection does."""
+        """Close every task's coroutine now, instead of leaving that to the garbage collector.
+
+        Tasks created during this cleanup are closed too.
+        """
         ended: list[asyncio.Task[Any]] = []
         while left := asyncio.all_tasks(self).difference(ended):
             for task in left:

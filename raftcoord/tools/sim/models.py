@@ -1,8 +1,8 @@
-"""A second, minimal implementation of the ledger, with which the ledger of every node must agree.
+"""A minimal reference implementation of the ledger. Every node's ledger must agree with it.
 
-It has one class for each table of core/tables, with the name of the table. It shares no code or rules with core/tables,
-so that a mistake there is not repeated here. It applies the committed commands in order and keeps everything, so it can
-return the state at any time.
+Each table in core/tables has one model class here. The models share no logic with core/tables, so a mistake there is
+not repeated here. They apply the committed commands in order. Past decisions and horizons are kept, so a transaction's
+state can be looked up at any log index.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ END_OF_LOG: Final = 1 << 62
 M = TypeVar("M", bound="TableModel")
 
 Difference = tuple[TxId | None, str]
-"""A difference between a ledger and the replay of the log: the transaction, if it concerns one, and a description."""
+"""A mismatch between a ledger and the model, as (affected txid or None, description)."""
 
 
 class TableModel(abc.ABC):
@@ -112,7 +112,10 @@ class MembersModel(TableModel):
 
 
 class VersionModel(TableModel):
-    """Models the cluster version, and records the first command that was committed before the version allowed it."""
+    """Models the cluster version.
+
+    ``too_early`` is the first committed command that needed a higher version than the cluster had.
+    """
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
@@ -197,7 +200,7 @@ class DamagesModel(TableModel):
                         self.damages[key] = who
                         self._settled.add(key)
 
-    def forget(self, before_ms: int) -> None:
+    def drop_settled_before(self, before_ms: int) -> None:
         """Drop settled damage records older than the new horizon ``before_ms``."""
         for key in [key for key in self._settled if key[0].ms < before_ms]:
             self._settled.remove(key)
@@ -234,10 +237,10 @@ class HorizonModel(TableModel):
             case AdvanceHorizon() if command.before_ms > self.ms:
                 self.retirements += 1
                 self._moves.append((index, command.before_ms))
-                self.models[DamagesModel].forget(command.before_ms)
+                self.models[DamagesModel].drop_settled_before(command.before_ms)
             case LowerHorizon(was_ms, horizon_ms, who, at_ms):
                 is_lower = was_ms == self.ms > horizon_ms
-                if is_lower and self.models[DecisionsModel].lower(horizon_ms, was_ms, index):
+                if is_lower and self.models[DecisionsModel].drop_decisions_in_range(horizon_ms, was_ms, index):
                     self._moves.append((index, horizon_ms))
                     record = TxId.new(at_ms, was_ms.to_bytes(10, "big"))
                     self.models[DamagesModel].damages[record, "horizon"] = who
@@ -252,7 +255,7 @@ class HorizonModel(TableModel):
         """The highest horizon so far (ms)."""
         return max(ms for _, ms in self._moves)
 
-    def ms_after(self, index: int) -> int:
+    def horizon_ms_at(self, index: int) -> int:
         """Return the horizon as of log entry ``index`` (ms)."""
         return self._moves[bisect_right(self._moves, (index, END_OF_LOG)) - 1][1]
 
@@ -282,7 +285,10 @@ class DecisionsModel(TableModel):
         self.acknowledged: dict[TxId, dict[str, int]] = {}
         """The log index at which each branch was completed, keyed by txid and branch."""
         self.lost: dict[TxId, int] = {}
-        """Forgotten transactions that can be decided again, with the index of the entry that lowered the horizon."""
+        """Transactions whose decision was dropped when the horizon was lowered.
+
+        They can be decided again. Each value is the index of the log entry that lowered the horizon.
+        """
         self.closed: dict[TxId, dict[str, int]] = {}
 
     def apply(self, command: Command, term: int, index: int) -> ModelDecision | None:
@@ -303,16 +309,16 @@ class DecisionsModel(TableModel):
             case Close(pairs):
                 for txid, branches in pairs:
                     for branch in branches:
-                        self._close(txid, branch, index)
+                        self._close_branch(txid, branch, index)
             case Settle(pairs):
                 recorded = self.models[DamagesModel].damages
                 for txid, branches in pairs:
                     for branch in [branch for branch in branches if (txid, branch) in recorded]:
-                        self._close(txid, branch, index)
+                        self._close_branch(txid, branch, index)
                         self._complete_branch(txid, branch, index)
         return None
 
-    def lower(self, low_ms: int, high_ms: int, index: int) -> bool:
+    def drop_decisions_in_range(self, low_ms: int, high_ms: int, index: int) -> bool:
         """Mark the decisions in [``low_ms``, ``high_ms``) as lost, because entry ``index`` lowers the horizon.
 
         Decisions with closed branches are kept. Return False and change nothing if a COMMIT in the range is incomplete.
@@ -325,7 +331,7 @@ class DecisionsModel(TableModel):
             self.lost[txid] = index
         return True
 
-    def _close(self, txid: TxId, branch: str, index: int) -> None:
+    def _close_branch(self, txid: TxId, branch: str, index: int) -> None:
         if branch in self.outstanding.get(txid, set()) and self.decided[txid].verdict is Verdict.COMMIT:
             self.closed.setdefault(txid, {})[branch] = index
             self._complete_branch(txid, branch, index)
@@ -356,7 +362,7 @@ class DecisionsModel(TableModel):
         known = self.decided.get(txid)
         if known is not None and (known.index > index or self.lost.get(txid, index + 1) <= index):
             known = None
-        if txid.ms < self.models[HorizonModel].ms_after(index) and not (
+        if txid.ms < self.models[HorizonModel].horizon_ms_at(index) and not (
             known is not None
             and known.verdict is Verdict.COMMIT
             and (self.open_branches(txid, index) or self.closed_branches(txid, index))
@@ -394,7 +400,10 @@ class DecisionsModel(TableModel):
 
 
 class TicketModel:
-    """Models one lock request. ``token`` is 0 while it waits; a ``lost`` request remains until a renewal drops it."""
+    """Models one lock request.
+
+    ``token`` is 0 while the request waits. A revoked request is marked ``lost``, and stays until a renewal drops it.
+    """
 
     def __init__(self, command: Acquire, since: int) -> None:
         self.key: tuple[str, int] = (command.lease, command.number)
@@ -414,7 +423,10 @@ class TicketModel:
         return not other.lost and other.since < self.since and not both_shared and bool(self.names & other.names)
 
     def grant(self, token: int) -> None:
-        """Grant the locks. A submitted transaction leaves its flow, because it proceeds without its program."""
+        """Grant the locks with the fencing token ``token``.
+
+        A submitted transaction then runs independently of its program, so it is detached from the program's flow.
+        """
         self.token = token
         if self.branches:
             self.flow = 0
@@ -469,7 +481,10 @@ class LocksModel(TableModel):
         self.tokens.update((ticket.txid, ticket.token) for ticket in self.tickets if ticket.txid and ticket.token)
 
     def possibly_prepared(self, txid: TxId) -> frozenset[str]:
-        """Return the participants that may have received a prepare request, because the transaction had its locks."""
+        """Return the participants that may have received a prepare request for a transaction with locks.
+
+        The result is empty unless the transaction currently holds its locks.
+        """
         return next((each.branches for each in self.tickets if each.txid == txid and each.token), frozenset())
 
     def _accepts_request(self, command: Acquire) -> bool:

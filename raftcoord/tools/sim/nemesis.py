@@ -137,7 +137,7 @@ class Nemesis:
             if machine.disk is not None:
                 machine.disk.fault = lambda db, write: None
             if machine.db is not None:
-                machine.db.repair()
+                machine.db.cancel_injected_failure()
             if machine.runner is not None:
                 machine.runner.sync_s = world.sync_s
             world.resume(name)

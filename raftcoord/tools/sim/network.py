@@ -137,7 +137,7 @@ class SimTransport(asyncio.Transport):
         """Mark the connection as closed and notify the protocol."""
         if not self.gone:
             self.gone = self._closing = True
-            self._network.forget(self)
+            self._network.unregister_endpoint(self)
             if self.protocol is not None:
                 self.protocol.connection_lost(error)
 
@@ -220,13 +220,13 @@ class Network:
     ) -> tuple[SimTransport, Any]:
         """Connect ``process`` to ``host`` and ``port``, like asyncio's ``create_connection``."""
         future: asyncio.Future[tuple[SimTransport, Any]] = self._loop.create_future()
-        machine = self.machine_of(host, port)
+        machine = self.machine_at_address(host, port)
         self.send_packet(
             process.name, machine, lambda: self._handle_connect(process, future, factory, (host, port), machine)
         )
         return await future
 
-    def machine_of(self, host: str, port: int) -> str:
+    def machine_at_address(self, host: str, port: int) -> str:
         """Return the name of the machine whose listener is registered at this address, or "host:port" if none is."""
         listener = self.listeners.get((host, port))
         return listener.process.name if listener is not None else f"{host}:{port}"
@@ -269,9 +269,9 @@ class Network:
         if (src, dst) in self._clogged:
             self._syns.setdefault((src, dst), []).append(what)
         else:
-            self._loop.after(self._delay(), what)
+            self._loop.after(self._draw_latency_s(), what)
 
-    def _delay(self) -> float:
+    def _draw_latency_s(self) -> float:
         return LATENCY_S_MIN + self.latency_s * self._rng.random() + self.jitter_s * self._rng.random() ** 8
 
     # -- data ----------------------------------------------------------------------------------------------------------
@@ -293,7 +293,7 @@ class Network:
             pipe.held_bytes += len(data or b"")
             end.update_flow_control()
             return
-        pipe.last_at = max(pipe.last_at, self._loop.now + self._delay())
+        pipe.last_at = max(pipe.last_at, self._loop.now + self._draw_latency_s())
         self._loop.at(pipe.last_at, self._loop.world, self._deliver, end.other, data)
 
     def _deliver(self, end: SimTransport, data: bytes | None) -> None:
@@ -315,7 +315,10 @@ class Network:
             self._late.append((self._loop.now, sent_at, pipe))
 
     def sent_since(self, src: str, dst: str, read_since: float) -> float:
-        """Return the earliest possible send time of data from ``src`` that ``dst`` read after ``read_since``."""
+        """Return a lower bound for the send time of recently read data.
+
+        The bound covers everything that ``dst`` has read from ``src`` since the virtual time ``read_since``.
+        """
         recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
         return min(
             [read_since - _LATE_THRESHOLD_S, *(at for _, at, pipe in recent if (pipe.src, pipe.dst) == (src, dst))]
@@ -324,7 +327,10 @@ class Network:
     # -- faults --------------------------------------------------------------------------------------------------------
 
     def clog(self, src: str, dst: str) -> None:
-        """Hold back everything from ``src`` to ``dst``, in order, until ``unclog`` is called as often as ``clog``."""
+        """Hold back all data from ``src`` to ``dst``, preserving its order.
+
+        Calls nest: each one needs a matching ``unclog``.
+        """
         self._clogged[src, dst] += 1
 
     def unclog(self, src: str, dst: str) -> None:
@@ -338,9 +344,9 @@ class Network:
         for packet in self._syns.pop((src, dst), ()):
             self.send_packet(src, dst, packet)
         for pipe in self._waiting.pop((src, dst), ()):
-            self._drain(pipe)
+            self._deliver_held_data(pipe)
 
-    def _drain(self, pipe: Pipe) -> None:
+    def _deliver_held_data(self, pipe: Pipe) -> None:
         if not pipe.held:
             return
         if (pipe.src, pipe.dst) in self._clogged:
@@ -351,7 +357,7 @@ class Network:
         if end.process.alive and not end.gone:
             end.process.call(end.update_flow_control)
         self._deliver(end.other, data)
-        self._loop.after(self._delay(), self._drain, pipe)
+        self._loop.after(self._draw_latency_s(), self._deliver_held_data, pipe)
 
     def unclog_all(self) -> None:
         """Open all links, however often they were clogged."""
@@ -362,7 +368,7 @@ class Network:
     def break_connection(self, end: SimTransport) -> None:
         """Reset the connection at both endpoints. In-flight data is lost."""
         self._reset(end, 0.0)
-        self._reset(end.other, self._delay())
+        self._reset(end.other, self._draw_latency_s())
 
     def _reset(self, end: SimTransport, delay_s: float) -> None:
         self.ends.pop(end, None)
@@ -397,9 +403,9 @@ class Network:
             if self._rng.random() < 0.5:  # orderly close: in-flight data still arrives
                 self.send(end, None)
             else:
-                self._reset(end.other, self._delay())
+                self._reset(end.other, self._draw_latency_s())
 
-    def forget(self, end: SimTransport) -> None:
+    def unregister_endpoint(self, end: SimTransport) -> None:
         """Stop tracking a closed endpoint."""
         self.ends.pop(end, None)
 

@@ -1,12 +1,12 @@
 """Node invariants beyond safety: no repeated work, no needless elections and no late responses.
 
-again         a leader does not send entries again that are still in flight (H2)
-cut off       a leader without contact to a majority soon steps down (H11)
-handed-over   when a ledger copy replaces the log of a node, the node forwards its open proposals to the leader again
-deposed       a node that hears its leader does not vote, and no node stands without the consent of a majority (H12),
-              unless the leader has resigned
-late          every proposal is answered when its node applies its entry, or by its deadline if that is earlier (H14)
-bounds        log, ledger and proposals in memory stay within NodeBounds
+- "again": A leader does not resend entries that are still in flight (H2).
+- "cut off": A leader steps down soon after it loses contact with a majority (H11).
+- "handed over": A node resends its open proposals to the leader after it installs a ledger copy.
+- "deposed": A node grants no vote while it is in contact with its leader. A node starts an election only after it wins
+  a pre-vote (H12). Neither rule applies if the leader has resigned.
+- "late": A proposal gets a response when its entry is applied, or at its deadline if that is earlier (H14).
+- "bounds": The log, ledger and proposals in memory stay within NodeBounds.
 """
 
 from __future__ import annotations
@@ -153,7 +153,7 @@ class NodeChecks:
                 self._to_resend[name].difference_update(message["entries"])
             case "response_vote":
                 known, term, at = self._asked.get((name, message["term"]), (0, *_NO_LEADER))
-                # A node that is already in that term does not abandon a leader with its vote.
+                # The vote deposes no leader if the node was already in the requested term.
                 good = message["term"] <= max(term, known) or self._now() - at >= self._election_min * _CLOCK_RATE_MIN
                 self._must(good, "deposed", f"{name} votes for n{to} although it hears the leader of term {term}")
             case "request_vote" if len(replica.raft.voters) > 1:

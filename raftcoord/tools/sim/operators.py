@@ -1,10 +1,10 @@
 """Simulated operator actions: membership changes, horizon repairs, closed branches and a wrong cluster.yaml.
 
-replace       a new node with the name of a lost one takes its place
-leave         a member is removed while it is running or down, or it returns afterwards with its old data. Then its
-              directory is emptied, and it is added as a new node
-wrong file    a node with stored members starts with a cluster.yaml of other names. It must refuse with a ConfigError
-              soon, take no part before that, and leave its data unchanged
+- Replacement: A new node takes over the name of a lost node.
+- Removal: A running or stopped member is removed, and may restart once with its old data. Its directory is then wiped,
+  and it is added as a new node.
+- Wrong cluster.yaml: The file differs from the node's stored membership. The node must promptly raise ConfigError,
+  without joining the cluster or changing its data.
 """
 
 from __future__ import annotations
@@ -41,13 +41,13 @@ UNKNOWN_NODE_NAME: Final = "n9"
 """A name that no member ever has."""
 
 
-def replace(world: World, name: str) -> None:
+def replace_node(world: World, name: str) -> None:
     """Start an operator that replaces node ``name``, retrying until the node is a voter."""
     process, client = world.client("operator")
-    process.spawn(_replace(world, name, client), "replace")
+    process.spawn(_retry_replacement(world, name, client), "replace")
 
 
-async def _replace(world: World, name: str, client: AsyncClient) -> None:
+async def _retry_replacement(world: World, name: str, client: AsyncClient) -> None:
     """Retry until a committed membership lists the node as a voter. An uncommitted change could still be lost."""
     while not _is_voter(world.machines[name]):
         try:
@@ -143,7 +143,10 @@ async def start(world: World, machine: Machine) -> None:
     late: asyncio.TimerHandle | None = None
 
     def wait(ticks: int) -> None:
-        """Count down the refusal deadline in short ticks, so that a process suspension uses up at most one tick."""
+        """Count down the time that the node has to reject its cluster.yaml.
+
+        The countdown uses short ticks, so a suspended process loses at most one tick.
+        """
         nonlocal late
         if ticks == 0:
             world.broken(f"{machine.name} does not refuse a cluster.yaml of {machine.names}")
@@ -176,7 +179,10 @@ async def start(world: World, machine: Machine) -> None:
 
 _TRIES_MAX: Final = 60
 _ISOLATION_S_MAX: Final = 4.0
-"""Maximum isolation time of a follower (s). It lasts until nodes accept txids above the lowered horizon."""
+"""Maximum time for which a follower is isolated (s).
+
+This is long enough for the other nodes to accept txids above the lowered horizon.
+"""
 
 
 def move_horizon(world: World, name: str, ahead_ms: int) -> None:
@@ -196,7 +202,10 @@ def lower_horizon(world: World) -> None:
 
 
 def isolate_follower(world: World) -> None:
-    """With probability 0.7, hold back peer messages to a random follower for a while, so that its horizon is stale."""
+    """Temporarily hold back peer messages to a random follower, so that its horizon becomes stale.
+
+    In 30% of the calls, no follower is isolated.
+    """
     rng = world.rng(f"left behind {world.loop.now}")
     followers = [name for name in world.nodes if (node := world.machines[name].consensus) and not node.is_leader]
     if not followers or rng.random() < 0.3:

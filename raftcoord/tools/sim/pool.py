@@ -108,7 +108,7 @@ class _Pool:
                     if worker.idle_s <= patience_s:
                         continue
                     if worker.dismissed:
-                        worker.end()
+                        worker.wait_for_exit()
                         self._workers.remove(worker)
                     else:
                         yield self._replace_worker(worker, f"took longer than {patience_s:g} s")
@@ -116,7 +116,7 @@ class _Pool:
             for worker in self._workers:
                 worker.request_exit()
             for worker in self._workers:
-                worker.end()
+                worker.wait_for_exit()
 
     def _spawn_worker(self) -> None:
         worker = SeedWorker(self._job)
@@ -127,7 +127,7 @@ class _Pool:
         try:
             message = json.loads(worker.conn.recv_bytes())
         except (EOFError, OSError):
-            code = worker.end()
+            code = worker.wait_for_exit()
             if worker.dismissed:  # normal exit: the worker has returned all its results
                 self._workers.remove(worker)
             else:
@@ -152,7 +152,7 @@ class _Pool:
     def _replace_worker(self, worker: SeedWorker, why: str) -> JobResult:
         """Replace a dead or hung worker, and return a failure for the seed that it was running."""
         worker.request_exit()
-        worker.end()
+        worker.wait_for_exit()
         self._workers.remove(worker)
         if not worker.todo:
             raise RaftcoordError(f"a worker {why} while it was idle; see its error output for the reason")
@@ -206,7 +206,7 @@ class SeedWorker:
         if self.process.pid is not None:
             self.process.terminate()
 
-    def end(self) -> int | None:
+    def wait_for_exit(self) -> int | None:
         """Wait for the worker to exit, killing it if necessary, and return its exit code."""
         if self.process.pid is not None:
             self.process.join(_GRACE_S)

@@ -148,7 +148,7 @@ class Program:
             await asyncio.wait((block,))
             outcome = "cancelled" if block.cancelled() else block.result()
             if outcome not in ("committed", "InDoubt"):
-                self._databases.living.given_up(txid, sorted(tx._coordinator._calls.called))
+                self._databases.living.on_calls_abandoned(txid, sorted(tx._coordinator._calls.called))
             self._databases.living.on_block_ended(txid)
             self._databases.record_outcome(self._process.name, txid, outcome)
 
@@ -165,7 +165,7 @@ class Program:
                     await tx.enlist_session(session)
                     work = READ if name == reading else f"{UPDATE}{0 if reading else part}"
                     await session.execute(Statement(work, reads=name == reading))
-                if not await self._call(tx, txid, calls):
+                if not await self._call_participants(tx, txid, calls):
                     calls = {}
                 if calls and rng.random() < 0.3:
                     await asyncio.sleep(rng.random() * 2)  # other work, while the participants wait
@@ -185,37 +185,38 @@ class Program:
         except RaftcoordError as error:
             self._databases.effects.on_reported_aborted(txid)
             return type(error).__name__
-        self._databases.effects.committed(txid, [*(name for name in names if name != reading), *calls])
+        self._databases.effects.on_reported_committed(txid, [*(name for name in names if name != reading), *calls])
         return "committed"
 
-    async def _call(self, tx: AsyncTransaction, txid: TxId, calls: Mapping[str, Payload]) -> bool:
+    async def _call_participants(self, tx: AsyncTransaction, txid: TxId, calls: Mapping[str, Payload]) -> bool:
         """Call the participants. Return False if the calls were rolled back to a savepoint."""
         take_back = tx.mark_calls()
         for participant, payload in calls.items():
             try:
                 await tx.call(participant, payload)
             except Declined:
-                self._databases.living.given_up(txid, [participant])
+                self._databases.living.on_calls_abandoned(txid, [participant])
                 raise
         if calls and self._rng.random() < 0.2:
-            self._databases.living.given_up(txid, calls)
+            self._databases.living.on_calls_abandoned(txid, calls)
             take_back()
             return False
         return True
 
     async def _call_services(self, txid: TxId) -> None:
-        """Prepare two branches as joined services would, usually propose COMMIT, and then send ``finish``.
+        """Simulate a transaction with two joined services, without HTTP.
 
-        No HTTP is involved. Some COMMITs deliberately omit a prepared branch.
+        The program prepares both branches, usually proposes COMMIT, and then sends ``finish``. Some COMMITs
+        deliberately omit a prepared branch.
         """
         rng, effects, cluster = self._rng, self._databases.effects, await self._client.cluster_id()
         names = rng.sample(list(self._databases.servers), 2)
         named = names[: rng.choice((1, 2, 2))]
         amount = rng.randrange(1, 100) if named == names else 0
         for name, part in zip(names, (amount, -amount), strict=True):
-            await self._join(Gid(cluster, txid, Branch(name)), part)
+            await self._prepare_joined_branch(Gid(cluster, txid, Branch(name)), part)
         if rng.random() < 0.8 and (await self._client.decide(txid, Verdict.COMMIT, named)).committed:
-            effects.committed(txid, named)
+            effects.on_reported_committed(txid, named)
         for _ in range(3):
             with suppress(RaftcoordError):
                 await self._client.ask(FINISH, txid, names, timeout=1.0)
@@ -223,7 +224,7 @@ class Program:
                 self._databases.record_outcome(self._process.name, txid, "finished by its services")
                 return
 
-    async def _join(self, gid: Gid, amount: int) -> None:
+    async def _prepare_joined_branch(self, gid: Gid, amount: int) -> None:
         session = self._open_session(gid.branch)
         try:
             await session.run(session.dialect.add_owner(Owner(gid.cluster, gid.branch).join_flag))
@@ -295,13 +296,13 @@ class SnapshotReader:
         while not self._databases.stopped:
             await asyncio.sleep(self._rng.expovariate(1 / _SNAPSHOT_INTERVAL_S))
             try:
-                shown = await self._read()
+                shown = await self._read_balances()
             except (RaftcoordError, SqlError, ConnectionLost):
                 self._databases.check_snapshot(self._process.name, {})
             else:
                 self._databases.check_snapshot(self._process.name, shown)
 
-    async def _read(self) -> dict[str, int]:
+    async def _read_balances(self) -> dict[str, int]:
         """Return each database's balance. The values are valid only if the snapshot block exits without an error."""
         shown: dict[str, int] = {}
         sessions = [

@@ -44,7 +44,7 @@ class Recipe:
         """Build the Settings that this recipe describes. Raises ConfigError if they are invalid."""
         made = import_object(self.settings) if self.settings else Settings()
         if callable(made):
-            made = _call(self.settings, made)
+            made = _call_factory(self.settings, made)
         if not isinstance(made, Settings):
             raise ConfigError(f"{self.settings} is {made!r:.80}, not a raftcoord.tools.sim.simulation.Settings")
         given = {"nodes": self.nodes, "duration_s": self.duration_s, "kinds": self.kinds}
@@ -66,7 +66,7 @@ class Recipe:
         made = import_object(self.around)
         if not callable(made):
             raise ConfigError(f"{self.around} is {made!r:.80}; name a callable that returns a context manager")
-        entered = _call(self.around, made)
+        entered = _call_factory(self.around, made)
         if not isinstance(entered, AbstractContextManager):
             raise ConfigError(f"{self.around}() returned {entered!r:.80}, not a context manager")
         return entered
@@ -100,7 +100,7 @@ def import_object(name: str) -> Any:
     return found
 
 
-def _call(name: str, made: Any) -> Any:
+def _call_factory(name: str, made: Any) -> Any:
     try:
         return made()
     except Exception as error:

@@ -33,7 +33,7 @@ def hunt(
     Raises ConfigError before the first run if the recipe is invalid.
     """
     recipe.check()
-    job = SeedJob(partial(_run, recipe), recipe.around, recipe.build_context)
+    job = SeedJob(partial(_run_seed_as_dict, recipe), recipe.around, recipe.build_context)
     return _convert_results(run_seeds(job, seeds, workers=workers, seed_s_max=seed_s_max))
 
 
@@ -46,7 +46,7 @@ def _convert_results(ended: Iterator[JobResult]) -> Iterator[SeedResult]:
 _settings = cache(Recipe.made)
 
 
-def _run(recipe: Recipe, seed: int) -> dict[str, Any]:
+def _run_seed_as_dict(recipe: Recipe, seed: int) -> dict[str, Any]:
     return asdict(run_one(seed, _settings(recipe)))
 
 
@@ -167,7 +167,7 @@ class Summary:
             return f"FAILED: {len(self.failed)} of {seeds} came to no verdict: {failed}"
         return f"HELD: {seeds}, {self.decisions:,} decisions, every promise kept" if self.seeds else "nothing was run"
 
-    def parts(self) -> dict[str, int]:
+    def seed_counts_by_result(self) -> dict[str, int]:
         """Return the number of seeds for each kind of result. Each seed counts once."""
         parts = {"held": len(self._settled), "broken": len(self.broken), "without a verdict": len(self.failed)}
         check(sum(parts.values()) == self.seeds, f"{self.seeds} seeds are not {parts}")

@@ -60,7 +60,10 @@ class WebService:
         self._response_lost: set[TxId] = set()
 
     def describe_pending_work(self) -> str:
-        """Describe an in-flight request or a prepared transaction whose vote was not lost, or return ""."""
+        """Describe an in-flight request or a prepared transaction. Return "" if there is neither.
+
+        Transactions whose prepare response was lost are ignored.
+        """
         if self._in_flight:
             return "has requests on the way"
         left = set(self.state.prepared()) - self._response_lost
@@ -186,6 +189,9 @@ class SimHttpParticipant(HttpParticipant):
         self.state = there.state
 
     def due_ms(self) -> int | None:
-        """Return the next poll time, slightly delayed so that virtual time advances while a response is pending."""
+        """Return the time of the next poll (ms), or None if none is due.
+
+        A short delay is added, so that virtual time advances while a response is pending.
+        """
         due_ms = super().due_ms()
         return None if due_ms is None else due_ms + _POLL_INTERVAL_MS

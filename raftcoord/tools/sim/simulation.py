@@ -205,7 +205,9 @@ class Simulation:
             report.outcomes = workload.outcomes | ({} if databases is None else databases.outcomes)
             if lockers is not None:
                 report.outcomes |= lockers.outcomes
-            report.states = _collect_coverage(world, invariants) | ({} if databases is None else databases.states)
+            report.states = _collect_coverage(world, invariants) | (
+                {} if databases is None else databases.coverage_counters
+            )
             report.virtual_s = world.loop.now
             report.digest = world.network.digest
             world.close()
@@ -228,7 +230,7 @@ class Simulation:
         if cast.lockers is not None:
             cast.lockers.stop()
         healing = LivenessCheck(cast, end)
-        report.settled_s = healing.settle()
+        report.settled_s = healing.run_until_settled()
         if report.violation is None:
             healing.audit()
 

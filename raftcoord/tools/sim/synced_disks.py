@@ -46,10 +46,10 @@ class _SyncedDisk:
         self.hard: tuple[int, int | None] = (0, None)
 
     @property
-    def last(self) -> int:
+    def last_index(self) -> int:
         return len(self.terms) - 1
 
-    def holds(self, index: int, term: int) -> bool:
+    def has_entry(self, index: int, term: int) -> bool:
         return index < len(self.terms) and self.terms[index] == term
 
 
@@ -76,7 +76,7 @@ class DurabilityChecker:
         self._on_violation = on_violation
         self._disks = {name: _SyncedDisk() for name in nodes}
         self._lost: dict[str, _SyncedDisk] = {}
-        """The contents of lost disks, which still count towards the majority for entries that they acknowledged."""
+        """The contents of lost disks, keyed by node. Their entries still count towards a majority."""
         self._identity: dict[str, str] = {}
         self._introduced: dict[str, dict[str, str]] = {name: {} for name in nodes}
         """The peer identities on each node's disk, keyed by node and peer name."""
@@ -127,13 +127,13 @@ class DurabilityChecker:
         if data[:1] == engine.MEMBERS:
             self.admitted_identities.update(member.identity for member in decode_members(data).members)
 
-    def on_installed(self, name: str, index: int, term: int) -> None:
+    def on_copy_installed(self, name: str, index: int, term: int) -> None:
         """Check and record a ledger copy that replaces a node's log up to (index, term)."""
         self.copies_installed += 1
         committed = index < len(self.log) and self.log[index][0] == term
         self.must(committed, "snapshot = replay", f"{name} installed a copy up to {index}, which is not committed")
         disk = self._disks[name]
-        lost = disk.last if disk.holds(index, term) and disk.last > index else 0
+        lost = disk.last_index if disk.has_entry(index, term) and disk.last_index > index else 0
         self.must(not lost, "nothing lost", f"{name} held {index} to {lost}, and gave them up for a copy up to {index}")
         if committed:
             disk.terms = [0, *(term for term, _ in self.log[1 : index + 1])]
@@ -154,14 +154,14 @@ class DurabilityChecker:
         self._identity[name], self._introduced[name] = stored.node_uuid.hex(), dict(stored.peers)
         last = stored.log[-1].index
         failed = self._failed.pop(name, None)
-        least, least_term = disk.last, disk.terms[-1]
+        least, least_term = disk.last_index, disk.terms[-1]
         if failed is not None and failed.truncate_from is not None:  # the log may be shorter, or end in an older term
             terms = [*disk.terms[: failed.truncate_from], *(entry.term for entry in failed.append)]
             least, least_term = min(least, len(terms) - 1), min(least_term, terms[-1])
         self.must(
             last >= least and stored.log[-1].term >= least_term,
             "nothing lost",
-            f"{name} had synced its log up to {disk.last} and finds it up to {last} after a crash",
+            f"{name} had synced its log up to {disk.last_index} and finds it up to {last} after a crash",
         )
         self.must(
             stored.term > disk.hard[0] or disk.hard in ((stored.term, stored.vote), (stored.term, None)),
@@ -172,7 +172,7 @@ class DurabilityChecker:
         raft = consensus.group.raft
         begins = (raft.term, raft.vote, raft.log.last_index)
         # A copy of the ledger can have a later term than the node knew. The node has not voted in that term.
-        has = (*max(disk.hard, (disk.terms[-1], None), key=lambda hard: hard[0]), disk.last)
+        has = (*max(disk.hard, (disk.terms[-1], None), key=lambda hard: hard[0]), disk.last_index)
         self.must(
             begins == has, "nothing lost", f"{name} begins with (term, vote, last index) {begins}, its disk has {has}"
         )
@@ -202,7 +202,11 @@ class DurabilityChecker:
     # -- node identities -----------------------------------------------------------------------------------------------
 
     def check_may_vote(self, name: str, by: str) -> None:
-        """Check that a node may vote or acknowledge: it is a member, or all peers have stored its identity (H16)."""
+        """Check that a node is allowed to vote or to acknowledge entries (H16).
+
+        Either the node must be a member, or all its peers must have stored its identity. ``by`` is the type of the
+        message that the node is sending.
+        """
         identity = self._identity[name]
         if identity in self.admitted_identities:
             return
@@ -222,14 +226,14 @@ class DurabilityChecker:
     # -- the ledger ----------------------------------------------------------------------------------------------------
 
     def track_recent(self, command: Command) -> None:
-        """Remember the transactions that a committed command changes, for ``compare_recent``."""
+        """Remember the transactions that a committed command changes, for ``check_recent_transactions``."""
         match command:
             case Decide(txid):
                 self._recent.append(txid)
             case Complete(acks):
                 self._recent.extend(txid for txid, _ in acks)
 
-    def compare_recent(self, name: str, ledger: Ledger, applied: int) -> None:
+    def check_recent_transactions(self, name: str, ledger: Ledger, applied: int) -> None:
         """Compare the recently changed transactions in a node's ledger with the model, as of entry ``applied``."""
         recent = dict.fromkeys(self._recent)  # a transaction can be listed several times
         for txid in recent if applied < len(self.log) else ():

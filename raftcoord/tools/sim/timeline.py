@@ -47,7 +47,7 @@ class TimelineEntry(NamedTuple):
     txid: TxId | None = None
     always: bool = False
 
-    def text(self, *, named: bool) -> str:
+    def format_line(self, *, named: bool) -> str:
         """Format the line, including its txid if ``named`` is true."""
         about = f"  [{self.txid}]" if named and self.txid is not None and str(self.txid) not in self.what else ""
         return f"{self.at:9.4f}  {self.who:9} {self.what}{about}"
@@ -70,11 +70,11 @@ class TracedRun:
 
     def format_all(self) -> list[str]:
         """Return the full timeline as text lines."""
-        return [line.text(named=True) for line in self.lines]
+        return [line.format_line(named=True) for line in self.lines]
 
     def about(self, txid: TxId | None) -> list[str]:
         """Return the timeline of one transaction, together with faults, elections, starts and kills."""
-        return [line.text(named=False) for line in self.lines if line.always or _is_about(line, txid)]
+        return [line.format_line(named=False) for line in self.lines if line.always or _is_about(line, txid)]
 
     def _finish_timeline(self, report: Report) -> None:
         if len(self.lines) >= LINES_MAX:

@@ -45,10 +45,10 @@ _CRASH_POINT_BY_EVENT: Final = {Turning: "before-stage", Applying: "before-apply
 
 
 class NodeObserver:
-    """Forwards a node's events to ``watcher``, then to ``events``, and finally calls ``point`` at crash points.
+    """Passes a node's events to the invariant checker and to the simulation's observers.
 
-    The order matters, because ``point`` can kill the process. The watcher's exceptions are reported to ``broken``,
-    because the observer registry would swallow them.
+    The crash hook ``point`` runs last, because it can kill the process. Exceptions from the checker ``watcher`` are
+    reported to ``broken``, because the observer registry would swallow them.
     """
 
     def __init__(
@@ -78,9 +78,9 @@ class NodeObserver:
         self._handlers: dict[type, Callable[[Any], None]] = {
             Turned: check_step,
             Applied: check_step,
-            Sending: lambda event: watcher.on_messages(name, consensus.group, event.messages),
+            Sending: lambda event: watcher.on_messages_sent(name, consensus.group, event.messages),
             MessageReceived: lambda event: watcher.on_message_received(name, event.sender, event.message),
-            LinkChanged: lambda event: watcher.on_link(name, event.peer, event.up),
+            LinkChanged: lambda event: watcher.on_link_changed(name, event.peer, event.up),
             Proposed: lambda event: watcher.on_proposed(name, event.command),
             LedgerCopied: lambda event: watcher.on_ledger_copied(name, consensus.group),
             Submitting: lambda event: check_submit(event.txid),

@@ -30,10 +30,13 @@ Audit = Callable[[Mapping[str, Participant]], str]
 
 _RECENT_TXIDS_MAX: Final = 24
 _HORIZON_DISTANCE_MS_MAX: Final = 1_000
-"""Maximum distance from the horizon of the txids that clients query to test that boundary (ms)."""
+"""A txid counts as near the horizon if its time is within this distance (ms)."""
 
 _RESPONSE_SLACK_S: Final = 2.0
-"""Extra time, beyond timeout and grace period, that a client may wait for a suspended node or its identity (s)."""
+"""How long a request may exceed its timeout and grace period (s).
+
+This allows for a client that waits for a suspended node or for that node's identity.
+"""
 
 _OWN_BRANCHES: Final = ("pg", "my")
 """Names of the branches used by a client that runs the prepare phase itself."""
@@ -76,9 +79,12 @@ class Workload:
         """Stop sending new requests."""
         self._stopped = True
 
-    def finish(self) -> None:
-        """Once the clients are idle, complete their own outstanding branches, as a restarted program must."""
-        if not self.idle or self._finishing:
+    def complete_outstanding_branches(self) -> None:
+        """Complete the outstanding client-managed branches, as a restarted program would.
+
+        Do nothing until the clients are idle.
+        """
+        if not self.is_idle or self._finishing:
             return
         left = [txid for txid in self._invariants.model.outstanding if self._has_outstanding_own_branch(txid)]
         if left:
@@ -95,7 +101,7 @@ class Workload:
         self._finishing = False
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the workload has been stopped and no request is in flight."""
         return self._stopped and not self._open
 
@@ -156,7 +162,7 @@ class Workload:
             self._invariants.locks[txid] = frozenset(how["locks"])
             if txid[-1] % 2:
                 payloads = self._add_fences(payloads, how["locks"])
-        outcome = await self._request(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
+        outcome = await self._send_and_record(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
         if outcome is not None and outcome.committed:
             self._invariants.on_submitted(name, txid, payloads)
 
@@ -177,7 +183,7 @@ class Workload:
         self, name: str, client: AsyncClient, txid: TxId, verdict: Verdict, timeout: float, rng: random.Random
     ) -> None:
         branches = _OWN_BRANCHES if verdict is Verdict.COMMIT else ()
-        outcome = await self._request(
+        outcome = await self._send_and_record(
             name, "decide", txid, verdict, timeout, lambda: client.decide(txid, verdict, branches, timeout=timeout)
         )
         if outcome is not None and outcome.committed:
@@ -219,7 +225,7 @@ class Workload:
             await asyncio.gather(*[self._decide(*each, timeout, rng) for each in asked])
 
     async def _send_burst_abort(self, name: str, client: AsyncClient, txid: TxId) -> None:
-        await self._request(
+        await self._send_and_record(
             name,
             "decide",
             txid,
@@ -231,7 +237,10 @@ class Workload:
     async def complete(
         self, client: AsyncClient, txid: TxId, timeout: float, branches: Sequence[str] | None = _OWN_BRANCHES
     ) -> None:
-        """Send ``complete`` for ``branches`` (default: the caller's own; None: all), ignoring RaftcoordError."""
+        """Mark ``branches`` as complete, and ignore any RaftcoordError.
+
+        The default is the client-managed branches. None means all branches.
+        """
         self._invariants.completed_by_caller.update((txid, branch) for branch in branches or _OWN_BRANCHES)
         with suppress(RaftcoordError):
             await client.complete(txid, branches, timeout=timeout)
@@ -245,9 +254,13 @@ class Workload:
             return
         timeout = rng.uniform(0.2, 3.0)
         if rng.random() < 0.4:
-            await self._request(name, "resolve", txid, None, timeout, lambda: client.resolve(txid, timeout=timeout))
+            await self._send_and_record(
+                name, "resolve", txid, None, timeout, lambda: client.resolve(txid, timeout=timeout)
+            )
         else:
-            await self._request(name, "status", txid, None, timeout, lambda: client.status(txid, timeout=timeout))
+            await self._send_and_record(
+                name, "status", txid, None, timeout, lambda: client.status(txid, timeout=timeout)
+            )
 
     async def _query_near_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Query a transaction just below or above the horizon."""
@@ -262,9 +275,9 @@ class Workload:
         if near and rng.random() < 0.5:
             txid = min(near, key=lambda known: abs(known.ms - horizon_ms))
         if rng.random() < 0.3:
-            await self._request(name, "resolve", txid, None, 1.0, lambda: client.resolve(txid, timeout=1.0))
+            await self._send_and_record(name, "resolve", txid, None, 1.0, lambda: client.resolve(txid, timeout=1.0))
         else:
-            await self._request(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
+            await self._send_and_record(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
 
     async def _reuse_txid(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Submit a recent or concurrently used txid from a second client, usually with different payloads."""
@@ -303,7 +316,7 @@ class Workload:
         txid = self._new_txid(name, rng)
         self._invariants.committed_unprepared.add(txid)
         branches = (rng.choice(self._world.banks),)
-        await self._request(
+        await self._send_and_record(
             name,
             "decide",
             txid,
@@ -314,7 +327,7 @@ class Workload:
 
     # -- recording -----------------------------------------------------------------------------------------------------
 
-    async def _request(
+    async def _send_and_record(
         self,
         name: str,
         kind: str,

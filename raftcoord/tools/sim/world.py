@@ -182,7 +182,7 @@ class World:
         db.disk = disk
         disk.on_synced = lambda write: self.watcher.on_stored(name, write)
         disk.on_failed = lambda write: self.watcher.on_failed(name, write)
-        disk.on_installed = lambda info: self.watcher.on_installed(name, info.index, info.term)
+        disk.on_installed = lambda info: self.watcher.on_copy_installed(name, info.index, info.term)
 
         def halt(error: Exception) -> NoReturn:
             self._on_halt(machine, process, error)
@@ -280,15 +280,16 @@ class World:
         machine.offset_ms = offset_ms
 
     def clocks(self, reader: str, within_s: float) -> list[int]:
-        """Return the latest time that node ``reader`` may assume for each node's clock, running or not (ms).
+        """Return an upper bound for each node's clock (ms), as seen by node ``reader``.
 
-        An earlier clock offset counts if ``reader`` may have received a message sent under it in the last ``within_s``
-        seconds of its own clock.
+        Stopped nodes are included. A delayed message can carry an earlier clock offset. That offset counts if
+        ``reader`` may have read the message in the last ``within_s`` seconds of its own clock.
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
         since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
         return [
-            self._unskewed_wall_ms(self.machines[name]) + self.machines[name].ahead_ms(at) for name, at in since.items()
+            self._unskewed_wall_ms(self.machines[name]) + self.machines[name].max_clock_offset_ms(at)
+            for name, at in since.items()
         ]
 
     def kill(self, name: str, *, power_cut: bool = False) -> bool:
@@ -306,7 +307,7 @@ class World:
         target = self.next_directory(name)
         if machine.db is not None and machine.disk is not None:
             machine.disk.write_crash_image(target, self.rng(f"{name} {machine.lives} image"), power_cut=power_cut)
-            machine.db.abandon()
+            machine.db.close_without_writing()
             machine.db = machine.node = machine.consensus = None
         elif machine.participant is not None:
             rng = self.rng(f"{name} {machine.lives} image")
@@ -404,11 +405,11 @@ class World:
         for name in (*self.nodes, *self.serves):
             machine = self.machines[name]
             if machine.db is not None:
-                machine.db.abandon()
+                machine.db.close_without_writing()
             if machine.participant is not None:
                 with suppress(Exception):
                     machine.participant.close()
         for service in self.network.services.values():
             service.state.close()
-        self.loop.finish()
-        self.loop.drop()
+        self.loop.mark_closed()
+        self.loop.release_resources()

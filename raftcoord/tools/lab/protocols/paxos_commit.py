@@ -192,7 +192,7 @@ class PaxosSite:
                 case Tell("1a", acceptor):
                     effect = Tell("1a", acceptor, self._ballot)
                 case Tell("2a", acceptor):
-                    effect = Tell("2a", acceptor, (self._ballot, self._proposal()))
+                    effect = Tell("2a", acceptor, (self._ballot, self._choose_votes_to_propose()))
             yield effect
 
     def _open_ballot(self) -> None:
@@ -205,7 +205,7 @@ class PaxosSite:
         self._ballot = rounds * count + self._acceptors.index(self._me)
         self._promises, self._votes = {}, {}
 
-    def _proposal(self) -> dict[str, str]:
+    def _choose_votes_to_propose(self) -> dict[str, str]:
         """Return each instance's vote from the highest accepted ballot, or "no" if none was accepted."""
         nothing = AcceptedVote(-1, "no")
         return {
