@@ -16,8 +16,10 @@ from typing import Final
 from raftcoord.limits import ClockBounds
 
 _STEADY_CLOCK_ID: Final = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
-"""On Linux, only CLOCK_BOOTTIME counts the time during which the machine was suspended. No clock counts the time during
-which a host paused its virtual machine.
+"""The clock for ``Env.steady_s``.
+
+On Linux, only CLOCK_BOOTTIME keeps running while the machine is suspended. No clock keeps running while a host pauses
+its virtual machine.
 """
 
 
@@ -51,9 +53,7 @@ class Env:
 
 
 monotonic: Final = partial(time.monotonic)
-"""``time.monotonic`` (s). freezegun does not replace a ``partial``, so this clock keeps running in tests that
-freeze the time.
-"""
+"""A ``time.monotonic`` that keeps running in tests that freeze the time. freezegun does not patch a ``partial``."""
 
 _time_ns: Final = partial(time.time_ns)
 

@@ -37,8 +37,9 @@ class Hook:
     """
 
     is_repeatable = False
-    """If true, every run reaches the same points: branches are handled one at a time, the check for read-only branches
-    always runs, and workers are paused.
+    """Whether every run must reach the same failure points.
+
+    If true, branches are handled one at a time, the check for read-only branches always runs, and workers are paused.
     """
 
     def begun(self, coordinator: Any) -> None:

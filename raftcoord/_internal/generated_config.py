@@ -40,7 +40,10 @@ def has_ledger(directory: Path) -> bool:
 
 
 def relocate_data_dir(text: str, path: Path) -> str:
-    """Return ``text`` with a relative ``data_dir`` if the only ledger is next to ``path``, and otherwise unchanged."""
+    """Make an absolute ``data_dir`` in ``text`` relative, if the ledger is next to the config file ``path``.
+
+    ``text`` is returned unchanged if no ledger is there, or if the absolute path holds a different ledger.
+    """
     written, beside = data_dir(text), path.parent / DATA
     with suppress(OSError):
         if written is not None and written.is_absolute() and has_ledger(beside):

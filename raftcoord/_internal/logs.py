@@ -66,7 +66,10 @@ def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str)
 
 
 def on_hangup(end: Callable[[], object]) -> None:
-    """Reopen the log file after SIGHUP. If stderr is a terminal, the terminal was closed, so call ``end`` instead."""
+    """Handle SIGHUP by reopening the log file.
+
+    If stderr is a terminal, SIGHUP means that the terminal was closed. ``end`` is then called instead.
+    """
     if os.isatty(_STDERR):
         end()
         return
@@ -149,7 +152,7 @@ class LogFile:
     def rotate_if_needed(self) -> None:
         """Switch to a new file if the current one is full. Call this before writing a line.
 
-        If waiting for another process's rotation lock times out, that process may be suspended. Later calls then try
+        Another process may be suspended while it holds the rotation lock. After one timeout, later calls therefore try
         the lock without waiting, until they get it.
         """
         try:

@@ -52,7 +52,7 @@ class LoopThread:
             if self._loop is None:
                 greenlets.isolate_event_loops()
                 self._loop = asyncio.new_event_loop()
-                threading.Thread(target=self._serve, args=(self._loop,), name=self._name, daemon=True).start()
+                threading.Thread(target=self._run_loop, args=(self._loop,), name=self._name, daemon=True).start()
             self._loop.call_soon_threadsafe(self._start_task, work, result)
         wait({result, self._ended}, return_when=FIRST_COMPLETED)
         if not result.done():
@@ -62,21 +62,21 @@ class LoopThread:
     def cancel_calls(self) -> None:
         """Cancel the running calls of ``run``. Other tasks keep running."""
         if self._loop is not None:
-            self.run(self._cancel(lambda: self._calls))
+            self.run(self._cancel_tasks(lambda: self._calls))
 
     def stop(self) -> None:
         """Cancel all tasks and stop the thread."""
         if self._inner is not None:
             self._inner.stop()
         if self._loop is not None:
-            self.run(self._cancel(asyncio.all_tasks))
+            self.run(self._cancel_tasks(asyncio.all_tasks))
         with self._start_lock:
             self._is_stopping = True
         if self._loop is not None:
             self._loop.call_soon_threadsafe(self._loop.stop)
             self._ended.result()
 
-    def _serve(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         try:
             loop.run_forever()
             loop.set_exception_handler(lambda *_: None)  # the default logs each task that ignored its cancellation
@@ -85,7 +85,7 @@ class LoopThread:
             self._ended.set_result(None)
 
     def _start_task(self, work: Coroutine[Any, Any, Any], result: Future[Any]) -> None:
-        async def finish() -> None:
+        async def run_and_set_result() -> None:
             try:
                 result.set_result(await work)
             except (asyncio.CancelledError, GeneratorExit):
@@ -93,17 +93,17 @@ class LoopThread:
             except BaseException as error:  # SystemExit would stop the loop
                 result.set_exception(error)
 
-        def forget(task: asyncio.Task[None]) -> None:
+        def on_task_done(task: asyncio.Task[None]) -> None:
             self._calls.discard(task)
             work.close()  # the coroutine never started if the task was cancelled before its first step
             if not result.done():
                 result.set_exception(CancelledError())
 
-        task = asyncio.create_task(finish())
+        task = asyncio.create_task(run_and_set_result())
         self._calls.add(task)
-        task.add_done_callback(forget)
+        task.add_done_callback(on_task_done)
 
-    async def _cancel(self, tasks: Callable[[], set[asyncio.Task[Any]]]) -> None:
+    async def _cancel_tasks(self, tasks: Callable[[], set[asyncio.Task[Any]]]) -> None:
         if others := tasks() - {asyncio.current_task()}:
             for task in others:
                 task.cancel()
@@ -113,9 +113,9 @@ class LoopThread:
 _instances: Final[weakref.WeakSet[LoopThread]] = weakref.WeakSet()
 
 
-def _reset_all() -> None:
+def _reset_after_fork() -> None:
     for each in _instances:
         each._reset()  # the inherited loop is not closed, because the parent shares its selector
 
 
-portable.at_fork(after_in_child=_reset_all)
+portable.at_fork(after_in_child=_reset_after_fork)

@@ -90,7 +90,11 @@ def mode_for_others(path: Path) -> str:
 
 
 def secret_mode_for_others(path: Path) -> str:
-    """Like ``mode_for_others``, for a secret. A root-owned file may be group-readable, as is usual in containers."""
+    """Return the mode of the secret file ``path`` if other users can access it, otherwise "".
+
+    Containers often provide secrets as group-readable files owned by root. These are accepted unless this process runs
+    as root. On Windows, the result is always "".
+    """
     status = path.stat()
     if not portable.IS_UNIX:  # the mode does not show who has access
         return ""

@@ -71,7 +71,10 @@ def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
 
 
 def error_for_observers(error: object) -> str:
-    """Format an application or outbox target error for reports, reducing each URL to its scheme and host."""
+    """Return the text of an application or outbox error in a form that is safe to show in status reports.
+
+    Each URL is reduced to its scheme and host, because the other parts may be secret.
+    """
     text = _URL.sub(r"\1", str(error)[: 10 * limits.REASON_LENGTH_MAX])
     return sanitize(text, limits.REASON_LENGTH_MAX - len(_TRUNCATION_SUFFIX))
 
@@ -168,7 +171,10 @@ class _TokenBucket:
         self._suppressed = 0
 
     def take(self, now: float) -> int | None:
-        """Take a token and return the number of lines suppressed since the last one, or None if no token is left."""
+        """Take a token, and return how many lines were suppressed since the last token was taken.
+
+        Returns None if the bucket is empty. The caller must then suppress its line.
+        """
         self._tokens = min(float(FOREIGN_LINES_MAX), self._tokens + now - self._at)
         self._at = now
         if self._tokens < 1.0:

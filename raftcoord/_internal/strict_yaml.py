@@ -41,7 +41,7 @@ class _TooLarge(Exception):
     """The document exceeds the nesting or token limit."""
 
 
-class _Loader(yaml.SafeLoader):
+class _BoundedLoader(yaml.SafeLoader):
     """A loader that enforces the limits while scanning, because PyYAML's run time is quadratic in the nesting depth."""
 
     def fetch_more_tokens(self) -> None:
@@ -74,7 +74,7 @@ def has_variable(text: str) -> bool:
 def expand(text: str, environ: Mapping[str, str]) -> str:
     """Replace each ``${NAME}`` in ``text`` from ``environ``. Raises ConfigError if a variable is unset or empty."""
 
-    def value_of(found: re.Match[str]) -> str:
+    def substitute_variable(found: re.Match[str]) -> str:
         name, end = found[1], found[2]
         if name is None:
             return "${"
@@ -94,7 +94,7 @@ def expand(text: str, environ: Mapping[str, str]) -> str:
             )
         return value
 
-    return _VARIABLE.sub(value_of, text)
+    return _VARIABLE.sub(substitute_variable, text)
 
 
 def escape(text: str) -> str:
@@ -110,7 +110,7 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
     """
     line = 1
     try:
-        loader = _Loader(text)
+        loader = _BoundedLoader(text)
         try:
             root = loader.get_single_node()
         finally:
@@ -120,7 +120,7 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
         mark = error.problem_mark or error.context_mark
         line = mark.line + 1 if mark else 1
         problem = (error.problem or "unreadable").removesuffix(",")
-        _check_invisible(text, source, line)
+        _reject_invisible_characters(text, source, line)
         raise ConfigError(
             f"{source}:{line}: invalid YAML: {problem}; check the indentation, colons and quotes there"
         ) from None
@@ -141,7 +141,7 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
     return Value(root, Document(source, examples, os.environ if environ is None else environ), "the file")
 
 
-def _check_invisible(text: str, source: str, line: int) -> None:
+def _reject_invisible_characters(text: str, source: str, line: int) -> None:
     """Raise ConfigError if an invisible character up to ``line`` could explain a syntax error."""
     for number, written in enumerate(text.splitlines()[:line], 1):
         for character in written:
@@ -249,7 +249,7 @@ class Value:
         node = self._node
         plain = isinstance(node, yaml.ScalarNode) and (node.style is None or has_variable(node.value))
         written = str(node.value) if plain else ""
-        value = self._expand(written)
+        value = self._expand_variables(written)
         if pattern.fullmatch(value) is None or not least <= float(value) <= most:
             raise self.error(
                 f"{self._what} must be {kind} of {unit} from {least:g} to {most:g}, but is "
@@ -264,7 +264,7 @@ class Value:
 
     def _read_scalar(self, tag: str, kind: str) -> str | None:
         raw = self._read_raw(tag, kind)
-        return None if raw is None else self._expand(raw)
+        return None if raw is None else self._expand_variables(raw)
 
     def _read_raw(self, tag: str, kind: str) -> str | None:
         node = self._node
@@ -274,7 +274,7 @@ class Value:
         fits = node.tag == _TAG + tag or has_variable(node.value)
         return str(node.value) if fits else None
 
-    def _expand(self, written: str) -> str:
+    def _expand_variables(self, written: str) -> str:
         try:
             return expand(written, self._document.environ)
         except ConfigError as error:

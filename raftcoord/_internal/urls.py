@@ -67,7 +67,11 @@ class Url:
         return [(unquote(host), port) for host, port in map(parse_host, self.host_list.split(","))]
 
     def scrub(self, text: str) -> str:
-        """Mask this URL's passwords in ``text`` with ``***``, whether encoded, decoded, or split by a driver."""
+        """Replace this URL's passwords in ``text`` with ``***``.
+
+        Both the encoded and the decoded forms are masked. So are fragments, because a driver may split a password at a
+        URL delimiter.
+        """
         options = [value for name, value in parse_qsl(self.query) if "pass" in name.lower()]
         whole = {
             form

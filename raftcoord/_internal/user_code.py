@@ -47,16 +47,20 @@ _runner: Final[contextvars.ContextVar[Runner]] = contextvars.ContextVar(
 )
 
 _threads: ThreadPoolExecutor
-"""A dedicated pool. Duplicate requests that wait for a key could fill the default executor and block the original."""
+"""The thread pool for ``call_from_loop``.
+
+asyncio's default executor is too small. Duplicate requests that wait for a key could fill it, and block the request
+that holds the key.
+"""
 
 
-def _create_threads() -> None:
+def _create_thread_pool() -> None:
     global _threads
     _threads = ThreadPoolExecutor(STEP_THREADS_MAX, "raftcoord steps")
 
 
-_create_threads()
-portable.at_fork(after_in_child=_create_threads)
+_create_thread_pool()
+portable.at_fork(after_in_child=_create_thread_pool)
 
 
 @contextmanager
@@ -80,7 +84,7 @@ def call(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> A
     """Call ``function`` in this thread, and return its result. An awaitable result is awaited in an event loop."""
     result = function(*arguments, **keywords)
     try:
-        return _resolve_result(_runner.get(), function, result)
+        return _await_if_needed(_runner.get(), function, result)
     except CancelledError as error:
         raise RuntimeError(f"{name_of(function)} was cancelled") from error
 
@@ -91,7 +95,7 @@ async def call_from_loop(function: Callable[..., Any], /, *arguments: Any, **key
         return await await_result(function, *arguments, **keywords)
     loop, context = asyncio.get_running_loop(), contextvars.copy_context()
     context.run(_runner.set, partial(run_in_loop, loop))
-    calling = partial(_call_for_future, function, *arguments, **keywords)
+    calling = partial(_call_wrapping_stop_iteration, function, *arguments, **keywords)
     return await loop.run_in_executor(_threads, context.run, calling)
 
 
@@ -105,7 +109,7 @@ def start_in_thread(function: Callable[[], Any]) -> Future[Any]:
 
     def run() -> None:
         try:
-            future.set_result(_call_for_future(function))
+            future.set_result(_call_wrapping_stop_iteration(function))
         except BaseException as error:
             future.set_exception(error)
 
@@ -127,7 +131,7 @@ def run_to_end_with(runner: Runner, function: Callable[..., Any], /, *arguments:
     end the caller.
     """
     try:
-        return _resolve_result(runner, function, function(*arguments, **keywords))
+        return _await_if_needed(runner, function, function(*arguments, **keywords))
     except asyncio.CancelledError as error:
         raise RuntimeError(f"{name_of(function)} raised CancelledError") from error
 
@@ -178,14 +182,14 @@ def name_of(function: object) -> str:
     return getattr(function, "__qualname__", None) or f"{function!r:.80}"
 
 
-def _call_for_future(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+def _call_wrapping_stop_iteration(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     try:
         return call(function, *arguments, **keywords)
     except StopIteration as error:  # an asyncio future refuses this exception, and stays pending
         raise RuntimeError(f"{name_of(function)} raised StopIteration") from error
 
 
-def _resolve_result(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
+def _await_if_needed(runner: Runner, function: Callable[..., Any], result: Any) -> Any:
     return (
         runner(_await_nested(function, result)) if inspect.isawaitable(result) else _refuse_generator(function, result)
     )

@@ -52,15 +52,15 @@ class Admission:
         self._env = env
         self._proposed: set[str] = set()
         self._refused: dict[str, dict[str, int]] = {}
-        """When each identity was last refused (ms), oldest first, keyed by participant name."""
+        """The refused identities of each participant name, oldest first, with the time of their last refusal (ms)."""
         self._unproven: set[str] = set()
         replica.on_bound.append(self._on_bindings_changed)
 
     def check(self, name: str, value: object) -> str:
-        """Check that participant ``name`` may connect with the identity ``value``. Return it, or "" if none was sent.
+        """Check that participant ``name`` may connect with the identity ``value``.
 
-        Raises LocalProtocolError if the participant is refused. Raises Unavailable while the name is being bound, and
-        the participant then reconnects.
+        Returns the identity, or "" if the participant sent none. Raises LocalProtocolError if the participant is
+        refused. Raises Unavailable while the name is being bound; the participant then reconnects.
         """
         if value is None or value == "":
             self._check_without_identity(name)
@@ -68,10 +68,10 @@ class Admission:
         identity = validate_identity(value)
         binding = self._replica.ledger.participants.get(name)
         if binding is None:
-            self._propose(name, identity)
+            self._propose_binding(name, identity)
             raise Unavailable(f"participant {name!r} is new, and is being registered; it connects again in a moment")
         if binding.identity != identity:
-            self._note_refused(name, identity)
+            self._record_refused_identity(name, identity)
             raise LocalProtocolError(
                 f"participant {name!r} is {_describe_binding(binding)}, but this instance has another state, "
                 f"{identity[:8]}. Two states under one name would split its branches between them. Start the "
@@ -96,7 +96,7 @@ class Admission:
                 name,
             )
 
-    def _propose(self, name: str, identity: str) -> None:
+    def _propose_binding(self, name: str, identity: str) -> None:
         ledger = self._replica.ledger
         if len(ledger.participants) >= limits.PARTICIPANTS_MAX:
             raise LocalProtocolError(
@@ -106,17 +106,17 @@ class Admission:
         if name in self._proposed:
             return
 
-        def done(result: Result | RaftcoordError) -> None:
+        def on_result(result: Result | RaftcoordError) -> None:
             self._proposed.discard(name)
             binding = self._replica.ledger.participants.get(name)
             if not isinstance(result, RaftcoordError) and binding is not None:
                 log.info("participant %s is now registered as %s", name, binding.identity[:8])
 
         deadline = self._timers.time() + self._bounds.ask_ms / 1000
-        if try_propose(self._replica, Bind(name, identity, "", "", self._env.wall_ms()), deadline, done):
+        if try_propose(self._replica, Bind(name, identity, "", "", self._env.wall_ms()), deadline, on_result):
             self._proposed.add(name)
 
-    def _note_refused(self, name: str, identity: str) -> None:
+    def _record_refused_identity(self, name: str, identity: str) -> None:
         refused = self._refused.setdefault(name, {})
         refused.pop(identity, None)
         refused[identity] = self._env.wall_ms()
@@ -135,7 +135,7 @@ class Admission:
                     session.endpoint.close(f"participant {name!r} is now {_describe_binding(binding)}")
         self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
 
-    def absent(self) -> list[str]:
+    def list_disconnected(self) -> list[str]:
         """Return up to ABSENT_LISTED_MAX registered participants that are not connected to this node."""
         bindings, connected = self._replica.ledger.participants, self._sessions.is_connected
         return list(islice((name for name in bindings if not connected(name)), ABSENT_LISTED_MAX))
@@ -152,10 +152,13 @@ class Admission:
         return ParticipantRow(*binding, len(self._sessions.of(name)), refused)
 
     def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
-        """Bind ``name`` to ``new_identity`` (default: the only identity that this node refused) and return the binding.
+        """Bind ``name`` to ``new_identity`` and return the binding.
 
-        Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if there is no refused identity
-        to default to, or if no majority confirms the change in time.
+        If ``new_identity`` is None, the identity that this node has refused under that name is used. There must be
+        exactly one.
+
+        Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if no identity was given or
+        refused, or if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
         identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity

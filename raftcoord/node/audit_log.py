@@ -71,7 +71,7 @@ def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
 
 
-def invitation_text(request: operations.RecordInvitationRequest, ledger: Ledger) -> str:
+def format_invitation_entry(request: operations.RecordInvitationRequest, ledger: Ledger) -> str:
     """Return the text for an invitation's audit entry, or "" if an interrupted command has recorded it already."""
     what = f"members: node {request.node} {request.what}"[: limits.REASON_LENGTH_MAX]
     return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
@@ -89,8 +89,9 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.FORGET_PARTICIPANT: lambda request, *_: f"participant {request.name} forgotten",
     operations.BREAK_LOCK: lambda request, *_: f"lock {request.name!r} broken",
 }
-"""Audit text formatters, keyed by operation. Each takes the request, its result and the ledger, and returns "" if there
-is nothing to record.
+"""Audit text formatters, keyed by operation.
+
+Each takes the request, its result and the ledger. It returns "" if there is nothing to record.
 """
 
 

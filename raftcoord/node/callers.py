@@ -84,8 +84,9 @@ def get_operator_name(caller: Caller) -> str:
 
 
 def format_actor(caller: Caller, claimed: str) -> str:
-    """Return the name for the audit log: ``claimed``, or "operator (claimed)" if the caller is authenticated as an
-    operator with another name.
+    """Return the name under which the audit log records the caller's action.
+
+    This is normally ``claimed``. An operator who is authenticated under another name is recorded as "NAME (CLAIMED)".
     """
     proven = get_operator_name(caller)
     return f"{proven} ({claimed})"[: limits.WHO_LENGTH_MAX] if proven and proven != claimed else claimed
@@ -97,7 +98,7 @@ def format_abort_reason(caller: Caller, text: str) -> str:
 
 
 def attribute_reason(who: object, text: str) -> str:
-    """Return the reason ``text``, attributed to ``who`` if it could be mistaken for a node's own reason."""
+    """Return the abort reason ``text``, prefixed with "WHO says:" if it looks like a reason written by a node."""
     if is_presumed(text) or _OPERATOR_REASON_PATTERN.match(text):
         return f"{who} says: {text}"[: limits.REASON_LENGTH_MAX]
     return text

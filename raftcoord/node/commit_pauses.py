@@ -29,7 +29,7 @@ from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Verdict
 
-_Done = Callable[[Result | RaftcoordError], None]
+_OnResult = Callable[[Result | RaftcoordError], None]
 
 
 class CommitPauses:
@@ -43,12 +43,15 @@ class CommitPauses:
         self._readers_max: Final = bounds.pause_readers_max
         self._readers: dict[str, frozenset[str]] = {}
         """The readers that share the current pause, with their databases. Empty if there is no pause."""
-        self._held: list[tuple[Decide, float, _Done]] = []
+        self._held: list[tuple[Decide, float, _OnResult]] = []
         self._began = self._rests_until = timers.time()
         self._over: Timer | None = None
 
     def ask(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Start, join or leave a pause. Reply with the reader's remaining pause time (ms), or 0 if it has none."""
+        """Start or join a commit pause, or leave it if the request names no databases.
+
+        The response is the time left in the pause (ms). It is 0 if the reader left or was refused.
+        """
         reader, databases = request
         if not databases:
             if self._readers.pop(reader, None) is not None and not self._readers:
@@ -59,7 +62,7 @@ class CommitPauses:
         if not self._readers and now >= self._rests_until:
             self._began = now
             self._over = self._timers.at(now + self._length_s, self.end)
-        elif reader not in self._readers and not self._has_room(now):
+        elif reader not in self._readers and not self._can_join_pause(now):
             answer(0)
             return
         self._readers[reader] = frozenset(databases)
@@ -70,11 +73,11 @@ class CommitPauses:
         """Whether a commit pause is in progress."""
         return bool(self._readers)
 
-    def _has_room(self, now: float) -> bool:
+    def _can_join_pause(self, now: float) -> bool:
         return 0 < len(self._readers) < self._readers_max and now <= self._began + self._length_s / 2
 
-    def propose(self, command: Decide, deadline: float, done: _Done) -> None:
-        """Propose ``command`` now, or queue it until the current pause ends if the pause applies to it."""
+    def propose(self, command: Decide, deadline: float, done: _OnResult) -> None:
+        """Propose ``command``. If the current pause applies to it, defer the proposal until the pause ends."""
         if self._readers and self._must_wait(command, deadline):
             self._held.append((command, deadline, done))
         else:

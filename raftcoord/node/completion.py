@@ -39,7 +39,7 @@ class Completion:
         self._timer: Timer | None = None
         self._proposing = False
         self._is_awaited = False
-        """Whether a lock-holding transaction is fully acknowledged, so that the batch must be proposed immediately."""
+        """Whether to propose the batch immediately, because it completes a transaction that holds locks."""
         self._is_urgent = False
 
     @property
@@ -62,17 +62,17 @@ class Completion:
         if self._proposing:
             return
         if len(self._gathered) >= self._bounds.acks_gathered_max:
-            self._propose()
+            self._propose_batch()
         elif self._is_awaited:
-            self._schedule(0)
+            self._schedule_proposal(0)
         elif self._timer is None or becomes_urgent:
-            self._schedule(self._batch_delay_ms)
+            self._schedule_proposal(self._batch_delay_ms)
 
     @property
     def _batch_delay_ms(self) -> int:
         return min(_URGENT_DELAY_MS, self._bounds.acks_gather_ms) if self._is_urgent else self._bounds.acks_gather_ms
 
-    def _propose(self) -> None:
+    def _propose_batch(self) -> None:
         self._timers.cancel(self._timer)
         self._timer = None
         self._is_awaited = self._is_urgent = False
@@ -85,17 +85,17 @@ class Completion:
         if not batch:
             return
 
-        def done(result: Result | RaftcoordError) -> None:
+        def on_result(result: Result | RaftcoordError) -> None:
             self._proposing = False
             if isinstance(result, RaftcoordError):
                 self._requeue(batch)
             elif self._gathered:
                 is_due = self._is_awaited or len(self._gathered) >= self._bounds.acks_gathered_max
-                self._schedule(0 if is_due else self._batch_delay_ms)
+                self._schedule_proposal(0 if is_due else self._batch_delay_ms)
 
         command = Complete(tuple((txid, tuple(sorted(branches))) for txid, branches in batch.items()))
         self._proposing = True
-        if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, done):
+        if not try_propose(self._replica, command, self._timers.time() + _DEADLINE_MS / 1000, on_result):
             self._proposing = False
             self._requeue(batch)
 
@@ -106,8 +106,8 @@ class Completion:
             elif len(batch) < self._bounds.acks_held_max:
                 batch[txid] = branches
         self._gathered = batch
-        self._schedule(_RETRY_MS)
+        self._schedule_proposal(_RETRY_MS)
 
-    def _schedule(self, delay_ms: int) -> None:
+    def _schedule_proposal(self, delay_ms: int) -> None:
         self._timers.cancel(self._timer)
-        self._timer = self._timers.after(delay_ms, self._propose)
+        self._timer = self._timers.after(delay_ms, self._propose_batch)

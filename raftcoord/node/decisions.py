@@ -41,7 +41,7 @@ from raftcoord.node.delivery import Delivery
 from raftcoord.node.handlers import NOT_ATTEMPTED, RequestHandlers
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import Sessions
-from raftcoord.node.transactions import abort_event
+from raftcoord.node.transactions import make_abort_event
 from raftcoord.rpc import frames
 from raftcoord.telemetry.events import BlockDecided, Decided
 from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, decode_txids, first_txid_of
@@ -95,7 +95,7 @@ class DecideHandler:
         if not self._replica.ledger[Decisions].are_new([command.txid for command in commands]):
             return False
 
-        def done(results: Sequence[DecideResult] | RaftcoordError) -> None:
+        def on_result(results: Sequence[DecideResult] | RaftcoordError) -> None:
             if isinstance(results, RaftcoordError):
                 for request, command in zip(requests, commands, strict=True):
                     answer(request[1], _make_proposal_error(command.txid, results))
@@ -124,7 +124,7 @@ class DecideHandler:
                     self._events.tell(Decided(command.txid, result.state, result.first))
 
         try:
-            self._replica.propose_together(commands, self._loop.time() + timeout_ms / 1000, done)
+            self._replica.propose_together(commands, self._loop.time() + timeout_ms / 1000, on_result)
         except (Overloaded, Unavailable):
             return False
         return True
@@ -132,12 +132,12 @@ class DecideHandler:
     # -- one request ----------------------------------------------------------------------------------------------
 
     def decide(self, request: operations.DecideRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Decide one transaction.
+        """Propose the outcome of one transaction, and respond with the outcome that the ledger recorded.
 
-        FORGOTTEN is returned only before anything is proposed. Afterwards the ledger may have recorded the proposal.
+        The response is FORGOTTEN only if nothing was proposed, because the ledger may have recorded a proposal.
 
-        A COMMIT with a reason is refused. It would look like one that an operator recorded after a recovery, and every
-        prepared branch follows such a COMMIT.
+        A COMMIT with a reason is refused. It would look like a COMMIT that an operator recorded after a recovery, which
+        applies to every prepared branch.
         """
         if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
@@ -160,19 +160,19 @@ class DecideHandler:
     def _propose(self, request: operations.DecideRequest, ledger: Ledger, answer: OnAnswer) -> None:
         txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
 
-        def done(result: Result | RaftcoordError) -> None:
+        def on_result(result: Result | RaftcoordError) -> None:
             answer(self._build_response(txid, verdict, branches, result))
             if type(result) is DecideResult:
                 if result.first:
                     self._on_recorded(result.decision)
                 if self._events.decisions_wanted:
                     self._events.tell(Decided(txid, result.state, result.first))
-                if self._events.transactions_wanted and (abort := abort_event(result)):
+                if self._events.transactions_wanted and (abort := make_abort_event(result)):
                     self._events.tell(abort)
 
         decision = ledger.decision(txid)
         if decision is not None:
-            done(DecideResult(decision.state, decision, False))
+            on_result(DecideResult(decision.state, decision, False))
             return
         now_ms = self._env.wall_ms()
         outcome_queries.check_decidable(txid, now_ms)
@@ -181,7 +181,7 @@ class DecideHandler:
         # Without its cause, a branch would make every abort look like a no vote (abort_reasons.cause_of).
         if (cause or branch or code) and ledger.version >= CAUSES:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
-        self._pauses.propose(command, deadline, done)
+        self._pauses.propose(command, deadline, on_result)
 
     def _build_response(
         self, txid: TxId, verdict: Verdict, branches: tuple[str, ...], result: Result | RaftcoordError

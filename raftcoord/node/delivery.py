@@ -39,14 +39,18 @@ log: Final = logging.getLogger("raftcoord.node")
 
 OnAcknowledged = Callable[[], None]
 
-_VERB: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
+_VERB_BY_VERDICT: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
 _ABORT_AFTER_COMMIT: Final = (Verdict.ABORT, "already_committed")
-_DAMAGE: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
+_DAMAGE_RESPONSES: Final = {(Verdict.COMMIT, "not_prepared"), _ABORT_AFTER_COMMIT}
 _RECORD_DEADLINE_MS: Final = 5_000
 
 
-class _Outcome:
-    """An outcome for one branch. It is in flight (``session`` set), in backoff (only ``timer`` set), or ready."""
+class _PendingDelivery:
+    """The delivery of one outcome to one branch.
+
+    The request is in flight while ``session`` is set. If only ``timer`` is set, the delivery is in backoff. If neither
+    is set, it is ready to be sent.
+    """
 
     __slots__ = (
         "attempt",
@@ -117,7 +121,7 @@ class Delivery:
 
     @property
     def idle_in_flight(self) -> dict[str, int]:
-        """Branches with deliveries in flight but none pending, and how many. Empty unless there is a bug."""
+        """The in-flight count of each branch that has no pending outcomes. Empty unless a counter has leaked."""
         return {name: route.in_flight for name, route in self._routes.items() if route.in_flight and not route.pending}
 
     def holds(self, txid: TxId, branch: str) -> bool:
@@ -126,9 +130,10 @@ class Delivery:
         return route is not None and txid in route.pending
 
     def has_room(self, branch: str, *, damaged: bool = False) -> bool:
-        """Return whether recovery may queue more outcomes. Half of the queue is reserved for local transactions.
+        """Return whether recovery may queue another outcome for ``branch``.
 
-        Damaged outcomes do not count against the others, because they may never complete.
+        Recovery may fill half of the queue. The rest is reserved for this node's own transactions. Queued damaged
+        outcomes may never complete, so they are counted only if the new outcome is ``damaged`` too.
         """
         route = self._routes.get(branch)
         taken = 0 if route is None else len(route.pending) - (0 if damaged else route.damaged)
@@ -137,7 +142,7 @@ class Delivery:
     def _on_connected(self, name: str) -> None:
         route = self._routes.get(name)
         if route is not None:
-            route.connected()
+            route.on_participant_connected()
 
 
 class _DeliveryQueue:
@@ -148,15 +153,15 @@ class _DeliveryQueue:
         self._timers = delivery.timers
         self._bounds: Final = delivery.bounds
         self._name = name
-        self._ready: deque[_Outcome] = deque()
+        self._ready: deque[_PendingDelivery] = deque()
         self.in_flight = 0
-        self.pending: dict[TxId, _Outcome] = {}
+        self.pending: dict[TxId, _PendingDelivery] = {}
         self.damaged = 0  # number of pending outcomes that are damaged
 
     def add(self, txid: TxId, verdict: Verdict, on_acknowledged: OnAcknowledged | None) -> None:
         outcome = self.pending.get(txid)
         if outcome is None:
-            outcome = self.pending[txid] = _Outcome(txid, verdict)
+            outcome = self.pending[txid] = _PendingDelivery(txid, verdict)
             self._ready.append(outcome)
             if len(self.pending) > self._bounds.deliveries_pending_max:
                 self._drop_oldest()
@@ -164,7 +169,7 @@ class _DeliveryQueue:
             outcome.on_acknowledged += (on_acknowledged,)
         self._send_ready()
 
-    def connected(self) -> None:
+    def on_participant_connected(self) -> None:
         for outcome in self.pending.values():
             if outcome.session is None and outcome.timer is not None:
                 self._timers.cancel(outcome.timer)
@@ -182,11 +187,11 @@ class _DeliveryQueue:
             if self.pending.get(outcome.txid) is not outcome:
                 continue
             if outcome.failures and self._is_acknowledged(outcome):
-                self._forget(outcome)
+                self._complete_delivery(outcome)
             else:
                 self._send(outcome, session)
 
-    def _send(self, outcome: _Outcome, session: ParticipantSession) -> None:
+    def _send(self, outcome: _PendingDelivery, session: ParticipantSession) -> None:
         self.in_flight += 1
         outcome.session = session
         outcome.attempt += 1
@@ -196,7 +201,7 @@ class _DeliveryQueue:
             events.tell(Delivering(outcome.txid, self._name, outcome.verdict))
         session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._on_response, outcome, outcome.attempt))
 
-    def _overdue(self, outcome: _Outcome) -> None:
+    def _overdue(self, outcome: _PendingDelivery) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one."""
         other = self._delivery.sessions.pick(self._name, but=outcome.session)
         if other is None:
@@ -206,17 +211,17 @@ class _DeliveryQueue:
         outcome.failures += 1
         self._send(outcome, other)
 
-    def _make_ready(self, outcome: _Outcome) -> None:
+    def _make_ready(self, outcome: _PendingDelivery) -> None:
         outcome.timer = None
         self._ready.append(outcome)
 
-    def _retry(self, outcome: _Outcome) -> None:
+    def _retry(self, outcome: _PendingDelivery) -> None:
         self._make_ready(outcome)
         self._send_ready()
 
     # -- answers --------------------------------------------------------------------------------------------------
 
-    def _on_response(self, outcome: _Outcome, attempt: int, failure: DeliveryFailure | None) -> None:
+    def _on_response(self, outcome: _PendingDelivery, attempt: int, failure: DeliveryFailure | None) -> None:
         if self.pending.get(outcome.txid) is not outcome:
             return
         if failure is None:
@@ -224,18 +229,18 @@ class _DeliveryQueue:
             if events.transactions_wanted:
                 events.tell(Acknowledged(outcome.txid, self._name))
             self._delivery.completion.add(outcome.txid, self._name)
-            self._forget(outcome)
+            self._complete_delivery(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
             if (outcome.verdict, failure.code) == _ABORT_AFTER_COMMIT and self._is_forgotten(outcome.txid):
-                self._forget(outcome)
+                self._complete_delivery(outcome)
             else:
                 self._end_attempt(outcome)
                 self._on_failure(outcome, failure)
         self._send_ready()
 
-    def _on_failure(self, outcome: _Outcome, error: DeliveryFailure) -> None:
+    def _on_failure(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         outcome.failures += 1
-        if (outcome.verdict, error.code) in _DAMAGE:
+        if (outcome.verdict, error.code) in _DAMAGE_RESPONSES:
             self._record_damage(outcome, error)
             backoff_ms: float = self._bounds.damage_retry_ms
         else:
@@ -248,15 +253,15 @@ class _DeliveryQueue:
                 self._delivery.log.warning(
                     "participant %s failed to %s %s: %s; the node tries again",
                     self._name,
-                    _VERB[outcome.verdict],
+                    _VERB_BY_VERDICT[outcome.verdict],
                     outcome.txid,
                     error.message,
                 )
         jittered = backoff_ms * (0.5 + self._delivery.env.rng.random() / 2)
         outcome.timer = self._timers.after(jittered, partial(self._retry, outcome))
 
-    def _record_damage(self, outcome: _Outcome, error: DeliveryFailure) -> None:
-        what = f"told to {_VERB[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
+    def _record_damage(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
+        what = f"told to {_VERB_BY_VERDICT[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
         if not outcome.is_damaged:
             outcome.is_damaged = True
             self.damaged += 1
@@ -273,7 +278,7 @@ class _DeliveryQueue:
         if outcome.is_recorded:
             return
 
-        def done(result: Result | RaftcoordError) -> None:
+        def on_recorded(result: Result | RaftcoordError) -> None:
             outcome.is_recorded = not isinstance(result, RaftcoordError)
 
         delivery = self._delivery
@@ -283,7 +288,7 @@ class _DeliveryQueue:
             return
         command = Heuristic(outcome.txid, self._name, what[: limits.REASON_LENGTH_MAX], delivery.env.wall_ms())
         try:
-            delivery.replica.propose(command, self._timers.time() + _RECORD_DEADLINE_MS / 1000, done)
+            delivery.replica.propose(command, self._timers.time() + _RECORD_DEADLINE_MS / 1000, on_recorded)
         except (Overloaded, Unavailable) as refused:
             delivery.log.warning("the damage of %s is not recorded yet: %s", outcome.txid, refused)
 
@@ -292,24 +297,24 @@ class _DeliveryQueue:
     def _is_forgotten(self, txid: TxId) -> bool:
         """Return whether the ledger has forgotten ``txid``.
 
-        A branch that responds "already_committed" to the ABORT of such a txid belongs to an earlier, completed COMMIT,
-        so this is not damage. It happens if a program reuses an old txid at a lagging node.
+        A program can reuse a forgotten txid at a lagging node. A branch may then respond to the ABORT with
+        "already_committed". That response refers to the earlier transaction, so it does not count as damage.
         """
         return self._delivery.replica.ledger.state(txid) is State.FORGOTTEN
 
-    def _is_acknowledged(self, outcome: _Outcome) -> bool:
-        """Return whether the ledger no longer waits for this branch, as after a delivery by another node."""
+    def _is_acknowledged(self, outcome: _PendingDelivery) -> bool:
+        """Return whether the ledger lists this branch as finished. Another node may have delivered the outcome."""
         decision = self._delivery.replica.ledger.decision(outcome.txid)
         return decision is not None and self._name in decision.branches and self._name not in decision.outstanding
 
-    def _end_attempt(self, outcome: _Outcome) -> None:
+    def _end_attempt(self, outcome: _PendingDelivery) -> None:
         self._timers.cancel(outcome.timer)
         outcome.session = None
         outcome.timer = None
         self.in_flight -= 1
 
-    def _forget(self, outcome: _Outcome) -> None:
-        self._drop(outcome)
+    def _complete_delivery(self, outcome: _PendingDelivery) -> None:
+        self._remove_pending(outcome)
         if outcome.session is not None:
             self._end_attempt(outcome)
         self._timers.cancel(outcome.timer)
@@ -320,8 +325,8 @@ class _DeliveryQueue:
         oldest = next((outcome for outcome in self.pending.values() if outcome.session is None), None)
         if oldest is not None:
             self._timers.cancel(oldest.timer)
-            self._drop(oldest)
+            self._remove_pending(oldest)
 
-    def _drop(self, outcome: _Outcome) -> None:
+    def _remove_pending(self, outcome: _PendingDelivery) -> None:
         del self.pending[outcome.txid]
         self.damaged -= outcome.is_damaged

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 
 log: Final = logging.getLogger("raftcoord.node")
 
-_NEW_WORK: Final = (DECIDE, SUBMIT, SAGA, CALL)
+_THROTTLED_OPERATIONS: Final = (DECIDE, SUBMIT, SAGA, CALL)
 _REBALANCE_INTERVAL_MS: Final = 50
 _DEMAND_DECAY: Final = 0.9
 """Decay factor for a tenant's demand at each rebalance. It smooths the variation between batches."""
@@ -106,7 +106,7 @@ class Tenant:
         self.share = share
         """The value of ``in_progress`` at which further requests are queued."""
         self.is_greedy = False
-        """Whether ``decide`` requests also go through the queue, because the tenant or the node has too many open."""
+        """Whether ``decide`` requests are queued too. Set while the tenant or the node has too many open requests."""
 
 
 class FairQueue:
@@ -134,7 +134,7 @@ class FairQueue:
                 key, str(caller.principal or conn.peername), caller.methods, self._bounds.tenant_open_max
             )
             for method, handler in caller.methods.items():
-                if handler.operation in _NEW_WORK:
+                if handler.operation in _THROTTLED_OPERATIONS:
                     tenant.counted[method] = OperationHandler(handler.operation, partial(self._admit, tenant, handler))
         tenant.callers[conn] = caller
         caller.methods = tenant.counted
@@ -162,10 +162,10 @@ class FairQueue:
     def _admit(
         self, tenant: Tenant, handler: OperationHandler, request: Any, caller: RpcCaller, answer: OnAnswer
     ) -> None:
-        """Start a request, queue it if the tenant's share is used up, or raise Overloaded.
+        """Start a request, or queue it if the tenant's share is used up. Raises Overloaded at the tenant or node limit.
 
-        Unless the tenant is greedy, a ``decide`` request starts immediately, and its connection bypasses the queue
-        until the next rebalance.
+        A ``decide`` request starts immediately unless ``tenant.is_greedy`` is set. Its connection then bypasses the
+        queue until the next rebalance.
         """
         now = tenant.last_request_at = self._loop.time()
         if self._rebalance_timer is None:
@@ -182,7 +182,7 @@ class FairQueue:
         if tenant.waiting or tenant.in_progress >= tenant.share:
             tenant.waiting.append(work)
         else:
-            self._start(tenant, work)
+            self._start_request(tenant, work)
 
     def _check_capacity(self, tenant: Tenant, kib: int) -> None:
         if self._is_full:
@@ -199,21 +199,21 @@ class FairQueue:
                 f"the limit for one client is {self._bounds.tenant_kib_max >> 10} MiB; wait for some of them"
             )
 
-    def _start(self, tenant: Tenant, work: QueuedRequest) -> None:
+    def _start_request(self, tenant: Tenant, work: QueuedRequest) -> None:
         """Count ``work`` as in progress and call its handler. Exceptions from the handler propagate."""
         tenant.in_progress += 1
         tenant.started += 1
         try:
             work.handler.handle(work.request, work.caller, partial(self._on_response, tenant, work))
         except Exception:
-            self._release(tenant, work)
+            self._release_slot(tenant, work)
             raise
 
     def _on_response(self, tenant: Tenant, work: QueuedRequest, result: Any) -> None:
-        self._release(tenant, work)
+        self._release_slot(tenant, work)
         work.answer(result)
 
-    def _release(self, tenant: Tenant, work: QueuedRequest) -> None:
+    def _release_slot(self, tenant: Tenant, work: QueuedRequest) -> None:
         tenant.in_progress -= 1
         tenant.kib -= work.kib
         self._remove_tenant_if_idle(tenant)
@@ -240,7 +240,7 @@ class FairQueue:
             count -= 1
             left_ms = max(1, work.request.timeout_ms - round(1000 * (now - work.since)))
             try:
-                self._start(tenant, work._replace(request=work.request._replace(timeout_ms=left_ms)))
+                self._start_request(tenant, work._replace(request=work.request._replace(timeout_ms=left_ms)))
             except Exception as error:
                 work.answer(error)
 

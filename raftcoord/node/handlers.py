@@ -35,7 +35,7 @@ from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, RaftcoordErr
 from raftcoord.limits import NodeBounds
 from raftcoord.node import callers, listings
 from raftcoord.node.admission import Admission
-from raftcoord.node.audit_log import get_audit_formatter, invitation_text
+from raftcoord.node.audit_log import format_invitation_entry, get_audit_formatter
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.heartbeats import Heartbeats
 from raftcoord.node.listings import StoredDecisions
@@ -64,9 +64,10 @@ class OperationHandler(NamedTuple):
 
 
 class RequestHandlers:
-    """The table of a node's handlers, which routes.py fills, and the handlers that have no module of their own.
+    """Holds a node's request handlers, which routes.py registers.
 
-    ``about`` returns more fields for the node's status.
+    This class also implements the handlers that have no separate module. ``about`` returns additional fields for the
+    node's status.
     """
 
     def __init__(
@@ -124,7 +125,7 @@ class RequestHandlers:
         self._all.append(OperationHandler(operation, audited_handler))
 
     def add_local_read(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
-        """Like ``add``, for an operation that reads the ledger without a read barrier.
+        """Register the handler of an operation that reads the ledger without a read barrier.
 
         Such operations work without a quorum. A removed node refuses them, because its ledger is no longer updated.
         """
@@ -164,7 +165,7 @@ class RequestHandlers:
             self._events.tell(Refused(operation.name, error))
 
     def methods(self, role: Role) -> dict[str, OperationHandler]:
-        """Return the handlers that a caller with this role may use, by the method's name on the wire."""
+        """Return the handlers that a caller with this role may use, keyed by RPC method name."""
         found = ((each.operation.method_for(role), each) for each in self._all)
         return {method: each for method, each in found if method is not None}
 
@@ -181,13 +182,15 @@ class RequestHandlers:
         self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool = False
     ) -> None:
         if request.txid.ms >= self._replica.ledger.horizon_ms:
-            self._begin(request, caller, answer, in_order)
+            self._start_transaction(request, caller, answer, in_order)
             return
 
-        begin = partial(self._begin, request, caller, answer, in_order)
+        begin = partial(self._start_transaction, request, caller, answer, in_order)
         self.after_read_barrier(NOT_ATTEMPTED, begin, answer, request.timeout_ms)
 
-    def _begin(self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool) -> None:
+    def _start_transaction(
+        self, request: operations.SubmitRequest, caller: Caller, answer: OnAnswer, in_order: bool
+    ) -> None:
         txid, replica = request.txid, self._replica
 
         def on_txid_used(result: DecideResult) -> None:
@@ -311,7 +314,7 @@ class RequestHandlers:
 
     def report_undone(self, request: operations.UndoneBranch, caller: Caller, answer: OnAnswer) -> None:
         callers.check_branch_access(caller, request.branch)
-        self._traces.note_undone(*request)
+        self._traces.record_undone_branch(*request)
         answer(None)
 
     def acknowledge(self, request: operations.AcknowledgeRequest, caller: Caller, answer: OnAnswer) -> None:
@@ -333,7 +336,7 @@ class RequestHandlers:
             pending = sum(not each.acknowledged_by for each in found)
             return DamagePage([DamageRow(*each[:5]) for each in found[: request.limit]], pending, len(found))
 
-        self.listings.ask(caller, listings.single_page(read), answer)
+        self.listings.ask(caller, listings.single_page_listing(read), answer)
 
     def list_audit_log(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
@@ -347,7 +350,7 @@ class RequestHandlers:
                     break
             return portion.page
 
-        self.listings.ask(caller, listings.single_page(read), answer)
+        self.listings.ask(caller, listings.single_page_listing(read), answer)
 
     def record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
         self._run_query(outcome_queries.record(self._replica, *request, self._env.wall_ms()), answer)
@@ -367,7 +370,7 @@ class RequestHandlers:
 
     def record_invitation(self, request: operations.RecordInvitationRequest, caller: Caller, answer: OnAnswer) -> None:
         """Write an invitation to the audit log. Unlike other audited actions, this fails unless the entry commits."""
-        what = invitation_text(request, self._replica.ledger)
+        what = format_invitation_entry(request, self._replica.ledger)
         if not what:
             answer(None)
             return
@@ -413,7 +416,7 @@ class RequestHandlers:
     def describe(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         replica = self._replica
         ledger = replica.ledger
-        absent = self._admission.absent()
+        absent = self._admission.list_disconnected()
         status: NodeStatus = {
             "node": self._node,
             "cluster": ledger.cluster,
@@ -450,9 +453,9 @@ class RequestHandlers:
         self.listings.ask(caller, listings.run_when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Reply with the time span of finished transactions.
+        """Respond with the range of txid times in which all transactions are finished.
 
-        This needs a read barrier, because the caller then deletes data that open transactions would still need.
+        The caller deletes its data for that range. A read barrier ensures that no open transaction is overlooked.
         """
 
         def send_list() -> None:
@@ -470,7 +473,7 @@ class RequestHandlers:
         return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
 
     def trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._traces.recall(request.txid, lambda found: answer(self._build_trace(request.txid, found)))
+        self._traces.fetch_trace(request.txid, lambda found: answer(self._build_trace(request.txid, found)))
 
     def _build_trace(self, txid: TxId, found: RecordedTrace) -> Trace:
         row, replica, sessions = self._build_row(txid), self._replica, self._sessions

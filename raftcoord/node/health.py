@@ -34,7 +34,7 @@ def check_node(arguments: Sequence[str]) -> None:
         address = _get_local_address(node, node.client)
         socket.create_connection((address.host, address.port), _TIMEOUT_S).close()
     else:
-        _get(f"{'https' if config.tls else 'http'}://{_get_local_address(node, node.http)}/livez")
+        _probe_url(f"{'https' if config.tls else 'http'}://{_get_local_address(node, node.http)}/livez")
 
 
 def _get_local_address(node: NodeConfig, address: Address) -> Address:
@@ -42,7 +42,7 @@ def _get_local_address(node: NodeConfig, address: Address) -> Address:
     return Address("::1" if ":" in bound.host else "127.0.0.1", bound.port) if bound.everywhere else bound
 
 
-def _get(url: str) -> None:
+def _probe_url(url: str) -> None:
     https = urllib.request.HTTPSHandler(context=ssl._create_unverified_context())  # the probe sends no secrets
     urllib.request.build_opener(urllib.request.ProxyHandler({}), https).open(url, timeout=_TIMEOUT_S).close()
 
@@ -58,7 +58,7 @@ def _iter_running_nodes() -> Iterator[list[str]]:
 
 if __name__ == "__main__":
     if livez := os.environ.get("RAFTCOORD_LIVEZ"):
-        _get(livez)
+        _probe_url(livez)
     else:
         for each in _iter_running_nodes():
             check_node(each)

@@ -32,7 +32,7 @@ class Heartbeats:
         self._started_ms = started_ms
         self._starting_until = time() + _VALID_S
 
-    def take(self, request: HeartbeatRequest, caller: Caller, answer: OnAnswer) -> None:
+    def on_heartbeat(self, request: HeartbeatRequest, caller: Caller, answer: OnAnswer) -> None:
         """Record the heartbeats in an ``alive`` request."""
         now, valid_until = self._time(), self._valid_until
         for txid in request.txids:
@@ -43,6 +43,10 @@ class Heartbeats:
         answer(None)
 
     def may_be_alive(self, txid: TxId) -> bool:
-        """Return whether ``txid`` has a recent heartbeat, or predates a restart too recent for one to have arrived."""
+        """Return whether the program that runs ``txid`` may still be alive.
+
+        This is true after a recent heartbeat. Shortly after the node starts, it is also true for all earlier
+        transactions, because their heartbeats may not have arrived yet.
+        """
         now = self._time()
         return now < self._valid_until.get(txid, now) or (now < self._starting_until and txid.ms < self._started_ms)

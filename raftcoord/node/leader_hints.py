@@ -30,11 +30,11 @@ log: Final = logging.getLogger("raftcoord.node")
 
 
 class OverloadDetector:
-    """Detects overload from the load in successive intervals, without flapping.
+    """Detects whether the leader is overloaded, with hysteresis to prevent flapping.
 
-    A leader of ``nodes`` that reports overload still gets at least one in ``nodes`` requests. So its load stays above
-    OVERLOAD_THRESHOLD / nodes as long as the demand does not change. The overload ends when the load was below half of
-    that for ``quiet`` intervals in a row. By then the demand has halved, and the leader can handle all of it.
+    Overload starts at OVERLOAD_THRESHOLD. Clients then spread their requests over all nodes, so at constant demand the
+    leader's load stays above OVERLOAD_THRESHOLD / nodes. Overload ends when the load is below half of that value for
+    ``quiet`` consecutive intervals. By then the demand has halved, and the leader can handle it alone.
     """
 
     def __init__(self, quiet: int) -> None:
@@ -65,7 +65,7 @@ class LeaderHints:
         self._last_hint = LeaderHint(None)
         self._began = timers.time(), self._busy_s()
         replica.on_leader_change.append(self._broadcast_hint)
-        timers.after(self._every_ms, self._measure)
+        timers.after(self._every_ms, self._measure_load)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
         """Return the current leader hint for the hello response, and subscribe ``conn`` to changes if requested."""
@@ -92,7 +92,7 @@ class LeaderHints:
         for conn in self._subscribers:
             conn.notify(LEADER_HINT_KEY, written)
 
-    def _measure(self) -> None:
+    def _measure_load(self) -> None:
         """Measure the event loop's load, broadcast the hint if it changed, and schedule the next measurement.
 
         This also announces a leader whose link came up only after its election.
@@ -111,4 +111,4 @@ class LeaderHints:
             )
             log.info("%s (it was busy for %d %% of the time)", what, 100 * load)
         self._broadcast_hint()
-        self._timers.after(self._every_ms, self._measure)
+        self._timers.after(self._every_ms, self._measure_load)

@@ -137,7 +137,7 @@ def list_finished_span(ledger: Ledger) -> Pages:
     return FinishedSpan(since_ms, before_ms)
 
 
-def single_page(read: Callable[[], Any]) -> Pages:
+def single_page_listing(read: Callable[[], Any]) -> Pages:
     """Wrap ``read`` as a listing that returns its result in one step."""
     yield from ()
     return read()
@@ -152,7 +152,10 @@ class Listings:
         self._timer: asyncio.TimerHandle | None = None
 
     def ask(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
-        """Queue the listing ``pages``, whose result goes to ``answer``. Raises Overloaded at the caller's limit."""
+        """Queue the listing ``pages``, and pass its result to ``answer`` when it is complete.
+
+        Raises Overloaded if the caller already has too many listings queued.
+        """
         asked = self._waiting.setdefault(caller, deque())
         if len(asked) >= limits.LISTINGS_WAITING_MAX:
             raise Overloaded(
@@ -161,20 +164,20 @@ class Listings:
             )
         asked.append((pages, answer))
         if self._timer is None:
-            self._read_next()
+            self._serve_next_caller()
 
-    def _read_next(self) -> None:
+    def _serve_next_caller(self) -> None:
         """Read one page for the next caller in round-robin order, skipping callers that do not read their responses."""
         self._timer = None
         caller = self._pick_next_caller()
         if caller is not None:
             self._read_page(caller, self._waiting.pop(caller))
-            self._schedule(LISTING_PAUSE_MS)
+            self._schedule_next_page(LISTING_PAUSE_MS)
         elif self._waiting:
-            self._schedule(_UNREAD_PAUSE_MS)
+            self._schedule_next_page(_UNREAD_PAUSE_MS)
 
-    def _schedule(self, pause_ms: int) -> None:
-        self._timer = self._loop.call_later(pause_ms / 1000, self._read_next)
+    def _schedule_next_page(self, pause_ms: int) -> None:
+        self._timer = self._loop.call_later(pause_ms / 1000, self._serve_next_caller)
 
     def _pick_next_caller(self) -> Caller | None:
         for caller in [caller for caller in self._waiting if caller.gone]:

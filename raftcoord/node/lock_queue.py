@@ -72,7 +72,7 @@ class LockQueue:
             self._wait(key, until, answer, is_gone)
             return
 
-        def done(result: Result | RaftcoordError) -> None:
+        def on_result(result: Result | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
                 answer(result)
             elif result == (False,):
@@ -80,10 +80,10 @@ class LockQueue:
             else:
                 self._wait(key, until, answer, is_gone)
 
-        self._replica.propose(command, self._timers.time() + timeout_ms / 1000, done)
+        self._replica.propose(command, self._timers.time() + timeout_ms / 1000, on_result)
 
     def _explain_refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
-        """Return why the ledger refused the ticket."""
+        """Return the response or error for a lock request that the ledger rejected."""
         if command.branches is not None:
             txid = TxId.parse(command.lease)
             if self._replica.ledger.state(txid) is not State.UNDECIDED:
@@ -97,7 +97,7 @@ class LockQueue:
         why = self._table.full(command) or "too many requests wait for it"
         return Overloaded(f"{why}; nothing was locked, try again later")
 
-    def state_of(self, key: Key) -> LockAnswer:
+    def get_ticket_state(self, key: Key) -> LockAnswer:
         """Return the state of a ticket, as applied by this node."""
         ticket = self._table.ticket(*key)
         if ticket is None:
@@ -113,13 +113,13 @@ class LockQueue:
         return "; ".join(held)[: limits.REASON_LENGTH_MAX] or "other requests are ahead of it"
 
     def _wait(self, key: Key, until: float, answer: OnAnswer, is_gone: Callable[[], bool]) -> None:
-        state = self.state_of(key)
+        state = self.get_ticket_state(key)
         if state.state != TicketState.WAITING:
             answer(state)
             return
         if not self._waiting:
             self._table.settled = []
-            self._replica.events.attach(self._observe, holds=True, decisions=False)
+            self._replica.events.attach(self._on_event, holds=True, decisions=False)
         before = self._waiting.get(key)
         late = self._timers.at(until, lambda: self._finish_wait(key))
         self._waiting[key] = _LockWaiter(is_gone, answer, late)
@@ -135,12 +135,12 @@ class LockQueue:
             return
         self._timers.cancel(waiter.late)
         if not self._waiting:
-            self._replica.events.detach(self._observe)
+            self._replica.events.detach(self._on_event)
             self._table.settled = None
         if not waiter.is_gone():
-            waiter.answer(self.state_of(key))
+            waiter.answer(self.get_ticket_state(key))
 
-    def _observe(self, event: Any) -> None:
+    def _on_event(self, event: Any) -> None:
         """Schedule a check of the waiting tickets. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied) and self._table.settled != []:
             self._due = self._timers.at(self._timers.time(), self._check_waiters)
@@ -154,5 +154,5 @@ class LockQueue:
         if self._waiting:
             self._table.settled = []
         for key in tuple(self._waiting) if settled is None else settled:
-            if key in self._waiting and self.state_of(key).state != TicketState.WAITING:
+            if key in self._waiting and self.get_ticket_state(key).state != TicketState.WAITING:
                 self._finish_wait(key)

@@ -59,13 +59,13 @@ class LockHandlers:
         return self._replica.ledger[LockTable]
 
     def _propose(self, command: Command, answer: OnAnswer, then: Callable[[Any], None]) -> None:
-        def done(result: Result | RaftcoordError) -> None:
+        def on_result(result: Result | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
                 answer(_make_retryable(result))
             else:
                 then(result)
 
-        self._replica.propose(command, self._timers.time() + self._bounds.ask_ms / 1000, done)
+        self._replica.propose(command, self._timers.time() + self._bounds.ask_ms / 1000, on_result)
 
     # -- locking and unlocking ------------------------------------------------------------------------------------
 
@@ -93,7 +93,7 @@ class LockHandlers:
 
     def renew(self, request: RenewRequest, caller: Caller, answer: OnAnswer) -> None:
         def renewed(_: Result) -> None:
-            states = [self._queue.state_of((request.lease, number)) for number in request.numbers]
+            states = [self._queue.get_ticket_state((request.lease, number)) for number in request.numbers]
             answer([each for each in states if each.state > TicketState.HELD])
 
         self._propose(Renew(*request), answer, renewed)
@@ -112,10 +112,10 @@ class LockHandlers:
 
     def break_lock(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._timers.time() + self._bounds.ask_ms / 1000
-        query = self._take_from_holders(*request)
+        query = self._revoke_lock(*request)
         run_query(query, self._replica, deadline, answer)
 
-    def _take_from_holders(self, name: str, who: str, why: str) -> Query[None]:
+    def _revoke_lock(self, name: str, who: str, why: str) -> Query[None]:
         """Break the lock ``name``, first aborting any undecided transaction that holds it.
 
         A program that acquires the lock after the holders were read keeps it.

@@ -23,20 +23,20 @@ from raftcoord.node.timers import TimerQueue
 
 
 @dataclass(eq=False)
-class _LookUp:
+class _PendingLookUp:
     text: str
     answer: OnAnswer
     awaited: set[str]
     rows: dict[str, tuple[HomeRow, ...]] = field(default_factory=dict)
 
 
-class LookUps:
+class LookUpRelay:
     """The open look-ups of one node. ``resources`` holds the databases in cluster.yaml."""
 
     def __init__(self, timers: TimerQueue, resources: Collection[str]) -> None:
         self._timers = timers
         self._resources = resources
-        self._open: list[_LookUp] = []
+        self._open: list[_PendingLookUp] = []
         self._polls: dict[OnAnswer, str] = {}
         self._polled_at: dict[str, float] = {}
 
@@ -44,9 +44,9 @@ class LookUps:
         if len(self._open) >= PENDING_LOOKUPS_MAX:
             raise Overloaded(f"{PENDING_LOOKUPS_MAX} look-ups are waiting at this node; try again in a moment")
         since = self._timers.time() - limits.REPORT_SILENT_MS / 1000
-        new = _LookUp(request.text, answer, {name for name, at in self._polled_at.items() if at > since})
+        new = _PendingLookUp(request.text, answer, {name for name, at in self._polled_at.items() if at > since})
         self._open.append(new)
-        self._timers.after(ANSWER_MS if new.awaited else 0, partial(self._end, new))
+        self._timers.after(ANSWER_MS if new.awaited else 0, partial(self._finish_look_up, new))
         for poll in tuple(self._polls):
             self._end_poll(poll)
 
@@ -57,14 +57,14 @@ class LookUps:
         self._polls[answer] = request.branch
         self._timers.after(0 if self._get_pending_queries(request.branch) else POLL_MS, partial(self._end_poll, answer))
 
-    def take_result(self, request: LookUpResult, caller: Caller, answer: OnAnswer) -> None:
+    def on_result(self, request: LookUpResult, caller: Caller, answer: OnAnswer) -> None:
         check_branch_access(caller, request.branch)
         for each in tuple(self._open):
             if each.text == request.text and request.branch in each.awaited:
                 each.awaited.remove(request.branch)
                 each.rows[request.branch] = request.rows
                 if not each.awaited:
-                    self._end(each)
+                    self._finish_look_up(each)
         answer(None)
 
     def _get_pending_queries(self, branch: str) -> list[str]:
@@ -74,7 +74,7 @@ class LookUps:
         if (branch := self._polls.pop(answer, None)) is not None:
             answer(self._get_pending_queries(branch))
 
-    def _end(self, ended: _LookUp) -> None:
+    def _finish_look_up(self, ended: _PendingLookUp) -> None:
         if ended in self._open:
             self._open.remove(ended)
             ended.answer(HomeRows(ended.rows, sorted(self._polled_at.keys() - ended.rows.keys())))

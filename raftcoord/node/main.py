@@ -182,7 +182,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
     logs.to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
-    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(_stop_early))
+    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(_terminate_during_startup))
     if os.getpid() == 1:  # in a container, the kernel ignores signals without a handler
         signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
     raise_open_files()
@@ -212,17 +212,21 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
 
 
 def _refresh_members(config: Config, name: str) -> None:
-    """Refresh the cached membership, which may be stale. An empty node must dial the current leader to be added."""
+    """Refresh the cached member list, which may be stale.
+
+    A node without data needs the current list, because it must connect to the leader to be added.
+    """
     from raftcoord.client.members import refresh
 
     assert config.tls is not None
     refresh(config, credentials_of(config.tls, Principal(Role.NODE, name)))
 
 
-def _check_ledger(config: Config, name: str, consensus: Consensus) -> None:
-    """Raise ConfigError if the ledger's cluster id differs from the recorded one, or the only member has no data.
+def _check_ledger_identity(config: Config, name: str, consensus: Consensus) -> None:
+    """Raise ConfigError if this node would serve a second ledger under this cluster's certificate.
 
-    In both cases the node would serve a second ledger with this cluster's certificate.
+    That happens if the ledger's cluster id differs from the recorded id. It also happens if this node is the only
+    member and has no data.
     """
     record, cluster = known_members.read_record(config), consensus.ledger.cluster
     if record is not None and cluster not in ("", record.cluster):
@@ -241,13 +245,13 @@ def _save_members(config: Config, consensus: Consensus) -> None:
         known_members.save_record(config, MemberRecord(ledger.cluster, consensus.position().applied_index, rows))
 
 
-def _stop_early() -> None:
+def _terminate_during_startup() -> None:
     """Send SIGTERM to this process before its event loop runs. The next start repeats the interrupted work."""
     signal.raise_signal(signal.SIGTERM)
 
 
 def warn_of_open_ports(node: NodeConfig) -> None:
-    """Warn that the peer or client port has no TLS if its address is not a loopback address."""
+    """Log a missing-TLS warning for each of the peer and client ports that has a non-loopback address."""
     for what, address in (("peer", node.peer), ("client", node.client)):
         if not address.loopback:
             log.warning(
@@ -286,7 +290,7 @@ async def _serve(
 
     def reload() -> None:  # only runs during an await, after the variables below are assigned
         if trust is not None:
-            _reload(trust, recheck_credentials)
+            _reload_credentials(trust, recheck_credentials)
 
     loops.handle_stop_signals(stop_requested.set, reload)
     env = overrides.env or Env.real()
@@ -301,7 +305,7 @@ async def _serve(
         config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring, known=known
     )
     if known:
-        _check_ledger(config, name, consensus)
+        _check_ledger_identity(config, name, consensus)
     consensus.on_members_change.append(lambda: _save_members(config, consensus))
     past = TraceStore(db.directory, config.past_mib << 20, env.wall_ms()) if config.past_mib else None
     node = Node(config, name, consensus, db, env, on_halt=halt, bounds=overrides.bounds, trust=trust, past=past)
@@ -343,7 +347,7 @@ async def _serve(
     db.close()
 
 
-def _reload(trust: Trust, recheck_credentials: Callable[[], None]) -> None:
+def _reload_credentials(trust: Trust, recheck_credentials: Callable[[], None]) -> None:
     """Reload certificates and tokens, and close connections whose credentials were revoked."""
     try:
         trust.reload()

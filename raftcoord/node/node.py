@@ -29,7 +29,7 @@ from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry, LockHandlers
-from raftcoord.node.lookups import LookUps
+from raftcoord.node.lookups import LookUpRelay
 from raftcoord.node.port_rpc import ClientPort
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.replication import ReplicatedLedger
@@ -54,12 +54,15 @@ _POLL_INTERVAL_S: Final = 0.005
 
 
 class Node:
-    """The node ``name`` of ``config``. Must be created inside a running event loop.
+    """A cluster node, which creates and connects its components.
 
-    ``consensus`` is started and stopped by the node. ``stored`` lists the decisions on disk. ``on_halt(error)`` is
-    called if the node cannot continue safely; after that, no reply or message may leave it. ``trust`` checks the
-    credentials of callers; None serves all callers. ``past`` stores the history for ``txn why``, and is closed by the
-    node; None keeps it only in memory.
+    It must be created inside a running event loop. The node starts and stops ``consensus``. ``stored`` reads the
+    decisions on disk. ``trust`` authenticates callers; with None, all callers are accepted.
+
+    ``on_halt(error)`` is called if the node cannot continue safely. No message may be sent after that.
+
+    ``past`` stores the history for ``txn why``, and is closed by the node. With None, the history is kept only in
+    memory.
     """
 
     def __init__(
@@ -122,7 +125,7 @@ class Node:
             self.consensus, self.sessions, self.transactions, self._handoff, self.handlers, self._timers, env
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
-        look_ups = LookUps(self._timers, self.sessions.resources)
+        look_ups = LookUpRelay(self._timers, self.sessions.resources)
         add_routes(
             self.handlers,
             self._pauses,

@@ -37,7 +37,7 @@ from raftcoord.node.fair_queue import FairQueue
 from raftcoord.node.handlers import OperationHandler, RequestHandlers
 from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.replication import ReplicatedLedger
-from raftcoord.node.rosters import Rosters
+from raftcoord.node.rosters import RosterPublisher
 from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
 from raftcoord.node.trust import Trust
 from raftcoord.rpc import codes
@@ -54,15 +54,16 @@ _INSTANCE_LENGTH_MAX: Final = 64
 _CLAIMED_NAME_LENGTH_MAX: Final = 64
 
 _METHOD: Final = {Verdict.COMMIT: "commit", Verdict.ABORT: "abort"}
-_VOTES: Final = {int(kind): kind for kind in VoteKind}
+_VOTE_KIND_BY_CODE: Final = {int(kind): kind for kind in VoteKind}
 _NOT_SENT_CODES: Final = frozenset({codes.UNAVAILABLE, codes.OVERLOADED})
-"""Errors after which the participant is not prepared: the request was not sent, or was refused first."""
+"""Error codes that prove that the branch was not prepared: the request was either not sent or rejected unprocessed."""
 
 
 class RpcEndpoint:
-    """The connection to a participant instance, which counts as busy at ``busy_from`` or more pending requests.
+    """The RPC connection to one participant instance.
 
-    ``version`` is the newest cluster version that the participant supports.
+    The instance counts as busy when it has at least ``busy_from`` pending requests. ``version`` is the newest cluster
+    version that it supports.
     """
 
     __slots__ = ("_busy_from", "_conn", "_version")
@@ -124,7 +125,9 @@ def _read_vote(result: Any) -> Vote | None:
     if type(result) is not list or len(result) < 2:
         return None
     kind, reason, *more = result
-    vote_kind = _VOTES.get(kind) if type(kind) is int and type(reason) is str else None  # excludes True, which equals 1
+    vote_kind = (
+        _VOTE_KIND_BY_CODE.get(kind) if type(kind) is int and type(reason) is str else None
+    )  # excludes True, which equals 1
     if vote_kind is VoteKind.NO:
         return _read_no_vote(reason[: limits.REASON_LENGTH_MAX], more)
     if vote_kind is VoteKind.YES and len(more) == 1:
@@ -225,7 +228,7 @@ class ClientPort:
         self._sessions = sessions
         self._admission = admission
         self._leader_hints = leader_hints
-        self._rosters = Rosters(replica)
+        self._rosters = RosterPublisher(replica)
         self._fair_queue = fair_queue
         self._env = env
         self._prepares_max: Final = bounds.prepares_open_max
@@ -241,7 +244,7 @@ class ClientPort:
 
         Participants store the cluster id, so they are refused until the cluster has one.
         """
-        principal = None if self._trust is None else self._trust.prove(conn.principal, details.get("token"))
+        principal = None if self._trust is None else self._trust.authenticate(conn.principal, details.get("token"))
         other = _find_cluster_mismatch(details, self._replica.ledger.cluster, self._cluster_name)
         if role == "participant":
             self._admit_participant(conn, details, other, principal)
@@ -253,7 +256,7 @@ class ClientPort:
                     f"{principal} is a participant, not a client; issue another certificate: raftcoord certs issue"
                 )
             conn.expendable = True
-            conn.set_batch_handler(DECIDE.method, self._on_decisions)
+            conn.set_batch_handler(DECIDE.method, self._on_decide_batch)
             may = Role.OPERATOR if principal is None else principal.role
             if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVER_DATABASES_KEY), list):
                 checked = [checked_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
@@ -336,12 +339,12 @@ class ClientPort:
         if self._leaving and not operation.reads and operation is not ALIVE:
             raise Unavailable("this node is stopping; ask another one")
         try:
-            handle(operation.decode(params), caller, partial(self._answer, conn, request_id, operation))
+            handle(operation.decode(params), caller, partial(self._send_response, conn, request_id, operation))
         except Exception as error:
             self._handlers.refused(operation, error)
             raise
 
-    def _on_decisions(self, conn: Connection, requests: list[Message]) -> None:
+    def _on_decide_batch(self, conn: Connection, requests: list[Message]) -> None:
         """Handle ``decide`` requests that arrived together, as one batch if possible.
 
         They are handled one at a time if, for example, the fair queue is throttling this client.
@@ -354,7 +357,7 @@ class ClientPort:
         is_plain = caller.methods.get(DECIDE.method) is self._decide and not self._leaving
 
         def answer(request_id: int, result: Any) -> None:
-            self._answer(conn, request_id, DECIDE, result)
+            self._send_response(conn, request_id, DECIDE, result)
 
         if not (requests and is_plain and self._decisions.decide_batch(requests, conn.reply_many, answer)):
             for _, request_id, method, params in requests:
@@ -376,7 +379,7 @@ class ClientPort:
         else:
             self._sessions.remove(caller.session, reason)
 
-    def _answer(self, conn: Connection, request_id: int, operation: Operation[Any, Any], result: Any) -> None:
+    def _send_response(self, conn: Connection, request_id: int, operation: Operation[Any, Any], result: Any) -> None:
         if isinstance(result, Exception):
             self._handlers.refused(operation, result)
             conn.reply_exception(request_id, operation.name, result)
@@ -387,10 +390,10 @@ class ClientPort:
 
 
 def _find_cluster_mismatch(details: dict[str, Any], ours: str, name: str) -> str:
-    """Return an error message if the hello does not match the cluster id ``ours`` and its ``name``, otherwise "".
+    """Return an error message if the hello is meant for another cluster, otherwise "".
 
-    Two clusters can have the same name, such as ``demo`` in two directories, but not the same id. A caller that does
-    not know the id yet gets it in the reply.
+    ``ours`` is this cluster's id, and ``name`` is its name. Both are compared, because two clusters can share a name
+    such as ``demo``. A caller that has no id yet receives it in the response.
     """
     called = details.get("cluster_name")
     if type(called) is str and called and called != name:

@@ -36,8 +36,7 @@ from raftcoord.types import TxId
 log: Final = logging.getLogger("raftcoord.node")
 
 _PURGE_SLACK: Final = 1_024
-"""Completed txids are purged from a branch's parked list when it exceeds twice its last purged size plus this slack.
-"""
+"""A branch's parked list is purged when it grows beyond twice its length after the last purge, plus this number."""
 
 _BRANCHES_PER_STEP: Final = 16
 """How many outstanding branches count as one step. A decision can have up to limits.BRANCHES_MAX."""
@@ -64,7 +63,10 @@ class Recovery:
         self._sweep: Iterator[None] | None = None
         self._parked: dict[str, list[TxId]] = {}
         self._handed: dict[str, deque[tuple[TxId, bool]]] = {}
-        """(txid, missing from delivery at the last check), keyed by branch. An acknowledgement may be in flight."""
+        """The txids passed to delivery, keyed by branch.
+
+        The flag is set if delivery no longer held the txid at the last check. Its acknowledgement may be in flight.
+        """
         self._purge_at: dict[str, int] = {}
         self._seen = 0
         """Every open decision up to this log index is parked or queued for delivery."""
@@ -92,8 +94,8 @@ class Recovery:
             elif self._replica.is_leader and self._replica.term == term:
                 self._led_term = term
                 log.info("leading in term %d with %d open decisions", term, self._replica.ledger.open_count)
-                self._forget_all()
-                self._sweep_all(self._replica.applied_index)
+                self._reset_tracking()
+                self._start_full_sweep(self._replica.applied_index)
 
         try:
             self._replica.barrier(self._timers.time() + self._bounds.ask_ms / 1000, on_barrier)
@@ -103,26 +105,26 @@ class Recovery:
     def _on_participant_connected(self, name: str) -> None:
         self._connected.append(name)
         if self.leads and self._sweep is None:
-            self._begin(self._deliver_to_newly_connected())
+            self._start_sweep(self._deliver_to_newly_connected())
 
     def _run_periodic_sweep(self) -> None:
-        self._sweep_all(self._applied_then)
+        self._start_full_sweep(self._applied_then)
 
     # -- sweeps ---------------------------------------------------------------------------------------------------
 
-    def _forget_all(self) -> None:
+    def _reset_tracking(self) -> None:
         self._parked.clear()
         self._handed.clear()
         self._purge_at.clear()
         self._seen = 0
 
-    def _sweep_all(self, mark: int) -> None:
+    def _start_full_sweep(self, mark: int) -> None:
         """Collect the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
         self._next_at = self._timers.time() + self._bounds.redrive_every_ms / 1000
         self._applied_then = self._replica.applied_index
-        self._begin(self._sweep_new_decisions(mark))
+        self._start_sweep(self._sweep_new_decisions(mark))
 
-    def _begin(self, sweep: Iterator[None]) -> None:
+    def _start_sweep(self, sweep: Iterator[None]) -> None:
         self._timers.cancel(self._timer)
         self._sweep = sweep
         self._step()
@@ -131,18 +133,18 @@ class Recovery:
         sweep, self._timer = self._sweep, None
         if sweep is None or not self.leads:
             self._sweep = None
-            self._forget_all()
+            self._reset_tracking()
             return
         for _ in range(self._bounds.redrive_step):
             if next(sweep, self) is self:
-                self._end()
+                self._finish_sweep()
                 return
         self._timer = self._timers.after(self._bounds.redrive_step_ms, self._step)
 
-    def _end(self) -> None:
+    def _finish_sweep(self) -> None:
         self._sweep = None
         if self._connected:
-            self._timer = self._timers.after(0, lambda: self._begin(self._deliver_to_newly_connected()))
+            self._timer = self._timers.after(0, lambda: self._start_sweep(self._deliver_to_newly_connected()))
         else:
             self._timer = self._timers.at(self._next_at, self._run_periodic_sweep)
 

@@ -116,8 +116,9 @@ class ReplicatedLedger(Protocol):
         """
 
     def releases(self) -> Mapping[NodeName, NodeRelease | None]:
-        """Return the release that each other member last reported, or None if it has not reported one since this node
-        started.
+        """Return the release that each other member last reported.
+
+        The value is None for a member that has reported none since this node started.
         """
 
     def clock_offsets(self) -> Mapping[NodeName, int | None]:

@@ -24,16 +24,17 @@ _NODE_REPORTER_ID: Final = "0" * 32
 """The reporter id for reports that the node generates itself."""
 
 
-class _Call(NamedTuple):
+class _ParticipantCall(NamedTuple):
     txid: TxId
     at: float
     overdue_at: float
 
 
-def _is_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> bool:
+def _may_be_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> bool:
     """Return whether participant ``name`` may still hold a prepared branch of ``txid``.
 
-    A connected participant that the decision does not name is excluded: it may run release 0.2, which sends no reports.
+    If the decision does not name the participant, the result is true only while it is disconnected. A connected
+    participant may run release 0.2, which sends no reports.
     """
     decision = ledger.decision(txid)
     if decision is None:
@@ -53,17 +54,17 @@ class Reports:
         self._time = time
         self._by_branch: dict[str, dict[str, tuple[float, ReportRequest]]] = {}
         self._last_overdue: dict[str, tuple[float, OverdueWork]] = {}
-        self._calls: dict[str, deque[_Call]] = defaultdict(lambda: deque(maxlen=COUNT_MAX))
+        self._calls: dict[str, deque[_ParticipantCall]] = defaultdict(lambda: deque(maxlen=COUNT_MAX))
         sessions.on_connected.append(self._on_connected)
 
     def _on_connected(self, name: str) -> None:
         self._last_overdue.pop(name, None)
         self._calls.pop(name, None)
 
-    def note_call(self, name: str, txid: TxId, held_ms: int) -> None:
+    def record_call(self, name: str, txid: TxId, held_ms: int) -> None:
         """Record a ``tx.call`` to participant ``name``, which may leave a prepared branch that is not in the ledger."""
         now = self._time()
-        self._calls[name].append(_Call(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
+        self._calls[name].append(_ParticipantCall(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
 
     def infer_missing_reports(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
         """Yield reports of overdue work on behalf of participants that are disconnected or have stopped reporting.
@@ -79,14 +80,16 @@ class Reports:
             late = (call for call in self._calls.get(name, ()) if call.overdue_at <= now)
             if name in self._last_overdue:
                 at, work = self._last_overdue[name]
-            elif calls := [call for call in late if _is_prepared(name, call.txid, ledger, is_absent=name in absent)]:
+            elif calls := [
+                call for call in late if _may_be_prepared(name, call.txid, ledger, is_absent=name in absent)
+            ]:
                 at, work = calls[0].at, OverdueWork(WorkKind.BRANCHES, "", len(calls), 0, False, "", str(calls[0].txid))
             else:
                 continue
             work = work._replace(age_ms=work.age_ms + int((now - at) * 1000), is_served=False)
             yield ReceivedReport(ReportRequest(name, _NODE_REPORTER_ID, overdue=(work,)), 0).write()
 
-    def take(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
+    def on_report(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
         """Store a report in place of its sender's previous one, and drop the branch's stale reports.
 
         Reports for unknown databases or disconnected participants are ignored.

@@ -46,10 +46,10 @@ OnDone = Callable[[bool], None]
 def _propose(replica: ReplicatedLedger, timers: TimerQueue, command: Command, on_done: OnDone) -> bool:
     """Propose ``command`` and return whether it was submitted. If so, ``on_done(succeeded)`` is called later."""
 
-    def done(result: Result | RaftcoordError) -> None:
+    def on_result(result: Result | RaftcoordError) -> None:
         on_done(not isinstance(result, RaftcoordError))
 
-    return try_propose(replica, command, timers.time() + _DEADLINE_MS / 1000, done)
+    return try_propose(replica, command, timers.time() + _DEADLINE_MS / 1000, on_result)
 
 
 class ClusterIdProposer:
@@ -140,10 +140,10 @@ class HorizonAdvancer:
             self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._advance_horizon)
 
     def _compute_target_ms(self) -> int:
-        """Return the next target for the horizon.
+        """Return the next target for the horizon (Unix time, ms).
 
-        After a recovery it does not move until one retention has passed. An operator must be able to record the lost
-        outcomes, which is impossible behind the horizon. Their branches would stay prepared permanently.
+        After a recovery, the horizon stays in place for one retention period, so that an operator can record the lost
+        outcomes. Outcomes behind the horizon cannot be recorded, and their branches would stay prepared permanently.
         """
         offsets = sorted((offset for offset in self._offsets() if offset is not None), reverse=True)
         reached_ms = self._env.wall_ms() + min(0, offsets[len(self._offsets()) // 2])

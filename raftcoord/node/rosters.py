@@ -9,26 +9,26 @@ from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.rpc.connection import Connection
 
 
-class Rosters:
+class RosterPublisher:
     """Sends roster updates to one node's subscribers."""
 
     def __init__(self, replica: ReplicatedLedger) -> None:
         self._replica = replica
         self._sent: dict[Connection, list[Any]] = {}
-        replica.on_members_change.append(self._send)
+        replica.on_members_change.append(self._broadcast_roster)
 
     def connected(self, conn: Connection, details: dict[str, Any]) -> dict[str, Any]:
         """Subscribe ``conn`` to roster updates if its hello requests them. Return the fields to add to the response."""
         if details.get(ROSTER) is not True:
             return {}
-        self._sent[conn] = roster = self._roster()
+        self._sent[conn] = roster = self._build_roster()
         return {ROSTER: roster}
 
     def disconnected(self, conn: Connection) -> None:
         """Remove a closed connection."""
         self._sent.pop(conn, None)
 
-    def _roster(self) -> list[Any]:
+    def _build_roster(self) -> list[Any]:
         """Return the roster of committed members, so that an epoch always identifies the same membership."""
         ledger = self._replica.ledger
         if ledger.members is None:
@@ -36,8 +36,8 @@ class Rosters:
         found = [(member.name, self._replica.addresses_of(member)) for member in ledger.members.members]
         return [ledger.recovery, ledger.members.epoch, [[name, at.client, at.is_confirmed] for name, at in found]]
 
-    def _send(self) -> None:
-        roster = self._roster()
+    def _broadcast_roster(self) -> None:
+        roster = self._build_roster()
         for conn in tuple(self._sent):
             if self._sent.get(conn, roster) != roster:
                 self._sent[conn] = roster

@@ -128,7 +128,7 @@ class Sessions:
         for listener in self.on_connected:
             listener(name)
         if name in self._waits:
-            self._timers.after(0, partial(self._wake, name))
+            self._timers.after(0, partial(self._wake_waiters, name))
         return session
 
     def when_connected(self, name: str, until: float, callback: OnConnected) -> Callable[[], None]:
@@ -140,10 +140,10 @@ class Sessions:
         deadline: Timer = self._timers.at(until, lambda: self._end_wait(name, deadline))
         self._waits.setdefault(name, {})[deadline] = callback
         if self.pick(name) is not None:
-            self._timers.after(0, partial(self._wake, name))
+            self._timers.after(0, partial(self._wake_waiters, name))
         return partial(self._cancel_wait, name, deadline)
 
-    def _wake(self, name: str) -> None:
+    def _wake_waiters(self, name: str) -> None:
         for deadline in tuple(self._waits.get(name, ())):
             if self.pick(name) is None:  # it has disconnected again, so the others keep waiting
                 return

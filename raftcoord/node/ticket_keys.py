@@ -19,7 +19,7 @@ VALID_S: Final = 2 * REPLACED_AFTER_S
 
 
 @dataclass(frozen=True)
-class _Key:
+class _SigningKey:
     made_at: float
     id: str = field(default_factory=lambda: secrets.token_hex(8))
     key: str = field(default_factory=lambda: secrets.token_hex(32), repr=False)
@@ -30,14 +30,14 @@ class TicketKeys:
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time
-        self._keys: list[_Key] = []
+        self._keys: list[_SigningKey] = []
         """The valid keys, newest first."""
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         now = self._time()
         keys = self._keys = [each for each in self._keys if now - each.made_at < VALID_S]
         if not keys or now - keys[0].made_at >= REPLACED_AFTER_S:
-            keys.insert(0, _Key(now))
+            keys.insert(0, _SigningKey(now))
         valid = [
             {"id": each.id, "key": each.key, "left_ms": int(1000 * (VALID_S - (now - each.made_at)))} for each in keys
         ]

@@ -48,7 +48,7 @@ class TimerQueue:
         timer = Timer(callback)
         heapq.heappush(self._heap, (when, next(self._order), timer))
         if self._handle is None or when < self._armed_for:
-            self._arm(when)
+            self._schedule_wakeup(when)
         return timer
 
     def after(self, delay_ms: float, callback: Callable[[], None]) -> Timer:
@@ -74,7 +74,7 @@ class TimerQueue:
         self._heap.clear()
         self._cancelled = 0
 
-    def _arm(self, when: float) -> None:
+    def _schedule_wakeup(self, when: float) -> None:
         if self._handle is not None:
             self._handle.cancel()
         self._armed_for = when
@@ -94,4 +94,4 @@ class TimerQueue:
             except Exception as error:
                 self._loop.call_exception_handler({"message": "a timer's callback failed", "exception": error})
         if self._heap and (self._handle is None or self._heap[0][0] < self._armed_for):
-            self._arm(self._heap[0][0])
+            self._schedule_wakeup(self._heap[0][0])

@@ -38,8 +38,9 @@ IDLE_FLUSH_INTERVAL_MS: Final = 10_000
 Otherwise, after a kill, the time since its last step would be unknown.
 """
 BUFFER_BYTES_MAX: Final = 4 << 20
-"""Bytes that may wait to be written to past.db: 3 s at 2,000 transactions a second. Above this limit the disk is too
-slow, and they are dropped.
+"""Maximum bytes buffered for past.db, which is 3 s at 2,000 transactions a second.
+
+If the disk falls further behind, the buffered steps are dropped.
 """
 CACHE_TTL_MS: Final = 5_000
 CACHE_ENTRIES_MAX: Final = 64
@@ -49,17 +50,17 @@ CACHE_ENTRIES_MAX: Final = 64
 _EVICTION_SKIPS_MAX: Final = 4
 """How many open transactions are spared before the oldest one is dropped anyway."""
 
-_VOTES: Final = {VoteKind.YES: "yes", VoteKind.NO: "no", VoteKind.READ_ONLY: "read-only"}
+_VOTE_LABELS: Final = {VoteKind.YES: "yes", VoteKind.NO: "no", VoteKind.READ_ONLY: "read-only"}
 
 
 def _format_vote(event: events.Voted) -> str:
     if not isinstance(event.vote, Vote):
         return f"{NO_VOTE}{event.vote}"
-    word = _VOTES[event.vote.kind]
+    word = _VOTE_LABELS[event.vote.kind]
     return f"{word}: {event.vote.reason}" if event.vote.reason else word
 
 
-class _Submitted(NamedTuple):
+class _SubmitEvent(NamedTuple):
     """``events.Submitting``, with the caller that sent the request."""
 
     txid: TxId
@@ -68,7 +69,7 @@ class _Submitted(NamedTuple):
 
 
 _STEP_FORMATS: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
-    _Submitted: (
+    _SubmitEvent: (
         StepKind.SUBMITTED,
         lambda event: f"{', '.join(event.branches)}{CALLER_SEPARATOR if event.by else ''}{event.by}",
     ),
@@ -82,7 +83,7 @@ _STEP_FORMATS: Final[dict[type, tuple[StepKind, Callable[[Any], str]]]] = {
 }
 """The step kind and detail formatter for each recorded event type."""
 
-_START_EVENTS: Final = (_Submitted, events.Asking, events.Delivering, events.Postponed)
+_START_EVENTS: Final = (_SubmitEvent, events.Asking, events.Delivering, events.Postponed)
 """The events that can begin a history: a submit, a call, a delivery by the leader, or a postponed outcome."""
 
 
@@ -90,7 +91,7 @@ _EventRecord = tuple[Any, int, int, int]
 """An event, when it first and last happened (ms), and how often."""
 
 _MERGE_THRESHOLD: Final = 64
-"""From this many events per transaction, duplicates are merged on insertion instead of on reading."""
+"""Once a transaction has this many events, duplicates are also merged while recording, to bound memory use."""
 
 
 def _get_branch(event: Any) -> str:
@@ -98,7 +99,10 @@ def _get_branch(event: Any) -> str:
 
 
 def _merge_events(seen: Iterable[_EventRecord]) -> list[_EventRecord]:
-    """Merge events of the same type and branch into one record with the latest event, first time and total count."""
+    """Merge the events of each type and branch into one record.
+
+    The record holds the latest event, the times of the first and last occurrence, and the total count.
+    """
     merged: dict[tuple[type, str], _EventRecord] = {}
     for event, first_ms, last_ms, count in seen:
         key = type(event), _get_branch(event)
@@ -128,9 +132,9 @@ class Traces:
         replica.on_leader_change.append(self._on_leader_change)
         if traces_max:
             # Exempt from the slow-observer check: observing takes a microsecond, and timing it would take as long.
-            replica.events.attach(self._observe, holds=True, decisions=False, consensus=False)
+            replica.events.attach(self._record_event, holds=True, decisions=False, consensus=False)
 
-    def recall(self, txid: TxId, then: Callable[[RecordedTrace], None]) -> None:
+    def fetch_trace(self, txid: TxId, then: Callable[[RecordedTrace], None]) -> None:
         """Call ``then`` with the history of ``txid``. Its steps are in the order in which they first happened."""
         here = RecordedTrace(self._list_steps(txid), list(self._leaders), self._since_ms, [])
         if self._past is None or any(step.kind is StepKind.SUBMITTED for step in here.steps):
@@ -138,9 +142,9 @@ class Traces:
         else:
             self._past.find(txid, lambda found: then(found.merge_with(here) if found else here))
 
-    def note_undone(self, txid: TxId, branch: str) -> None:
+    def record_undone_branch(self, txid: TxId, branch: str) -> None:
         """Record that ``branch`` applied an ABORT that no node delivered."""
-        self._observe(events.Acknowledged(txid, branch))
+        self._record_event(events.Acknowledged(txid, branch))
 
     def _list_steps(self, txid: TxId) -> list[TraceStep]:
         steps = []
@@ -149,14 +153,14 @@ class Traces:
             steps.append(TraceStep(kind, _get_branch(event), first_ms, last_ms, count, text(event)))
         return steps
 
-    def _observe(self, event: Any) -> None:
+    def _record_event(self, event: Any) -> None:
         kind = type(event)
         if kind is events.Received:
             self._received = event
             return
         if kind is events.Submitting:  # a refused submit has no such event, and leaves no trace
             by = self._received.by if self._received and self._received.txid == event.txid else ""
-            event, kind = _Submitted(event.txid, event.branches, by), _Submitted
+            event, kind = _SubmitEvent(event.txid, event.branches, by), _SubmitEvent
         elif kind not in _STEP_FORMATS:
             return
         seen = self._by_txid.get(event.txid)
@@ -192,7 +196,7 @@ class Traces:
 
     def _is_open(self, txid: TxId, seen: list[_EventRecord]) -> bool:
         kinds = {type(event) for event, *_ in seen}
-        is_running = _Submitted in kinds and events.Decided not in kinds
+        is_running = _SubmitEvent in kinds and events.Decided not in kinds
         return is_running or self._replica.ledger.open_decision(txid) is not None
 
     def _on_leader_change(self) -> None:
@@ -208,7 +212,7 @@ _LEADERS_KEY: Final = bytes(KEY_BYTES)
 _STEP_BYTES: Final = 64
 """The approximate size of a step without its detail."""
 
-_KINDS: Final = {kind.value: kind for kind in StepKind}
+_STEP_KIND_BY_VALUE: Final = {kind.value: kind for kind in StepKind}
 
 
 class RecordedTrace(NamedTuple):
@@ -244,13 +248,16 @@ class TraceHistory:
         self._next = timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
     def record_step(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
-        """Record occurrence number ``times`` of a step. It is written only if that number is a power of two."""
+        """Buffer a step for past.db. ``times`` is how often the step has occurred so far.
+
+        To save space, the step is written only if ``times`` is a power of two.
+        """
         if not times & (times - 1):
-            self._buffer(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
+            self._buffer_step(txid, (kind.value, branch, at_ms, times, detail), _STEP_BYTES + len(detail))
 
     def record_leader(self, seen: Leadership) -> None:
         """Buffer a leader change for the next write."""
-        self._buffer(_LEADERS_KEY, tuple(seen), _STEP_BYTES)
+        self._buffer_step(_LEADERS_KEY, tuple(seen), _STEP_BYTES)
 
     def find(self, txid: TxId, then: Callable[[RecordedTrace | None], None]) -> None:
         """Call ``then`` with the history of ``txid``, or None if it cannot be read now.
@@ -261,28 +268,28 @@ class TraceHistory:
         if until > self._timers.time():
             then(trace)
             return
-        self._write()
+        self._flush_buffer()
 
         def search() -> RecordedTrace | None:
             seen, leaders = self._db.find(txid), self._db.find(_LEADERS_KEY)
             return None if seen is None or leaders is None else _build_trace(seen, leaders)
 
-        def done(found: RecordedTrace | None, error: BaseException | None) -> None:
+        def on_search_result(found: RecordedTrace | None, error: BaseException | None) -> None:
             if found is not None:
                 if len(self._found) >= CACHE_ENTRIES_MAX:
                     self._found.clear()
                 self._found[txid] = (self._timers.time() + CACHE_TTL_MS / 1000, found)
             then(found)
 
-        self._thread.run(search, done)
+        self._thread.run(search, on_search_result)
 
     def close(self) -> None:
         """Write the remaining steps and close the database. Waits for the disk."""
-        self._write()
+        self._flush_buffer()
         self._thread.run(self._db.close, _ignore_result)
         self._thread.close()
 
-    def _buffer(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
+    def _buffer_step(self, key: bytes, step: tuple[Any, ...], size: int) -> None:
         if self._bytes > BUFFER_BYTES_MAX:  # the disk cannot keep up
             self._gathered, self._bytes = {}, 0
             self._thread.run(partial(self._db.skip_until, self._wall_ms()), _ignore_result)
@@ -296,10 +303,10 @@ class TraceHistory:
         if self._is_writing:
             self._next = self._timers.after(FLUSH_INTERVAL_MS, self._flush_periodically)
             return
-        self._write()
+        self._flush_buffer()
         self._next = self._timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
-    def _write(self) -> None:
+    def _flush_buffer(self) -> None:
         gathered, until_ms = self._gathered, self._wall_ms()
         self._gathered, self._bytes = {}, 0
         self._is_writing = True
@@ -315,15 +322,15 @@ def _ignore_result(_: Any, error: BaseException | None) -> None:
 
 def _build_trace(seen: StoredSteps, leaders: StoredSteps) -> RecordedTrace:
     steps = _merge_steps(
-        TraceStep(_KINDS[kind], branch, at_ms, at_ms, times, detail)
+        TraceStep(_STEP_KIND_BY_VALUE[kind], branch, at_ms, at_ms, times, detail)
         for kind, branch, at_ms, times, detail in seen.steps
-        if kind in _KINDS  # a newer release may have written other kinds
+        if kind in _STEP_KIND_BY_VALUE  # a newer release may have written other kinds
     )
     return RecordedTrace(steps, [Leadership(*each) for each in leaders.steps], seen.since_ms, seen.unseen)
 
 
 def _merge_steps(steps: Iterable[TraceStep]) -> list[TraceStep]:
-    """Keep one step for each kind and branch: the latest, with the time of the first."""
+    """Merge the steps of each kind and branch, keeping the latest details and the time of the first occurrence."""
     merged: dict[tuple[StepKind, str], TraceStep] = {}
     for step in steps:
         before = merged.get((step.kind, step.branch), step)

@@ -65,8 +65,10 @@ from raftcoord.telemetry import events
 from raftcoord.types import Payload, TicketState, TxId, Verdict, Vote
 
 DECIDE_RESERVE_MS: Final = 1_000
-"""How long before the timeout of a transaction the node stops waiting for votes (ms, at most a quarter of the timeout).
-This leaves time to record the decision even while a new leader is elected.
+"""The part of a transaction's timeout that is reserved for recording the decision (ms).
+
+The node stops waiting for votes this long before the timeout, which leaves time for a leader election. The reserve is
+at most a quarter of the timeout.
 """
 
 
@@ -103,7 +105,7 @@ class Submission(NamedTuple):
     locks: RequestedLocks | None = None
 
 
-def coordinator_of(request: Submission) -> Coordinator:
+def create_coordinator(request: Submission) -> Coordinator:
     """Create the state machine for ``request``: a saga or a two-phase commit."""
     kind = Saga if request.in_order else Coordinator
     return kind(request.payloads, wait_completed=request.wait_completed, digest=request.digest)
@@ -132,7 +134,7 @@ def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) 
         return VoteUnknown(str(error), AbortCause.PARTICIPANT_FAILED)
 
 
-def abort_event(result: DecideResult) -> events.AbortReported | None:
+def make_abort_event(result: DecideResult) -> events.AbortReported | None:
     """Return an AbortReported event if the recorded decision is ABORT, otherwise None."""
     decision = result.decision
     if decision is None or decision.verdict is Verdict.COMMIT:
@@ -197,7 +199,7 @@ class Transactions:
         else:
             transaction.await_locks(request.locks)
 
-    def note_call(self, txid: TxId, held_ms: int) -> None:
+    def record_call(self, txid: TxId, held_ms: int) -> None:
         """Record that a program has called a participant and will decide ``txid`` within ``held_ms``.
 
         The oldest records are evicted at the limit.
@@ -207,7 +209,11 @@ class Transactions:
             del self._called[next(iter(self._called))]
 
     def may_be_decided(self, txid: TxId) -> bool:
-        """Return whether ``txid`` is running at this node, or has an unexpired participant call through it."""
+        """Return whether a coordinator may still decide ``txid``.
+
+        This is true while this node runs the transaction. It is also true until a ``tx.call`` made through this node
+        expires.
+        """
         return txid in self.running or self._called.get(txid, 0.0) > self.timers.time()
 
     @property
@@ -249,7 +255,7 @@ class RunningTransaction:
         self._results: dict[str, Payload] = {}
         """The results of the finished steps of a saga."""
         self._cancel_waits: list[Callable[[], None]] = []
-        self.coordinator = coordinator_of(request)
+        self.coordinator = create_coordinator(request)
         self.is_decided = False
 
     def await_locks(self, locks: RequestedLocks) -> None:
@@ -279,7 +285,7 @@ class RunningTransaction:
         flow = locks.flow or number
         lease, branches = str(request.txid), tuple(request.payloads)
         command = Acquire(lease, number, locks.program, ttl_ms, locks.names, False, flow, now_ms, branches=branches)
-        self._waits_for = lambda: owner.queue.state_of((lease, number)).why
+        self._waits_for = lambda: owner.queue.get_ticket_state((lease, number)).why
         left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
             owner.queue.take(command, left_ms, left_ms, partial(self._on_lock_result, locks.names))
@@ -287,9 +293,11 @@ class RunningTransaction:
             self._refuse(error)
 
     def _on_lock_result(self, names: tuple[str, ...], answer: LockAnswer | RaftcoordError) -> None:
-        """Request the votes if the locks were granted. Otherwise abort, or refuse the submit if nothing was attempted.
+        """Handle the result of the transaction's lock request.
 
-        If this node fails first, the leader aborts the transaction when its lease expires.
+        If the locks were granted, the votes are requested. If the lock request was not attempted, the submit is
+        refused. Otherwise the transaction is aborted. If this node fails first, the leader aborts the transaction when
+        its lease expires.
         """
         owner, called = self._owner, ", ".join(names)
         if owner.running.get(self._request.txid) is not self:
@@ -316,7 +324,7 @@ class RunningTransaction:
     def _refuse(self, error: RaftcoordError) -> None:
         """Reply with an error. Nothing was attempted, so there is nothing to decide."""
         request, self._replied = self._request, True
-        self._forget()
+        self._clean_up()
         request.on_refused(error)
 
     def start(self, connected: frozenset[str]) -> None:
@@ -327,10 +335,10 @@ class RunningTransaction:
             until = owner.timers.time() + connect_wait_s(request.timeout_ms)
             for branch in request.payloads:
                 if branch not in connected:
-                    self._when_connected(branch, until, partial(self._feed_connected, branch))
+                    self._when_connected(branch, until, partial(self._on_connect_result, branch))
         self.feed(Started(connected))
 
-    def _feed_connected(self, branch: str, session: ParticipantSession | None) -> None:
+    def _on_connect_result(self, branch: str, session: ParticipantSession | None) -> None:
         self.feed(ConnectDeadline() if session is None else Connected(branch))
 
     def feed(self, event: Event) -> None:
@@ -345,12 +353,12 @@ class RunningTransaction:
                 "transaction %s failed with an error inside this node; its branches will ask for the outcome",
                 self._request.txid,
             )
-            self._forget()
+            self._clean_up()
             if not self._replied:
                 self._replied = True
                 self._request.on_in_doubt()
         if self.coordinator.done:
-            self._forget()
+            self._clean_up()
 
     def _execute_effect(self, effect: Effect) -> None:
         match effect:
@@ -458,11 +466,11 @@ class RunningTransaction:
     def _decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
         if self._request.locks is not None and isinstance(result, DecideResult) and result.first:
-            self._acknowledge_idle_branches(proposal, result)
+            self._acknowledge_skipped_branches(proposal, result)
         if isinstance(result, DecideResult):
             self._owner.durations.add(self._owner.timers.time() - self._began)
             if self._owner.events.transactions_wanted:
-                abort = abort_event(result)
+                abort = make_abort_event(result)
                 self._owner.events.tell(
                     events.Decided(self._request.txid, result.state, result.first, abort and abort.cause)
                 )
@@ -476,10 +484,11 @@ class RunningTransaction:
         else:
             self.feed(ProposalDecided(result))
 
-    def _acknowledge_idle_branches(self, proposal: ProposeDecide, result: DecideResult) -> None:
-        """Acknowledge outstanding branches that are not in ``proposal`` and so are sent no outcome.
+    def _acknowledge_skipped_branches(self, proposal: ProposeDecide, result: DecideResult) -> None:
+        """Acknowledge the outstanding branches that ``proposal`` does not name.
 
-        Otherwise the decision would stay open, and the transaction would keep its locks.
+        These branches receive no outcome, so they never acknowledge one themselves. The decision would stay open, and
+        the transaction would keep its locks.
         """
         for branch in () if result.decision is None else result.decision.outstanding:
             if branch not in proposal.branches:
@@ -494,7 +503,7 @@ class RunningTransaction:
         """Handle ``event`` after the remaining effects of the current one."""
         self._feed_at(self._owner.timers.time(), event)
 
-    def _forget(self) -> None:
+    def _clean_up(self) -> None:
         owner, request = self._owner, self._request
         if owner.running.get(request.txid) is not self:
             return

@@ -34,12 +34,13 @@ class Trust:
         self._cluster = config.cluster
         self._directory: Final = directory
         self._loaded = self._polled = self._stat_files()
-        self._tokens = self._read()
+        self._tokens = self._load_tokens()
 
     def has_new_files(self) -> bool:
-        """Return whether the credential files changed since they were loaded, but not since the previous call.
+        """Return whether the credential files have changed and are ready to be reloaded.
 
-        The second condition avoids reading files that are still being copied.
+        Files are ready once they are unchanged between two calls. This avoids reading a file that is still being
+        copied.
         """
         before, self._polled = self._polled, self._stat_files()
         return before == self._polled != self._loaded
@@ -56,13 +57,13 @@ class Trust:
         issued.add_revoked(self._directory, issued.parse(lines, issued.REVOKED, "the request"))
         self.reload()
 
-    def _read(self) -> Tokens:
+    def _load_tokens(self) -> Tokens:
         return Tokens(self._cluster, issued.valid_tokens(self._directory))
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
         self._loaded = self._stat_files()
-        tokens = self._read()
+        tokens = self._load_tokens()
         self.keyring.reload()
         self._tokens = tokens
 
@@ -76,7 +77,7 @@ class Trust:
         else:
             self.keyring.check(proof)
 
-    def prove(self, principal: Principal | None, token: object) -> Principal:
+    def authenticate(self, principal: Principal | None, token: object) -> Principal:
         """Return the identity from the certificate if there is one, otherwise from the ``token``. Raises NotTrusted."""
         if principal is not None:
             return principal
@@ -85,4 +86,4 @@ class Trust:
                 "it has neither a certificate nor a token, and this cluster requires one: raftcoord certs issue makes "
                 "them, and RAFTCOORD_CREDENTIALS names the file"
             )
-        return self._tokens.prove(token, wall_ms() / 1000)
+        return self._tokens.authenticate(token, wall_ms() / 1000)

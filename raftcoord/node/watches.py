@@ -35,7 +35,7 @@ _ROWS_MAX: Final = 1_000
 """The number of outcomes at which a response is full. A log entry is never split, so a response can exceed it."""
 
 
-_ANCHOR_INDEX: Final = 1
+_FIRST_LOG_INDEX: Final = 1
 """The first entry of a new log is empty, so a watcher that begins before it misses nothing."""
 
 
@@ -77,7 +77,7 @@ class OutcomeWatchers:
 
         def on_status(result: Any) -> None:
             if isinstance(result, TxnStatus) and result.state is State.UNDECIDED:
-                self._wait(
+                self._add_waiter(
                     caller, deadline, lambda: outcome_queries.recorded_status(txid, replica) is not None, found, answer
                 )
             else:
@@ -93,7 +93,7 @@ class OutcomeWatchers:
         if after is None:
             answer(WatchPage(replica.applied_index, replica.applied_index, []))
             return
-        follow = partial(self._follow, caller, prefix, deadline, answer, after, after)
+        follow = partial(self._poll_outcomes, caller, prefix, deadline, answer, after, after)
         if after <= replica.applied_index:
             follow()
             return
@@ -113,7 +113,7 @@ class OutcomeWatchers:
 
         self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
-    def _follow(
+    def _poll_outcomes(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
     ) -> None:
         """Reply with the outcomes after index ``after``. If there are none yet, wait.
@@ -121,17 +121,17 @@ class OutcomeWatchers:
         ``asked_after`` is the index in the request. There are no outcomes between the two.
         """
 
-        def read(page: Any) -> None:
+        def on_page(page: Any) -> None:
             if not isinstance(page, WatchPage) or page.after > after:
                 answer(page)
             elif page.outcomes or self._timers.time() >= deadline:
                 answer(page._replace(after=asked_after))
             else:
-                again = partial(self._follow, caller, prefix, deadline, answer, asked_after, page.upto)
-                self._wait(caller, deadline, lambda: self._replica.applied_index > page.upto, again, answer)
+                again = partial(self._poll_outcomes, caller, prefix, deadline, answer, asked_after, page.upto)
+                self._add_waiter(caller, deadline, lambda: self._replica.applied_index > page.upto, again, answer)
 
         try:
-            self._listings.ask(caller, self._list_outcomes(after, prefix), read)
+            self._listings.ask(caller, self._list_outcomes(after, prefix), on_page)
         except Overloaded as error:
             answer(error)
 
@@ -145,7 +145,9 @@ class OutcomeWatchers:
             entry = replica.applied_entry(upto + 1)
             if entry is None:  # compacted; the next response reports the gap
                 break
-            outcomes = [each for each in self._outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)]
+            outcomes = [
+                each for each in self._get_entry_outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)
+            ]
             size += len(frames.packer()(outcomes)) if outcomes else 0
             if found and size > bounds.listing_bytes_max:
                 break
@@ -155,9 +157,9 @@ class OutcomeWatchers:
             if looked_at >= bounds.listing_page_rows:
                 looked_at = 0
                 yield
-        return WatchPage(after if begin <= _ANCHOR_INDEX else begin, upto, found)
+        return WatchPage(after if begin <= _FIRST_LOG_INDEX else begin, upto, found)
 
-    def _outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
+    def _get_entry_outcomes(self, index: int, term: int, commands: Sequence[Command]) -> list[WatchedOutcome]:
         """Return the outcomes recorded by the log entry at ``index``."""
         found: dict[TxId, WatchedOutcome] = {}
         ledger = self._replica.ledger
@@ -181,18 +183,18 @@ class OutcomeWatchers:
     def in_flight(self, request: operations.InFlightRequest, caller: Caller, answer: OnAnswer) -> None:
         after, names = request.after, frozenset(request.branches)
         if after is None:
-            self._read(caller, self._list_open_decisions(names), answer)
+            self._run_listing(caller, self._list_open_decisions(names), answer)
             return
 
         def on_confirmed(result: Any) -> None:
             if isinstance(result, Exception):
                 answer(result)
             else:
-                self._read(caller, self._list_decisions_since(after, names), answer)
+                self._run_listing(caller, self._list_decisions_since(after, names), answer)
 
         self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
-    def _read(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
+    def _run_listing(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
         """Read the first page immediately, and queue the listing in the rare case that it has more."""
         try:
             next(pages)
@@ -207,13 +209,13 @@ class OutcomeWatchers:
                 answer(error)
 
     def _list_open_decisions(self, names: frozenset[str]) -> Pages:
-        """List the open COMMITs that may have been applied in only some of the databases ``names``.
+        """List the open COMMITs that may have been applied in some of the databases in ``names`` but not in others.
 
         Raises Overloaded if there are more than _ROWS_MAX.
         """
         upto, found = self._replica.applied_index, list[WatchedOutcome]()
         for number, decision in enumerate(self._replica.ledger.open_decisions(), 1):
-            if not names.isdisjoint(decision.outstanding) and _may_differ(decision, names):
+            if not names.isdisjoint(decision.outstanding) and _may_be_partly_applied(decision, names):
                 found.append(_to_outcome(decision))
             if len(found) > _ROWS_MAX:
                 raise Overloaded(
@@ -225,17 +227,17 @@ class OutcomeWatchers:
         return WatchPage(upto, upto, found)
 
     def _list_decisions_since(self, after: int, names: frozenset[str]) -> Pages:
-        """List the decisions after log index ``after`` that may be applied in only some of the databases ``names``.
+        """List the decisions after log index ``after`` on which the databases in ``names`` may differ.
 
-        If part of the range was compacted, or there are too many decisions, the page is empty and has a different
-        ``after``.
+        The listing fails if part of the range was compacted, or if there are too many decisions. It then returns an
+        empty page whose ``after`` differs from the requested index.
         """
         upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
         for index in range(after + 1, upto + 1):
             entry = self._replica.applied_entry(index)
             if entry is None or len(found) > _ROWS_MAX:
                 return WatchPage(upto, upto, [])
-            found += [each for each in self._outcomes(index, *entry) if _may_differ(each, names)]
+            found += [each for each in self._get_entry_outcomes(index, *entry) if _may_be_partly_applied(each, names)]
             looked_at += 1 + len(entry[1])
             if looked_at >= self._bounds.listing_page_rows:
                 looked_at = 0
@@ -251,7 +253,7 @@ class OutcomeWatchers:
         deadline = self._timers.time() + self._bounds.question_ms / 1000
         run_query(query, self._replica, deadline, answer)
 
-    def _wait(
+    def _add_waiter(
         self,
         caller: Caller,
         deadline: float,
@@ -272,7 +274,7 @@ class OutcomeWatchers:
             )
             return
         if not self._waiting:
-            self._replica.events.attach(self._observe, holds=True, decisions=False)
+            self._replica.events.attach(self._on_event, holds=True, decisions=False)
         self._count += 1
         late = self._timers.at(deadline, partial(self._stop_waiting, self._count))
         self._waiting[self._count] = _Waiter(caller, is_ready, resume, late)
@@ -282,11 +284,11 @@ class OutcomeWatchers:
         waiter = self._waiting.pop(number)
         self._timers.cancel(waiter.late)
         if not self._waiting:
-            self._replica.events.detach(self._observe)
+            self._replica.events.detach(self._on_event)
         if not waiter.caller.gone:
             waiter.resume()
 
-    def _observe(self, event: Any) -> None:
+    def _on_event(self, event: Any) -> None:
         """Schedule a check of the waiting requests. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied):
             self._due = self._timers.at(max(self._timers.time(), self._cooldown_until), self._check_waiters)
@@ -314,7 +316,7 @@ def _to_outcome(decision: Decision) -> WatchedOutcome:
     )
 
 
-def _may_differ(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
+def _may_be_partly_applied(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
     """Return whether one of ``names`` may have carried out the outcome while another has not.
 
     A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The

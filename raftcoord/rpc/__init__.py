@@ -1,3 +1,5 @@
-"""Frames over TCP: the accepting side (server), the dialing side (dial), and what both share (connection,
-hello, codes). http_service is the HTTP client for participants and webhooks.
+"""Framed RPC over TCP.
+
+server.py accepts connections, and dial.py opens them. Both use connection.py, hello.py and codes.py. http_service.py is
+the HTTP client for participants and webhooks.
 """

@@ -140,7 +140,7 @@ class SharedConnection:
         keep_alive(sock, bounds.silent_ms_max)
 
     def __del__(self) -> None:
-        """Close the socket. Doing so in ``close`` could free a file descriptor that another thread is still using."""
+        """Close the socket. ``close`` only shuts it down, because another thread may still use its file descriptor."""
         self._sock.close()
 
     def complete_hello(self) -> None:
@@ -234,14 +234,14 @@ class SharedConnection:
     # -- choosing the reader --------------------------------------------------------------------------------------
 
     def _wait_once(self, own_call: PendingCall, seconds: float) -> None:
-        """Read for all threads, or wait while another thread reads."""
+        """Wait up to ``seconds`` for progress: read from the socket, or sleep while another thread reads from it."""
         if self.closed:  # perhaps before this request was added
             self.close(self.why)
         elif self._try_become_reader(own_call):
             if len(self._received) > 1 or is_ready(self._sock, seconds, to_write=bool(self._out)):
                 self._receive()
             elif monotonic() >= self._ping_at:
-                self._ping()
+                self._queue_ping()
         elif self._out:
             is_ready(self._sock, seconds, to_read=False, to_write=True)
         elif own_call.reply is _NO_REPLY and own_call.woken is not None:
@@ -262,9 +262,9 @@ class SharedConnection:
 
     def _leave(self, own_call: PendingCall) -> None:
         """Unregister ``own_call`` and, if no thread is reading, wake a waiting one to take over."""
-        call_with_lock(self._roles, partial(self._wake_next, own_call))
+        call_with_lock(self._roles, partial(self._hand_over_reading, own_call))
 
-    def _wake_next(self, own_call: PendingCall) -> None:
+    def _hand_over_reading(self, own_call: PendingCall) -> None:
         self._followers.pop(own_call, None)
         if self._reader.is_over:
             next_one = next((each for each in self._followers if each.reply is _NO_REPLY), None)
@@ -275,9 +275,9 @@ class SharedConnection:
 
     def _flush(self) -> None:
         """Send the requests of all threads, as much as the kernel accepts."""
-        call_with_lock(self._sending, self._send)
+        call_with_lock(self._sending, self._send_queued_frames)
 
-    def _send(self) -> None:
+    def _send_queued_frames(self) -> None:
         out = self._out
         while count := len(out):
             frames_ = out[0] if count == 1 else b"".join(out[:count])
@@ -311,13 +311,13 @@ class SharedConnection:
     def _make_unsent_error(self) -> RpcError:
         return RpcError(codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self.why}")
 
-    def _ping(self) -> None:
+    def _queue_ping(self) -> None:
         """Queue a ping, so that the peer does not close the connection as idle."""
         self._ping_at = monotonic() + self._bounds.ping_ms / 1000
         self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.packer(), self._max_frame_bytes))
 
     def _receive(self) -> None:
-        """Read, and deliver all complete messages."""
+        """Read from the socket, and dispatch all complete responses and notifications."""
         heard = self._received
         if len(heard) == 1:
             size = _LONG_READ_BYTES if heard[0] else _READ_BYTES
@@ -337,7 +337,7 @@ class SharedConnection:
                 if message[0] == frames.NOTIFICATION:
                     self._on_notify(self, message[1], message[2])
                 else:
-                    answered.append(self._deliver(message))
+                    answered.append(self._dispatch_response(message))
         except RemoteProtocolError as error:
             reader.fault = str(error)
         if reader.fault:
@@ -350,7 +350,7 @@ class SharedConnection:
         for request_id in answered:
             self._open.pop(request_id, None)
 
-    def _deliver(self, message: frames.Message) -> int:
+    def _dispatch_response(self, message: frames.Message) -> int:
         kind, request_id = message[0], message[1]
         if kind != frames.RESPONSE:
             raise codes.unknown_method(message[-2])

@@ -28,7 +28,7 @@ from raftcoord.errors import LocalProtocolError, RaftcoordError, RemoteProtocolE
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
-from raftcoord.rpc.intake import Intake
+from raftcoord.rpc.intake import MessageDispatcher
 from raftcoord.rpc.keepalive import Keepalive
 from raftcoord.rpc.sockets import format_address, keep_alive
 from raftcoord.tls.principals import Principal, VerifiedIdentity
@@ -46,9 +46,10 @@ OnReply = Callable[[RpcError | None, Any], None]
 
 
 class Handler(Protocol):
-    """The owner of a connection. Its methods are called in the event loop, and an exception does not end the loop.
+    """The callbacks that receive a connection's events.
 
-    Before the hello is done, only ``on_open``, ``on_hello`` and ``on_closed`` are called.
+    They run in the event loop. An exception in a callback does not stop the loop. Until the hello is complete, only
+    ``on_open``, ``on_hello`` and ``on_closed`` are called.
     """
 
     def on_open(self, conn: Connection) -> None:
@@ -70,7 +71,7 @@ class Handler(Protocol):
         """Process a notification. A RemoteProtocolError raised here closes the connection."""
 
     def on_closed(self, conn: Connection, reason: str) -> None:
-        """Called once if ``on_open`` was called, after every open call got ``connection_lost``."""
+        """Called once when an opened connection ends. Pending calls have already failed with ``connection_lost``."""
 
 
 log: Final = logging.getLogger("raftcoord.rpc")
@@ -144,7 +145,7 @@ class Connection(asyncio.Protocol):
         self._pack = frames.packer()
         items_max = limits.ANSWER_ITEMS_MAX if port is None else limits.FRAME_ITEMS_MAX
         self._reader = frames.FrameReader(min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX), items_max)
-        self.intake = Intake(self, self._reader, port)
+        self.intake = MessageDispatcher(self, self._reader, port)
         self._port = port
         self._log = RateLimitedLogger(log, self._loop.time) if port is None else port.log
         self._ping: asyncio.TimerHandle | None = None
@@ -207,10 +208,10 @@ class Connection(asyncio.Protocol):
         return session
 
     def set_batch_handler(self, method: str, on_requests: Callable[[Connection, list[frames.Message]], None]) -> None:
-        """Register ``on_requests`` as the batch handler for ``method``. A request that arrives alone still goes to
-        ``Handler.on_request``.
+        """Register ``on_requests`` as the batch handler for ``method``.
 
-        ``on_requests`` must answer each request once, now or later. It may raise only RemoteProtocolError.
+        A request that arrives alone still goes to ``Handler.on_request``. ``on_requests`` must respond to each request
+        once, now or later. It may raise only RemoteProtocolError.
         """
         self.method_together, self._on_together = method, on_requests
 
@@ -238,17 +239,21 @@ class Connection(asyncio.Protocol):
         ``on_reply`` is not called.
         """
         if self.closed:
-            self._refuse(on_reply, codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self._reason}")
+            self._fail_call_soon(
+                on_reply, codes.UNAVAILABLE, f"the connection to {self.peername} is closed: {self._reason}"
+            )
             return 0
         if len(self._calls) >= self.bounds.requests_max:
-            self._refuse(
+            self._fail_call_soon(
                 on_reply,
                 codes.OVERLOADED,
                 f"{len(self._calls)} requests to {self.peername} are open already; try again later",
             )
             return 0
         request_id = self._next_id()
-        self._send(frames.encode((frames.REQUEST, request_id, method, params), self._pack, self._max_frame_bytes))
+        self._queue_frame(
+            frames.encode((frames.REQUEST, request_id, method, params), self._pack, self._max_frame_bytes)
+        )
         self._calls[request_id] = on_reply
         return request_id
 
@@ -270,7 +275,7 @@ class Connection(asyncio.Protocol):
     def notify(self, method: str, params: Any) -> None:
         """Send a notification. Does nothing if the connection is closed. Raises LocalProtocolError as ``call`` does."""
         if not self.closed:
-            self._send(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
+            self._queue_frame(frames.encode((frames.NOTIFICATION, method, params), self._pack, self._max_frame_bytes))
 
     def notify_now(self, method: str, params: Any) -> None:
         """Send a notification immediately instead of in the next event loop iteration."""
@@ -288,7 +293,7 @@ class Connection(asyncio.Protocol):
         except LocalProtocolError as error:
             self._report_bug(f"the answer to request {request_id} was not sent", error)
             frame = self._error_frame(request_id, RpcError(codes.INTERNAL, f"the answer cannot be sent: {error}"))
-        self._send(frame)
+        self._queue_frame(frame)
 
     def reply_many(self, request_ids: Sequence[int], result: Any) -> None:
         """Reply to several requests with the same short result. Does nothing if the connection is closed."""
@@ -297,7 +302,7 @@ class Connection(asyncio.Protocol):
         if not self._serving.issuperset(request_ids):
             broken(f"one of {len(request_ids)} requests of {self.peername} is answered twice, or was never received")
         self._serving.difference_update(request_ids)
-        self._send(frames.encode_responses(request_ids, self._pack(result)))
+        self._queue_frame(frames.encode_responses(request_ids, self._pack(result)))
 
     def reply_error(self, request_id: int, code: str, message: str) -> None:
         """Reply to a request with an error (codes.py). Does nothing if the connection is closed."""
@@ -307,7 +312,7 @@ class Connection(asyncio.Protocol):
         """Reply to a request with ``error``, which determines the code. Does nothing if the connection is closed."""
         if not self.closed:
             self._mark_replied(request_id)
-            self._send(self._error_frame(request_id, codes.to_rpc(error)))
+            self._queue_frame(self._error_frame(request_id, codes.to_rpc(error)))
 
     def reply_to_hello(self, request_id: int, answer: Callable[[], Any]) -> None:
         """Reply to the hello with the result of ``answer()``. Messages sent by that callback follow the reply."""
@@ -326,7 +331,7 @@ class Connection(asyncio.Protocol):
         self._last_id = request_id
         return request_id
 
-    def _refuse(self, on_reply: OnReply, code: str, message: str) -> None:
+    def _fail_call_soon(self, on_reply: OnReply, code: str, message: str) -> None:
         self._loop.call_soon(on_reply, RpcError(code, message), None)
 
     def _mark_replied(self, request_id: int) -> None:
@@ -338,7 +343,7 @@ class Connection(asyncio.Protocol):
         body = [error.code, error.message, error.detail]
         return frames.encode((frames.RESPONSE, request_id, body, None), self._pack, self._max_frame_bytes)
 
-    def _send(self, frame: bytes) -> None:
+    def _queue_frame(self, frame: bytes) -> None:
         self._out.append(frame)
         if not self._flush_due:
             self._flush_due = True
@@ -379,7 +384,7 @@ class Connection(asyncio.Protocol):
             error = message[2]
             self._invoke_callback(on_reply, None if error is None else codes.parse_error(*error), message[3])
         elif kind == frames.REQUEST:
-            self._serve(message[1], message[2], message[3])
+            self._serve_request(message[1], message[2], message[3])
         elif message[1] != PING or not self.greeted:
             try:
                 self.handler.on_notify(self, message[1], message[2])
@@ -388,7 +393,7 @@ class Connection(asyncio.Protocol):
             except Exception as failure:
                 self._report_bug(f"the notification {message[1][:60]!r} failed", failure)
 
-    def _serve(self, request_id: int, method: str, params: list[Any]) -> None:
+    def _serve_request(self, request_id: int, method: str, params: list[Any]) -> None:
         if request_id in self._serving:
             raise RemoteProtocolError(f"a second request {request_id} while the first is open")
         self._serving.add(request_id)
@@ -411,15 +416,16 @@ class Connection(asyncio.Protocol):
             self.reply_exception(request_id, method, error)
 
     def serve_batch(self, requests: list[frames.Message]) -> None:
-        """Pass ``requests`` to the batch handler, or serve them singly if an id is reused or too many are open.
+        """Pass ``requests`` to the batch handler.
 
-        Raises RemoteProtocolError on a protocol violation.
+        They are served one at a time instead if a request id is reused, or if too many requests are open. Raises
+        RemoteProtocolError on a protocol violation.
         """
         ids = {request[1] for request in requests}
         is_right = len(ids) == len(requests) and self._serving.isdisjoint(ids)
         if not is_right or len(self._serving) + len(ids) > self.bounds.requests_max:
             for request in requests:
-                self._serve(request[1], request[2], request[3])
+                self._serve_request(request[1], request[2], request[3])
             return
         self._serving |= ids
         self._on_together(self, requests)
@@ -459,7 +465,7 @@ class Connection(asyncio.Protocol):
             return
         self.closed = True
         self._reason = reason
-        self._loop.call_soon(self._finish)
+        self._loop.call_soon(self._finalize_close)
         if self._transport is not None:
             self._transport.close()
             if self._transport.get_write_buffer_size():
@@ -502,7 +508,7 @@ class Connection(asyncio.Protocol):
         if not self.closed:
             self.closed = True
             self._reason = str(exc) if exc else "the other end closed it"
-        self._finish()
+        self._finalize_close()
 
     def pause_writing(self) -> None:
         """Mark the connection as congested. At the accepting end, this also suspends request processing."""
@@ -515,7 +521,7 @@ class Connection(asyncio.Protocol):
         self.paused = False
         self.intake.resume()
 
-    def _finish(self) -> None:
+    def _finalize_close(self) -> None:
         if self._finished:
             return
         self._finished = True

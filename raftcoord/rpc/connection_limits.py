@@ -63,7 +63,11 @@ class ConnectionLimits:
     # -- number of connections ------------------------------------------------------------------------------------
 
     def evict_one(self) -> bool:
-        """Evict a connection without a hello, or else the longest idle one. Returns False if none qualifies."""
+        """Close one connection to make room, and return whether one could be closed.
+
+        The oldest connection without a hello goes first. Otherwise the expendable one that has been idle longest is
+        closed.
+        """
         while self._without_hello:
             conn = next(iter(self._without_hello))
             del self._without_hello[conn]

@@ -62,7 +62,7 @@ async def connect(
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[tuple[Connection, dict[str, Any]]] = loop.create_future()
 
-    def up(conn: Connection, hello: dict[str, Any]) -> None:
+    def on_hello_accepted(conn: Connection, hello: dict[str, Any]) -> None:
         if answered.done():
             conn.close("it is no longer needed")
             return
@@ -75,7 +75,10 @@ async def connect(
             answered.set_exception(error)
 
     conn = Connection(
-        HelloSender(handler, role, details, up, refused), bounds, max_frame_bytes=max_frame_bytes, label=label
+        HelloSender(handler, role, details, on_hello_accepted, refused),
+        bounds,
+        max_frame_bytes=max_frame_bytes,
+        label=label,
     )
     secured = None if tls is None else TlsTransport(conn, tls(), accepts=False)
     there = destination(host, port)
@@ -137,11 +140,13 @@ def _describe_os_error(error: OSError) -> str:
 
 
 class Dialer:
-    """Keeps a connection to ``host``:``port`` up, from ``start`` to ``stop``.
+    """Maintains a connection to ``host``:``port``, and reconnects until ``stop`` is called.
 
-    ``on_up(conn, hello)`` is called after each hello, before any other message. ``on_down(reason)`` is called when that
-    connection has ended, after the handler's ``on_closed``, but not because of ``stop``. ``on_refused(error)`` is
-    called after each failed attempt. ``details`` returns the details for each hello.
+    ``details`` returns the details for each hello. ``on_up(conn, hello)`` is called after each hello, before any other
+    message. ``on_refused(error)`` is called after each failed attempt.
+
+    ``on_down(reason)`` is called when a connection ends, after the handler's ``on_closed``. ``stop`` does not trigger
+    it.
     """
 
     def __init__(
@@ -183,7 +188,9 @@ class Dialer:
         self._task: asyncio.Task[None] | None = None
         self._ended: asyncio.Future[str] | None = None
         self._logged = ""
-        """The last logged dial failure. Disconnects are not logged here, even if they have the same reason."""
+        """The last dial failure that was logged, used to suppress repeats. Unlike ``last_error``, it ignores
+        disconnects.
+        """
 
     def start(self) -> None:
         """Start dialing."""

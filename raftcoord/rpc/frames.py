@@ -35,10 +35,10 @@ ID_MAX: Final = (1 << 32) - 1
 Message = list[Any]
 
 _MSGPACK_ERRORS: Final = (TypeError, ValueError, OverflowError, RecursionError, MemoryError, msgpack.UnpackException)
-"""The exceptions of msgpack for values that it cannot pack or unpack, including subclasses such as StackError and
-ExtraData.
+"""The exceptions that msgpack raises for values that it cannot pack or unpack.
 
-Others are not caught, because a signal handler may raise its own exception at any moment.
+StackError and ExtraData are subclasses of these. Other exceptions are not caught, because they may come from a signal
+handler.
 """
 
 _HEADER: Final = struct.Struct(">I")
@@ -112,7 +112,7 @@ class FrameReader:
             end = body + length
             if length > limit:
                 is_tls = length >> 16 == _TLS_PREFIX
-                self._fail(
+                self._set_parse_error(
                     _TLS_MISMATCH_MESSAGE if is_tls else f"a frame of {length} bytes: at most {limit} are allowed here"
                 )
                 return messages, costs
@@ -121,7 +121,7 @@ class FrameReader:
             try:
                 messages.append(decode(held[body:end], self.items_max))
             except RemoteProtocolError as error:
-                self._fail(str(error))
+                self._set_parse_error(str(error))
                 return messages, costs
             at = end
             cost = 1 + (length >> 10)
@@ -139,7 +139,7 @@ class FrameReader:
         self._held.clear()
         self._at = 0
 
-    def _fail(self, why: str) -> None:
+    def _set_parse_error(self, why: str) -> None:
         self.fault = why
         self.forget()
 
@@ -166,7 +166,7 @@ def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> 
         if type(kind) is int and type(request_id) is int and 0 <= request_id <= ID_MAX:
             if kind == REQUEST and type(third) is str and type(fourth) is list:
                 return message
-            if kind == RESPONSE and (third is None or _is_error(third)):
+            if kind == RESPONSE and (third is None or _is_error_triple(third)):
                 return message
     elif type(message) is list and len(message) == 3:
         kind, method, params = message
@@ -215,7 +215,7 @@ def packer() -> Callable[[Any], bytes]:
     return _packer.pack
 
 
-def _is_error(value: Any) -> bool:
+def _is_error_triple(value: Any) -> bool:
     return (
         type(value) is list
         and len(value) == 3
@@ -286,11 +286,11 @@ def _scan_items(body: bytes | bytearray, end: int, items_max: int) -> None:
         while left == 0:
             if not outer:
                 if at != end:
-                    _refuse("that is not MessagePack (it ends elsewhere)")
+                    _raise_invalid_frame("that is not MessagePack (it ends elsewhere)")
                 return
             left = outer.pop()
         if at >= end:
-            _refuse("that is not MessagePack (it ends too soon)")
+            _raise_invalid_frame("that is not MessagePack (it ends too soon)")
         left -= 1
         first = body[at]
         step = _SCALAR_SIZES[first]
@@ -309,15 +309,15 @@ def _scan_items(body: bytes | bytearray, end: int, items_max: int) -> None:
             count = int.from_bytes(body[at + 1 : at + 1 + width], "big") * each
             at += 1 + width
         else:
-            _refuse("that is not MessagePack, or has an extension type")
+            _raise_invalid_frame("that is not MessagePack, or has an extension type")
         items += count
         if items > items_max:
-            _refuse(f"of more than {items_max} items: send less at a time")
+            _raise_invalid_frame(f"of more than {items_max} items: send less at a time")
         outer.append(left)
         left = count
         if len(outer) > limits.FRAME_NESTING_MAX:
-            _refuse(f"that is nested deeper than {limits.FRAME_NESTING_MAX} levels")
+            _raise_invalid_frame(f"that is nested deeper than {limits.FRAME_NESTING_MAX} levels")
 
 
-def _refuse(what: str) -> NoReturn:
+def _raise_invalid_frame(what: str) -> NoReturn:
     raise RemoteProtocolError(f"a frame {what}")

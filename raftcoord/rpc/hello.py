@@ -44,11 +44,11 @@ class HelloReceiver:
             raise RemoteProtocolError(f"the request {method[:60]!r} before the hello")
         match params:
             case [int(version), *_] if version != PROTOCOL_VERSION:
-                self._refuse(
+                self._reject_hello(
                     conn, request_id, RpcError(codes.WRONG_VERSION, _describe_version_mismatch("this node", version))
                 )
             case [int(), str(role), dict(details)]:
-                self._admit(conn, request_id, role, details)
+                self._accept_hello(conn, request_id, role, details)
             case _:
                 raise RemoteProtocolError("a malformed hello")
 
@@ -62,19 +62,19 @@ class HelloReceiver:
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """Cancel the hello timeout and notify the wrapped handler, which has already received ``on_open``."""
-        self._stop_waiting()
+        self._cancel_timeout()
         self._handler.on_closed(conn, reason)
 
-    def _admit(self, conn: Connection, request_id: int, role: str, details: dict[str, Any]) -> None:
+    def _accept_hello(self, conn: Connection, request_id: int, role: str, details: dict[str, Any]) -> None:
         try:
             conn.reply_to_hello(request_id, lambda: [PROTOCOL_VERSION, self._handler.on_hello(conn, role, details)])
         except RaftcoordError as error:
-            self._refuse(conn, request_id, error)
+            self._reject_hello(conn, request_id, error)
             return
-        self._stop_waiting()
+        self._cancel_timeout()
         conn.complete_hello(self._handler)
 
-    def _refuse(self, conn: Connection, request_id: int, error: RaftcoordError) -> None:
+    def _reject_hello(self, conn: Connection, request_id: int, error: RaftcoordError) -> None:
         # Unavailable is not a warning: nodes that connect before a new cluster is founded retry shortly.
         write = self._log.info if isinstance(error, Unavailable) else self._log.warning
         write("%s: refused the hello of %s: %s", conn.label, conn.peername, error)
@@ -87,7 +87,7 @@ class HelloReceiver:
         )
         conn.close(f"no hello for {conn.bounds.hello_ms_max} ms")
 
-    def _stop_waiting(self) -> None:
+    def _cancel_timeout(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
 

@@ -87,9 +87,10 @@ def sign(secret: bytes, method: str, path: str, time_s: int, body: bytes) -> str
 
 
 def read_secret(file: Path | None) -> bytes:
-    """Return the signing secret from ``file`` or, if that is None, from RAFTCOORD_PARTICIPANT_SECRET (b"" if unset).
+    """Return the signing secret from ``file``.
 
-    Raises ConfigError if the file is unreadable or the secret is too short.
+    If ``file`` is None, RAFTCOORD_PARTICIPANT_SECRET is used, and b"" is returned if that is unset. Raises ConfigError
+    if the file is unreadable or the secret is too short.
     """
     if file is None:
         secret, where = strip_credential(os.environ.get(SECRET_ENV_VAR, "")).encode(), SECRET_ENV_VAR
@@ -226,7 +227,7 @@ class Service:
         """Send the request on this thread's connection, reconnecting if the service has closed it."""
         connection: _ServiceConnection | None = getattr(self._local, "connection", None)
         if connection is not None and connection.has_unread_data():
-            self._drop(connection)
+            self._discard_connection(connection)
         elif connection is not None:
             try:
                 return self._send(connection, method, path, body, headers, until)
@@ -254,18 +255,19 @@ class Service:
             return status, response_headers, answer
         finally:
             if not keep:
-                self._drop(connection)
+                self._discard_connection(connection)
 
-    def _drop(self, connection: _ServiceConnection) -> None:
+    def _discard_connection(self, connection: _ServiceConnection) -> None:
         self._local.connection = None
         self._connections.discard(connection)
         connection.close()
 
 
 def make_trusted_service(url: str, secret: bytes, *, allow_remote: bool = False, has_query: bool = False) -> Service:
-    """Return a client for ``url``. Raises ConfigError if the service is remote and lacks a secret or TLS.
+    """Return a client for ``url``, after checking that the connection is safe.
 
-    ``allow_remote`` is the setting in cluster.yaml, which permits connections to other machines without TLS.
+    A service on another machine needs a secret and TLS; otherwise ConfigError is raised. ``allow_remote``, from
+    cluster.yaml, waives the TLS requirement.
     """
     service = Service(url, secret, has_query=has_query)
     if not service.address.loopback:
@@ -294,7 +296,7 @@ class _ServiceConnection:
             else http.client.HTTPSConnection(*where[:2], timeout=where[2], context=context)
         )
         self._connection.connect()
-        self._socket = _TimedSocket(self._connection.sock)
+        self._socket = _DeadlineSocket(self._connection.sock)
         self._connection.sock = self._socket
 
     def exchange(
@@ -308,7 +310,7 @@ class _ServiceConnection:
         return response.status, response.headers, answer, response.isclosed() and not response.will_close
 
     def has_unread_data(self) -> bool:
-        """Return whether EOF or an extra response is pending, which the next call would mistake for its response."""
+        """Return whether the idle socket has an EOF or extra data. The next call would mistake it for a response."""
         return is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:
@@ -320,7 +322,7 @@ class _ServiceConnection:
         self._connection.close()
 
 
-class _TimedSocket:
+class _DeadlineSocket:
     """A socket wrapper for http.client that enforces one deadline across all sends and receives of a call."""
 
     def __init__(self, connected: socket.socket) -> None:
@@ -332,7 +334,7 @@ class _TimedSocket:
         self.connected.sendall(sent)
 
     def makefile(self, mode: str) -> io.BufferedReader:
-        return io.BufferedReader(_TimedReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
+        return io.BufferedReader(_DeadlineReader(self, self.connected.makefile(mode, buffering=0)))  # type: ignore[call-overload]
 
     def apply_deadline(self) -> None:
         """Set the timeout of the next operation to the time that is left."""
@@ -345,8 +347,8 @@ class _TimedSocket:
         self.connected.close()
 
 
-class _TimedReader(io.RawIOBase):
-    def __init__(self, timed: _TimedSocket, raw: io.RawIOBase) -> None:
+class _DeadlineReader(io.RawIOBase):
+    def __init__(self, timed: _DeadlineSocket, raw: io.RawIOBase) -> None:
         self._timed = timed
         self._raw = raw
 
@@ -405,7 +407,7 @@ def _status_error(
     reason = http.client.responses.get(status, "")
     response = " ".join(filter(None, (str(status), reason, f"({quoted})" if quoted else "")))
     error = ServiceFailed(f"{what} returned {response}: {advice}")
-    error.status, error.retry_after_s = status, _retry_after_s(headers)
+    error.status, error.retry_after_s = status, _parse_retry_after_s(headers)
     return error
 
 
@@ -416,7 +418,7 @@ def _build_escape_pattern(character: str) -> str:
     return rf"(?:%(?:25)*(?i:{ord(character):02x})|\\?{re.escape(character)})"
 
 
-def _retry_after_s(headers: http.client.HTTPMessage) -> float:
+def _parse_retry_after_s(headers: http.client.HTTPMessage) -> float:
     """Return Retry-After in seconds, or 0. A date is taken relative to the response's Date header, if any."""
     value = str(headers.get("Retry-After", "")).strip()
     if re.fullmatch(r"[0-9]+(\.[0-9]+)?", value):

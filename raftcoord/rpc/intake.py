@@ -18,15 +18,17 @@ if TYPE_CHECKING:
     from raftcoord.rpc.connection_limits import ConnectionLimits
 
 PARTIAL_FRAME_FREE_BYTES: Final = 32 << 10
-"""Bytes of an incomplete frame that do not count towards ``half_frames_bytes_max``. All connections together can hold
-``connections_max`` times as much."""
+"""Incomplete frames up to this size do not count towards ``half_frames_bytes_max``.
+
+A port can therefore hold up to ``connections_max`` times this many uncounted bytes.
+"""
 
 
 _UNREAD_BYTES_MAX: Final = 64 << 10
 """The number of unprocessed bytes above which the connection stops reading."""
 
 
-class Intake:
+class MessageDispatcher:
     """Feeds data from the transport of ``conn`` to ``conn.receive``."""
 
     __slots__ = ("_conn", "_is_counted", "_is_paused", "_loop", "_port", "_reader", "_transport", "behind", "cost")
@@ -42,7 +44,7 @@ class Intake:
         self.cost = 0
         """The cost of the current message, see ``ConnectionBounds.pass_cost_max``."""
         self.behind = False
-        """Whether received data waits for a later iteration."""
+        """Whether processing of received data has been deferred to a later event loop iteration."""
 
     @property
     def buffered_bytes(self) -> int:
@@ -59,21 +61,21 @@ class Intake:
         self._transport = transport
         self._reader.feed(data)
         if not self.behind:
-            self._read()
+            self._process_buffered_frames()
         elif self._reader.held_bytes > _UNREAD_BYTES_MAX:
             self._set_reading(False)
 
     def resume(self) -> None:
         """Resume processing after the peer has read its pending responses."""
         if self.behind and self._port is not None:
-            self._loop.call_soon(self._read)
+            self._loop.call_soon(self._process_buffered_frames)
 
     def forget(self) -> None:
         """Free the buffers of a closed connection without waiting for garbage collection."""
         self._reader.forget()
         self._transport = None
 
-    def _read(self) -> None:
+    def _process_buffered_frames(self) -> None:
         self.behind = False
         conn, reader = self._conn, self._reader
         room = conn.pass_cost_max
@@ -83,7 +85,7 @@ class Intake:
                 return
             if room <= 0:
                 self.behind = True
-                self._loop.call_soon(self._read)
+                self._loop.call_soon(self._process_buffered_frames)
                 return
             messages, costs = reader.read(room if conn.greeted else 1)  # after the hello, frames may be longer
             if not messages:

@@ -17,10 +17,10 @@ def format_address(peer: Any) -> str:
 
 
 def keep_alive(sock: Any, silent_ms: int) -> None:
-    """Let the kernel end the connection if the other machine acknowledges nothing for about ``silent_ms``.
+    """Configure TCP keepalive to drop the connection after about ``silent_ms`` without an acknowledgement.
 
-    This covers unacknowledged data, and idle connections, which the kernel probes. The kernel also ends a connection if
-    the program at the peer has read nothing for that long, because it is suspended for example (tcp(7)).
+    This covers both unacknowledged data and idle connections, which the kernel probes. The kernel also drops the
+    connection if the peer stops reading for that long, for example because it is suspended (tcp(7)).
     """
     if sock is None or not hasattr(socket, KEEPIDLE):
         return
@@ -37,7 +37,10 @@ def keep_alive(sock: Any, silent_ms: int) -> None:
 
 
 def is_ready(sock: Any, seconds: float, *, to_read: bool = True, to_write: bool = False) -> bool:
-    """Wait up to ``seconds``, and return whether ``sock`` is readable or writable, as selected, or was closed."""
+    """Wait up to ``seconds`` for ``sock`` to become ready, and return whether it did.
+
+    ``to_read`` and ``to_write`` select the events to wait for. A closed connection also counts as ready.
+    """
     if not hasattr(select, "poll"):  # eventlet removes it; its select() lets other greenlets run
         return any(select.select([sock] if to_read else [], [sock] if to_write else [], [], seconds))
     polled = select.poll()

@@ -26,9 +26,10 @@ _CHUNK_BYTES: Final = 256 << 10
 
 
 class TlsSocket:
-    """TLS over the connected ``sock``. The constructor performs the handshake, until ``until`` (time.monotonic()).
+    """A thread-safe TLS wrapper for the connected socket ``sock``.
 
-    It raises NotTrusted, TimeoutError and other OSErrors. ``fault`` is the reason if TLS has ended the connection.
+    The constructor performs the handshake, with the deadline ``until`` (time.monotonic()). It raises NotTrusted,
+    TimeoutError or another OSError on failure. ``fault`` holds the TLS error that ended the connection, if any.
     """
 
     def __init__(self, sock: socket.socket, session: TlsSession, until: float) -> None:
@@ -99,7 +100,7 @@ class TlsSocket:
             portion = data[:_CHUNK_BYTES]
             self._sealed += self._session.seal(portion)
             self._counted = len(portion)
-        self._push()
+        self._flush_records()
         counted, self._counted = self._counted, 0
         return counted
 
@@ -114,7 +115,7 @@ class TlsSocket:
         if self._session.has_more:
             self._sealed += self._session.take()
             with suppress(BlockingIOError):  # the next ``send`` flushes the rest
-                self._push()
+                self._flush_records()
         if not plain and not self._session.is_over:
             raise BlockingIOError
         return plain
@@ -123,7 +124,7 @@ class TlsSocket:
         if self._is_broken:
             raise ConnectionAbortedError("it was interrupted here")
 
-    def _push(self) -> None:
+    def _flush_records(self) -> None:
         while self._sealed:
             before = self.begun_bytes
             self.begun_bytes = max(before, self._counted)  # before sending, because Ctrl-C may come right after it

@@ -43,7 +43,7 @@ class SecuredProtocol(Protocol):
     def close(self, reason: str) -> None: ...
 
 
-def plain_text_refusal(error: NotTrusted) -> bytes:
+def build_tls_required_response(error: NotTrusted) -> bytes:
     """Return a plaintext error response to the hello of a peer that does not use TLS."""
     known = codes.to_rpc(ConfigError(str(error)))
     response = (frames.RESPONSE, 1, [known.code, known.message, known.detail], None)
@@ -62,7 +62,7 @@ class TlsTransport(asyncio.Protocol):
         session: TlsSession,
         *,
         accepts: bool,
-        in_plain: Callable[[NotTrusted], bytes] = plain_text_refusal,
+        in_plain: Callable[[NotTrusted], bytes] = build_tls_required_response,
     ) -> None:
         self._in_plain = in_plain
         self.fault: NotTrusted | None = None
@@ -91,7 +91,7 @@ class TlsTransport(asyncio.Protocol):
         try:
             plain = session.receive(data)
         except NotTrusted as error:
-            self._fail(error)
+            self._close_with_error(error)
             return
         if session.has_more:
             self._raw_transport.write(session.take())
@@ -113,7 +113,7 @@ class TlsTransport(asyncio.Protocol):
         if self._session.is_open or is_probe:
             self._conn.eof_received()
         elif self.fault is None:
-            self._fail(NotTrusted(CLOSED_IN_HANDSHAKE))
+            self._close_with_error(NotTrusted(CLOSED_IN_HANDSHAKE))
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Notify the wrapped protocol, and set ``fault`` if the peer disconnected during the handshake."""
@@ -131,7 +131,7 @@ class TlsTransport(asyncio.Protocol):
         """Tell the wrapped protocol that the write buffer has drained."""
         self._conn.resume_writing()
 
-    def _fail(self, error: NotTrusted) -> None:
+    def _close_with_error(self, error: NotTrusted) -> None:
         self.fault = error
         self._raw_transport.write(self._in_plain(error) if isinstance(error, PlainText) else self._session.take())
         if self._accepts:
@@ -182,5 +182,8 @@ class TlsTransport(asyncio.Protocol):
         return self._raw_transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Return transport details. "tls" gives the session, as does "sslcontext", by which libraries detect TLS."""
+        """Return the TLS session for the names "tls" and "sslcontext", and delegate other names to the TCP transport.
+
+        Libraries query "sslcontext" to detect TLS.
+        """
         return self._session if name in ("tls", "sslcontext") else self._raw_transport.get_extra_info(name, default)

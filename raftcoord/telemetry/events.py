@@ -226,17 +226,20 @@ class Observers:
         self.transactions_wanted = False
         """Whether any observer is attached. Every observer receives transaction events."""
         self.decisions_wanted = False
-        """Whether an observer needs per-decision events (Proposed, and a program's Decided), up to 10,000 a second."""
+        """Whether an observer needs the events that occur for every decision, up to 10,000 times a second.
+
+        These are Proposed, and Decided for transactions that a program coordinates.
+        """
         self._clock = clock
         self._observed: tuple[_Subscription, ...] = ()
 
     def attach(
         self, observer: Observer, *, holds: bool = False, decisions: bool = True, consensus: bool = True
     ) -> None:
-        """Subscribe ``observer`` to events. With ``holds``, it is never skipped for being slow.
+        """Subscribe ``observer`` to events.
 
-        ``decisions`` and ``consensus`` request the high-volume events behind ``decisions_wanted`` and ``wanted``. An
-        observer may receive those events without requesting them.
+        A slow observer is skipped for a while, unless ``holds`` is set. ``decisions`` requests the per-decision events,
+        and ``consensus`` requests the consensus events. An observer also receives these if another one requested them.
         """
         check_signature(observer, ["event"])
         if iscoroutinefunction(observer):

@@ -116,7 +116,7 @@ def served(address: Address, tallies: Sequence[BranchTally]) -> Iterator[int]:
         collector(registry=registry)
     registry.register(BranchMetrics(tallies))
     try:
-        server = _Server(address, make_wsgi_app(registry))
+        server = _MetricsServer(address, make_wsgi_app(registry))
     except OSError as error:
         why = error.strerror or error
         raise ConfigError(f"the port {address} for metrics cannot be opened: {why}; free it, or give another") from None
@@ -130,10 +130,10 @@ def served(address: Address, tallies: Sequence[BranchTally]) -> Iterator[int]:
         server.server_close()
 
 
-class _Server(WSGIServer):
+class _MetricsServer(WSGIServer):
     def __init__(self, address: Address, app: Any) -> None:
         self.address_family, place = resolve_bind_address(address.host, address.port)
-        super().__init__(place[:2], _Handler)
+        super().__init__(place[:2], _QuietRequestHandler)
         self.set_app(app)
 
     def process_request(self, request: Any, client_address: Any) -> None:
@@ -150,7 +150,7 @@ class _Server(WSGIServer):
         log.debug("a request for metrics was not answered", exc_info=True)
 
 
-class _Handler(WSGIRequestHandler):
+class _QuietRequestHandler(WSGIRequestHandler):
     def log_message(self, format: str, *args: Any) -> None:
         """Suppress the access log."""
 

@@ -82,10 +82,10 @@ def observe(observed: Observers, node: str) -> None:
     """Create spans from the events of ``node``, if OpenTelemetry is set up."""
     tracer = _tracer()
     if tracer is not None:
-        observed.attach(_NodeSpans(tracer, node).take, decisions=False, consensus=False)
+        observed.attach(_NodeSpanRecorder(tracer, node).on_event, decisions=False, consensus=False)
 
 
-class _NodeSpans:
+class _NodeSpanRecorder:
     """Creates the spans of one node from its events."""
 
     def __init__(self, tracer: Any, node: str) -> None:
@@ -94,32 +94,32 @@ class _NodeSpans:
         self._open: dict[tuple[str, TxId, str], Any] = {}
         self._last_vote_ns: dict[TxId, int] = {}
 
-    def take(self, event: Any) -> None:
+    def on_event(self, event: Any) -> None:
         match event:
             case events.Submitting(txid, branches):
-                self._begin("submit", txid, "", {"raftcoord.participants": branches})
+                self._start_span("submit", txid, "", {"raftcoord.participants": branches})
             case events.Asking(txid, branch):
-                self._begin("prepare", txid, branch)
+                self._start_span("prepare", txid, branch)
             case events.Voted(txid, branch, vote):
                 answer = (VoteKind(vote.kind).name, vote.reason) if isinstance(vote, Vote) else ("none", vote)
-                self._end("prepare", txid, branch, {"raftcoord.vote": answer[0], "raftcoord.reason": answer[1]})
+                self._end_span("prepare", txid, branch, {"raftcoord.vote": answer[0], "raftcoord.reason": answer[1]})
                 if ("submit", txid, "") in self._open:
                     self._last_vote_ns[txid] = time.time_ns()
             case events.Decided(txid, state):
                 since_ns = self._last_vote_ns.pop(txid, None)
                 if ("submit", txid, "") in self._open:
-                    self._begin("decide", txid, "", start_ns=since_ns)
-                    self._end("decide", txid, "")
-                    self._end("submit", txid, "", {"raftcoord.outcome": state.name})
+                    self._start_span("decide", txid, "", start_ns=since_ns)
+                    self._end_span("decide", txid, "")
+                    self._end_span("submit", txid, "", {"raftcoord.outcome": state.name})
             case events.Delivering(txid, branch, verdict):
-                self._end("deliver", txid, branch)  # the previous delivery was not acknowledged
-                self._begin("deliver", txid, branch, {"raftcoord.verdict": verdict.name})
+                self._end_span("deliver", txid, branch)  # the previous delivery was not acknowledged
+                self._start_span("deliver", txid, branch, {"raftcoord.verdict": verdict.name})
             case events.Acknowledged(txid, branch):
-                self._end("deliver", txid, branch)
+                self._end_span("deliver", txid, branch)
             case events.Postponed(txid, branch, why) | events.Damaged(txid, branch, why):
-                self._end("deliver", txid, branch, {"raftcoord.reason": why})
+                self._end_span("deliver", txid, branch, {"raftcoord.reason": why})
 
-    def _begin(
+    def _start_span(
         self,
         name: str,
         txid: TxId,
@@ -128,7 +128,7 @@ class _NodeSpans:
         start_ns: int | None = None,
     ) -> None:
         if len(self._open) >= _OPEN_SPANS_MAX:
-            self._end(*next(iter(self._open)), {"raftcoord.unfinished": True})
+            self._end_span(*next(iter(self._open)), {"raftcoord.unfinished": True})
         about = {"raftcoord.txid": str(txid), "raftcoord.node": self._node, **attributes}
         if branch:
             about["raftcoord.branch"] = branch
@@ -138,7 +138,7 @@ class _NodeSpans:
             f"raftcoord {name}", context, attributes=about, start_time=start_ns
         )
 
-    def _end(self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_ATTRIBUTES) -> None:
+    def _end_span(self, name: str, txid: TxId, branch: str, attributes: Mapping[str, Any] = _NO_ATTRIBUTES) -> None:
         if name == "submit":
             self._last_vote_ns.pop(txid, None)
         span = self._open.pop((name, txid, branch), None)

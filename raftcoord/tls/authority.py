@@ -157,7 +157,10 @@ class Authority:
 
     @contextmanager
     def _lock_directory(self) -> Iterator[None]:
-        """Lock the credential lists. A concurrent update could drop an entry, making that certificate irrevocable."""
+        """Lock the directory while the credential lists are updated.
+
+        Concurrent updates could lose an entry, and a certificate without an entry cannot be revoked.
+        """
         directory = os.open(self._directory, os.O_RDONLY)
         try:
             fcntl.flock(directory, fcntl.LOCK_EX)
@@ -195,7 +198,7 @@ class Authority:
         tokens = issued.read(self._directory, issued.TOKENS)
         theirs = [each for each in tokens if each.principal == principal]
         if theirs or new:
-            issued.add_revoked(self._directory, [*map(issued.as_revoked, theirs)])
+            issued.add_revoked(self._directory, [*map(issued.to_revocation_entry, theirs)])
             issued.write(self._directory, issued.TOKENS, [*(each for each in tokens if each not in theirs), *new])
         return len(theirs)
 
@@ -217,14 +220,14 @@ class Authority:
 
     def _iter_unrevoked_certificates(self) -> Iterator[x509.Certificate]:
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
-        for certificate in map(_read_own_certificate, self._credential_files(".pem")):
+        for certificate in map(_read_leaf_certificate, self._credential_files(".pem")):
             if issued.serial_id(certificate.serial_number) not in revoked:
                 yield certificate
 
     def is_due(self, principal: Principal) -> bool:
         """Return whether the principal's certificate is missing, revoked, expired or about to expire."""
         try:
-            held = _read_own_certificate(self._directory / (_file_stem(principal) + ".pem"))
+            held = _read_leaf_certificate(self._directory / (_file_stem(principal) + ".pem"))
         except FileNotFoundError:
             return True
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
@@ -234,7 +237,7 @@ class Authority:
         """Return the ``issued`` list. If it is missing (earlier releases), scan the certificate files instead."""
         if (self._directory / issued.ISSUED).exists():
             return issued.read(self._directory, issued.ISSUED)
-        found = map(_read_own_certificate, self._credential_files(".pem"))
+        found = map(_read_leaf_certificate, self._credential_files(".pem"))
         return [_make_issued_entry(_principal_of(each), each) for each in found]
 
     def _issue(self, signer: _Issuer, principal: Principal, days: int, hosts: Iterable[str]) -> Path:
@@ -290,7 +293,11 @@ class Authority:
         return 1 if len(self._trusted) == 1 else 3
 
     def is_ready(self, issuer: str, trusted: Collection[str]) -> bool:
-        """Return whether a node has loaded the previous rotation step, given its issuer and its trusted authorities."""
+        """Return whether a node has loaded the files of the previous rotation step.
+
+        ``issuer`` names the authority that signed the node's certificate. ``trusted`` names the authorities that the
+        node trusts.
+        """
         if self.next_step == 2:
             return _subject_name(_read_issuer(self._directory / _NEXT_SIGNER_FILE).certificate) in trusted
         return self.next_step == 1 or issuer == _subject_name(self._signer.certificate)
@@ -306,7 +313,7 @@ class Authority:
         if not (self._directory / _NEXT_SIGNER_FILE).exists():
             self._write(_NEXT_SIGNER_FILE, _issuer_pem(_create_issuer(self._cluster)))
         self._trusted = [self._signer.certificate, _read_issuer(self._directory / _NEXT_SIGNER_FILE).certificate]
-        return self._write_trusted()
+        return self._write_trusted_authorities()
 
     def _reissue_all(self) -> list[Path]:
         """Reissue this directory's unrevoked certificates from the next authority, and make that the signer.
@@ -330,9 +337,9 @@ class Authority:
 
     def _drop_old_authority(self) -> list[Path]:
         self._trusted = [self._signer.certificate]
-        return self._write_trusted()
+        return self._write_trusted_authorities()
 
-    def _write_trusted(self) -> list[Path]:
+    def _write_trusted_authorities(self) -> list[Path]:
         """Rewrite the trusted authorities in this directory's credentials files, and return those files' paths."""
         written = []
         for path in self._credential_files(".pem", ".token"):
@@ -409,7 +416,7 @@ def _read_pem(path: Path) -> bytes:
     return normalize_lines(path.read_bytes(), path).encode()
 
 
-def _read_own_certificate(path: Path) -> x509.Certificate:
+def _read_leaf_certificate(path: Path) -> x509.Certificate:
     """Return the principal's certificate, which is the first one in a credentials file."""
     return x509.load_pem_x509_certificates(_read_pem(path))[0]
 

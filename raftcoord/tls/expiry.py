@@ -39,12 +39,12 @@ def expiring(directory: Path | None) -> list[ExpiryWarning]:
                 fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
                 found[token.id] = ExpiryWarning(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
     for path in paths:
-        if each := _check_file(path):
+        if each := _get_expiry_warning(path):
             found.setdefault(each.who, each)
     return list(found.values())
 
 
-def _check_file(path: Path) -> ExpiryWarning | None:
+def _get_expiry_warning(path: Path) -> ExpiryWarning | None:
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:

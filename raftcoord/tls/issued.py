@@ -87,7 +87,7 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
 
 def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential]:
     """Parse lines of the list ``name``. Raises ConfigError, which names their ``source``."""
-    return [_parse(line, _ID_DIGITS[name], f"{source}:{at}") for at, line in enumerate(lines, 1) if line.strip()]
+    return [_parse_entry(line, _ID_DIGITS[name], f"{source}:{at}") for at, line in enumerate(lines, 1) if line.strip()]
 
 
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
@@ -98,11 +98,11 @@ def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -
     """
     since_s = wall_ms() / 1000 - _EXPIRED_RETENTION_S
 
-    def is_needed(each: IssuedCredential) -> bool:
+    def should_keep(each: IssuedCredential) -> bool:
         file = directory / f"{each.principal.role.value}.{each.principal.name}.pem"
         return each.expires_s > since_s or (name != TOKENS and file.exists())  # a renewal must skip a revoked file
 
-    text = "".join(f"{each}\n" for each in dict.fromkeys(credentials) if is_needed(each))
+    text = "".join(f"{each}\n" for each in dict.fromkeys(credentials) if should_keep(each))
     try:
         permissions.replace_file(directory / name, text)
     except OSError as error:
@@ -118,7 +118,7 @@ def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> Non
         write(directory, REVOKED, [*known, *credentials])
 
 
-def _parse(line: str, digits: int, place: str) -> IssuedCredential:
+def _parse_entry(line: str, digits: int, place: str) -> IssuedCredential:
     try:
         who, expires_s, credential_id = line.split()
         if len(credential_id) == digits and int(credential_id, 16) >= 0:
@@ -145,7 +145,7 @@ def token_id(token: str) -> str:
     return hashlib.sha256(token.encode("utf-8", "replace")).hexdigest()
 
 
-def as_revoked(token: IssuedCredential) -> IssuedCredential:
+def to_revocation_entry(token: IssuedCredential) -> IssuedCredential:
     """Return a token's entry for the ``revoked`` list, with its id shortened to the length of a serial number."""
     return token._replace(id=token.id[: _ID_DIGITS[REVOKED]].upper())
 
@@ -153,10 +153,10 @@ def as_revoked(token: IssuedCredential) -> IssuedCredential:
 def valid_tokens(directory: Path) -> list[IssuedCredential]:
     """Return the unrevoked tokens. An outdated ``tokens`` file can still list revoked ones."""
     revoked = set(read(directory, REVOKED))
-    return [each for each in read(directory, TOKENS) if as_revoked(each) not in revoked]
+    return [each for each in read(directory, TOKENS) if to_revocation_entry(each) not in revoked]
 
 
-def owner_of(token: str) -> tuple[Principal, str]:
+def parse_token_owner(token: str) -> tuple[Principal, str]:
     """Return the principal and the cluster that a token claims. Raises NotTrusted if the text is not a token."""
     parts = token.split(".")
     if len(token) <= limits.TOKEN_LENGTH_MAX and len(parts) == 4:
@@ -180,11 +180,11 @@ class Tokens:
         if self._expiries.get(credential_id, 0) <= now_s:
             raise NotTrusted(f"its token has expired or was revoked; {_NEW_TOKEN_ADVICE}")
 
-    def prove(self, token: object, now_s: float) -> Principal:
+    def authenticate(self, token: object, now_s: float) -> Principal:
         """Authenticate a token and return its principal. Raises NotTrusted if it is not accepted."""
         if not isinstance(token, str):
             raise NotTrusted(f"this is not a token of raftcoord; {_NEW_TOKEN_ADVICE}")
-        principal, cluster = owner_of(token)
+        principal, cluster = parse_token_owner(token)
         if cluster != self._cluster:
             raise NotTrusted(
                 f"the token is for cluster {cluster!r}, and this node is in {self._cluster!r}; {_NEW_TOKEN_ADVICE}"

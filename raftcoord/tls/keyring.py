@@ -75,7 +75,7 @@ class Credentials:
     @property
     def authority_expires_s(self) -> float:
         """When the last of the trusted authorities expires (Unix time)."""
-        return _last_expiry_s(self.dialing)
+        return _latest_authority_expiry_s(self.dialing)
 
 
 class Keyring:
@@ -302,7 +302,7 @@ def _load_credentials(path: Path) -> Credentials:
             _load_token_credentials(token, certificates) if token else _load_certificate_credentials(path, certificates)
         )
     except ssl.SSLError as error:
-        if not token and _is_reformatted(raw):
+        if not token and _has_unsupported_formatting(raw):
             raise ConfigError(
                 f"{path} was saved in a form that OpenSSL cannot read; save it as UTF-8, without indentation and "
                 "without empty lines"
@@ -311,20 +311,26 @@ def _load_credentials(path: Path) -> Credentials:
             f"{path} contains no key with its certificate ({error.reason or error}); {_RENEW_HINT}"
         ) from None
     except NotTrusted as error:
-        why = _add_principal(str(error), path)
+        why = _append_principal_to_advice(str(error), path)
         if is_expiry_error(error):
             why = f"its certificate has expired; {renewal_advice(path)}"
-            if _last_expiry_s(_create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, certificates[1:])) * 1000 <= wall_ms():
+            if (
+                _latest_authority_expiry_s(_create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, certificates[1:])) * 1000
+                <= wall_ms()
+            ):
                 why = f"its authority has expired; {NEW_AUTHORITY}"
         raise ConfigError(f"{path} cannot be used: {why}") from None
 
 
-def _is_reformatted(raw: bytes) -> bool:
-    """Return whether the file is UTF-16, or has indented or empty lines. OpenSSL reads the key from the file itself."""
+def _has_unsupported_formatting(raw: bytes) -> bool:
+    """Return whether a credentials file is UTF-16, or has indented or empty lines.
+
+    OpenSSL reads the key directly from the file, so such formatting can make it fail.
+    """
     return b"\0" in raw or any(not line[:1].strip() for line in raw.rstrip().splitlines())
 
 
-def _add_principal(advice: str, path: Path) -> str:
+def _append_principal_to_advice(advice: str, path: Path) -> str:
     """If ``advice`` ends with `raftcoord certs issue`, append the principal from the file's name."""
     role, _, name = path.stem.partition(".")
     is_known = name and role in {each.value for each in Role}
@@ -332,7 +338,7 @@ def _add_principal(advice: str, path: Path) -> str:
 
 
 def _load_token_credentials(token: str, authorities: list[str]) -> Credentials:
-    principal, cluster = issued.owner_of(token)
+    principal, cluster = issued.parse_token_owner(token)
     dialing = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, authorities)
     return Credentials(principal, cluster, 0.0, _authority_names(dialing), dialing, token=token)
 
@@ -374,7 +380,7 @@ def _create_ssl_context(protocol: int, authorities: list[str], own: Path | None 
     return made
 
 
-def _last_expiry_s(context: ssl.SSLContext) -> float:
+def _latest_authority_expiry_s(context: ssl.SSLContext) -> float:
     return max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in context.get_ca_certs()), default=math.inf)
 
 

@@ -22,7 +22,7 @@ _RECORD_BYTES: Final = 16 << 10
 
 _CHUNK_BYTES: Final = _RECORD_BYTES
 _RECORD_EXTRA_BYTES: Final = 22
-"""The header, type and tag of a record (sections 5.1 and 5.2)."""
+"""Bytes of overhead per TLS record: header, content type and authentication tag (RFC 8446 sections 5.1 and 5.2)."""
 
 _EMPTY_BYTES_MAX: Final = _RECORD_BYTES * 5 // 4
 """The limit on received bytes that yield no plaintext. It allows for a partial record and occasional key updates.
@@ -112,7 +112,10 @@ class TlsSession:
         self._do_handshake()
 
     def receive(self, data: bytes) -> bytes:
-        """Decrypt ``data`` and return the plaintext of all complete records. NotTrusted is fatal to the connection."""
+        """Decrypt ``data`` and return the plaintext of all complete records.
+
+        Raises NotTrusted on a TLS error. The connection cannot be used afterwards.
+        """
         if not self.is_open:
             return self._receive_handshake(data)
         if len(data) <= _CHUNK_BYTES:
@@ -260,7 +263,7 @@ def _describe_error(error: ssl.SSLError) -> str:
 
 
 def is_expiry_error(error: BaseException | None) -> bool:
-    """Return whether ``error`` was caused by local verification rejecting an expired certificate."""
+    """Return whether ``error`` was raised because this process found a certificate to be expired."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return error.verify_code == _CERT_EXPIRED_CODE
     return error is not None and is_expiry_error(error.__context__)

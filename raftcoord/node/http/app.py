@@ -53,12 +53,12 @@ from raftcoord.node.http.as_json import (
     build_openapi,
     build_request,
     get_timeout_s,
+    parse_json_object,
     parse_query,
-    read_object,
     response_to_json,
 )
 from raftcoord.node.http.cluster import CLUSTER_OPERATIONS, ClusterHandlers
-from raftcoord.node.http.guard import check_host, check_site, get_principal, read_body, reauthenticate
+from raftcoord.node.http.guard import check_host, get_principal, read_body, reauthenticate, reject_cross_origin
 from raftcoord.node.http.metrics import CONTENT_TYPE, Metrics
 from raftcoord.node.http.stream import EVENT_STREAM_TYPE, OutcomeStream, parse_event_id
 from raftcoord.rpc import codes
@@ -70,7 +70,7 @@ log: Final = logging.getLogger("raftcoord.http")
 _LIVENESS_TIMEOUT_S: Final = 1.0
 _READINESS_TIMEOUT_S: Final = 2.0
 _DEFAULT_TIMEOUT_S: Final = (max(NodeBounds().question_ms, NodeBounds().ask_ms) + 1000) / 1000
-"""How long to wait for an operation that has no timeout (s). The node answers earlier."""
+"""How long to wait for an operation without a timeout parameter (s). This exceeds the node's own timeouts."""
 
 _STREAM_KEEPALIVE_MS: Final = 10_000
 """Keepalive interval of an idle stream (ms), so that proxies and browsers keep it open."""
@@ -110,15 +110,15 @@ class NodeLoopBridge:
         # The node pops the query to run it, and the caller pops it to cancel it. Only one of them succeeds.
         unasked = [query]
 
-        def settle(value: Any) -> None:
+        def set_result_once(value: Any) -> None:
             if not future.done():
                 future.set_result(value)
 
         def answer(value: Any) -> None:
             with suppress(RuntimeError):  # the HTTP server's event loop has ended
-                here.call_soon_threadsafe(settle, value)
+                here.call_soon_threadsafe(set_result_once, value)
 
-        def put() -> None:
+        def run_in_node_loop() -> None:
             try:
                 ask = unasked.pop()
             except IndexError:
@@ -132,7 +132,7 @@ class NodeLoopBridge:
                 answer(error)
 
         try:
-            self._loop.call_soon_threadsafe(put)
+            self._loop.call_soon_threadsafe(run_in_node_loop)
             async with asyncio.timeout(patience_s):
                 value = await future
         except (TimeoutError, RuntimeError):  # RuntimeError: the node has stopped
@@ -166,10 +166,10 @@ def create_app(
     return Starlette(
         routes=[
             *dashboard.routes(),
-            Route("/livez", http.live),
-            Route("/readyz", http.ready),
+            Route("/livez", http.serve_liveness),
+            Route("/readyz", http.serve_readiness),
             Route("/metrics", http.serve_metrics),
-            Route("/openapi.json", http.describe),
+            Route("/openapi.json", http.serve_openapi),
             Route("/v1/{name}", http.serve_operation, methods=_METHODS),
         ],
         middleware=[Middleware(NoStoreByDefault)],
@@ -208,14 +208,17 @@ class _HttpHandlers:
         }
         self._description = json.dumps(build_openapi(self._operations.values()))
 
-    async def live(self, request: Request) -> Response:
-        check_site(request)
+    async def serve_liveness(self, request: Request) -> Response:
+        reject_cross_origin(request)
         await self._gate.ask(lambda answer: answer(None), _LIVENESS_TIMEOUT_S)
         return PlainTextResponse("alive\n")
 
-    async def ready(self, request: Request) -> Response:
-        """Check readiness by querying an unknown txid, which succeeds only after all committed entries are applied."""
-        check_site(request)
+    async def serve_readiness(self, request: Request) -> Response:
+        """Serve ``/readyz`` by querying the status of a new txid.
+
+        The query succeeds only when this node has applied all committed entries.
+        """
+        reject_cross_origin(request)
         await self._call_node(operations.STATUS, operations.TxidRequest(TxId.new()), _READINESS_TIMEOUT_S)
         return PlainTextResponse("ready\n")
 
@@ -224,13 +227,13 @@ class _HttpHandlers:
         self._check_permission(request, operations.NODE)
         handle = self._served[operations.NODE.name].handle
 
-        def read(answer: OnAnswer) -> None:
+        def read_measurements(answer: OnAnswer) -> None:
             handle(operations.EmptyRequest(), HttpCaller(), lambda status: answer(self._metrics.facts(status)))
 
-        facts = await self._gate.ask(read, _READINESS_TIMEOUT_S)
+        facts = await self._gate.ask(read_measurements, _READINESS_TIMEOUT_S)
         return Response(self._metrics.text(facts), media_type=CONTENT_TYPE)
 
-    async def describe(self, request: Request) -> Response:
+    async def serve_openapi(self, request: Request) -> Response:
         check_host(request)
         return Response(self._description, media_type="application/json")
 
@@ -264,9 +267,11 @@ class _HttpHandlers:
         operation, arguments = await parse_operation(request, self._operations)
         self._check_permission(request, operation)
         if operation is operations.WATCH and EVENT_STREAM_TYPE in request.headers.get("accept", ""):
-            return await _await_unless_disconnected(request, self._stream(request, arguments))
+            return await _await_unless_disconnected(request, self._open_outcome_stream(request, arguments))
         try:
-            return await _await_unless_disconnected(request, self._answer(operation, arguments, get_principal(request)))
+            return await _await_unless_disconnected(
+                request, self._run_to_json_response(operation, arguments, get_principal(request))
+            )
         except asyncio.CancelledError:
             if operation.settles:
                 raise InDoubt(build_request(operation, arguments).txid, "its node is stopping") from None
@@ -274,7 +279,7 @@ class _HttpHandlers:
                 raise NotKnown from None
             raise
 
-    async def _answer(
+    async def _run_to_json_response(
         self, operation: Operation[Any, Any], arguments: dict[str, Any], principal: Principal | None
     ) -> Response:
         """Call the handler, and return its response as JSON."""
@@ -289,10 +294,11 @@ class _HttpHandlers:
             return _error_response(error, 409)
         return JSONResponse(response_to_json(operation, asked, answer))
 
-    async def _stream(self, request: Request, arguments: dict[str, Any]) -> Response:
-        """Return an event stream of outcomes that starts after ``Last-Event-ID``, after ``after``, or else now.
+    async def _open_outcome_stream(self, request: Request, arguments: dict[str, Any]) -> Response:
+        """Return a stream of outcomes as server-sent events.
 
-        The stream ends if the client's credentials expire.
+        The start position comes from the ``Last-Event-ID`` header, or else from the ``after`` parameter. Without
+        either, only new outcomes are sent. The stream ends if the client's credentials expire.
         """
         last_id = request.headers.get("last-event-id", "")
         cluster = (await self._call_node(operations.NODE, operations.EmptyRequest(), _READINESS_TIMEOUT_S))["cluster"]
@@ -363,13 +369,13 @@ async def _await_unless_disconnected(request: Request, answering: Coroutine[Any,
 async def parse_operation(
     request: Request, served: Mapping[str, Operation[Any, Any]]
 ) -> tuple[Operation[Any, Any], dict[str, Any]]:
-    """Return the operation that was requested, out of ``served``, and its parameters."""
+    """Look up the requested operation in ``served``, and return it with the request's parameters."""
     check_host(request)
     operation = served.get(request.path_params["name"])
     if operation is None:
         raise HTTPException(404, f"there is no such operation; use {', '.join(sorted(served))}")
     if request.method == "POST":
-        return operation, read_object(await read_body(request))
+        return operation, parse_json_object(await read_body(request))
     if operation.reads and request.method == "GET":
         return operation, parse_query(operation, request.query_params.multi_items())
     why = f"use {'GET or POST' if operation.reads else 'POST: it changes something'}"

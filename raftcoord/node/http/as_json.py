@@ -48,7 +48,7 @@ def get_defaults(operation: Operation[Any, Any]) -> Mapping[str, Any]:
     return {**operation.request._field_defaults, **_HTTP_DEFAULTS.get(operation.request, {})}
 
 
-def read_object(body: bytes) -> dict[str, Any]:
+def parse_json_object(body: bytes) -> dict[str, Any]:
     """Parse ``body`` as a JSON object. An empty body is an empty object. Raises LocalProtocolError."""
     if _has_too_many_items(body):
         raise LocalProtocolError(f"send at most {limits.FRAME_ITEMS_MAX} values in one request")
@@ -66,9 +66,9 @@ def read_object(body: bytes) -> dict[str, Any]:
 
 
 def _has_too_many_items(body: bytes) -> bool:
-    """Return whether ``body`` has more values than a frame may have.
+    """Return whether the JSON ``body`` appears to have more than FRAME_ITEMS_MAX values.
 
-    Parsing them would block the whole process, even decisions.
+    Parsing such a body would block the whole process and delay decisions.
     """
     if _count_separators(body) <= limits.FRAME_ITEMS_MAX:
         return False
@@ -167,7 +167,7 @@ def get_timeout_s(operation: Operation[Any, Any], request: Any, otherwise: float
 
 
 def response_to_json(operation: Operation[Any, Any], request: Any, answer: Any) -> Any:
-    """Return the response of a handler as JSON. An outcome also gets its txid, and an abort its cause."""
+    """Convert a handler's response to JSON values. A transaction status gets an additional ``txid`` field."""
     if isinstance(answer, TxnStatus):
         outcome = {"txid": str(request.txid), **_to_json(answer)}
         if answer.cause is None and answer.code is None:

@@ -30,25 +30,27 @@ _STATUS_TIMEOUT_S: Final = 0.5
 """How long each node may take to report its status (s). The dashboard asks twice a second."""
 
 _WHY_TIMEOUT_S: Final = 2.0
-_SEARCHED_MAX: Final = 5_000
+_SCANNED_ROWS_MAX: Final = 5_000
 _RESULTS_MAX: Final = 50
 _BRANCHES_EXPLAINED: Final = 8
-_TEXT_MAX: Final = limits.REQUEST_KEY_LENGTH_MAX
+_SEARCH_TEXT_LENGTH_MAX: Final = limits.REQUEST_KEY_LENGTH_MAX
 
 
 def _parse_search_text(value: object) -> str:
-    if type(value) is str and len(value) <= _TEXT_MAX:
+    if type(value) is str and len(value) <= _SEARCH_TEXT_LENGTH_MAX:
         return value.strip().lower()
-    raise LocalProtocolError(f"text: give at most {_TEXT_MAX} characters")
+    raise LocalProtocolError(f"text: give at most {_SEARCH_TEXT_LENGTH_MAX} characters")
 
 
-_TEXT: Final = WireField(_parse_search_text, _parse_search_text, {"type": "string", "maxLength": _TEXT_MAX})
+_SEARCH_TEXT_FIELD: Final = WireField(
+    _parse_search_text, _parse_search_text, {"type": "string", "maxLength": _SEARCH_TEXT_LENGTH_MAX}
+)
 
 
 class Search(NamedTuple):
     """Search the newest few thousand transactions for ``text`` in the txid, a branch name or the reason."""
 
-    text: Annotated[str, _TEXT] = ""
+    text: Annotated[str, _SEARCH_TEXT_FIELD] = ""
     state: Annotated[str | None, fields.STATE_FILTER] = None
 
 
@@ -128,7 +130,10 @@ class ClusterHandlers:
         return (await self.client.why(request.txid, timeout=_WHY_TIMEOUT_S)).to_json()
 
     async def _list_attempts(self, request: lookups.LookUpRequest) -> dict[str, Any]:
-        """Return the transactions with this key, newest first, and the searched and unreachable databases."""
+        """Look up the transactions that used a request key, newest first.
+
+        The response also lists the databases that were searched, and those that did not respond (``silent``).
+        """
         searched, silent = await self.client._look_up(request.text)
         rows = [
             {**row._asdict(), "home": home}
@@ -139,15 +144,18 @@ class ClusterHandlers:
         return {"rows": sorted(rows, key=lambda row: -row["at_ms"]), "searched": list(searched), "silent": silent}
 
     async def _search(self, request: Search) -> dict[str, Any]:
-        """Search transactions, newest first. ``looked`` counts those scanned, and ``all`` is true if none remain."""
+        """Search the transactions, newest first.
+
+        In the response, ``looked`` is the number of transactions scanned. ``all`` is true if the scan reached the end.
+        """
         found: list[Row] = []
         looked, before, is_all = 0, None, False
-        while len(found) < _RESULTS_MAX and looked < _SEARCHED_MAX and not is_all:
+        while len(found) < _RESULTS_MAX and looked < _SCANNED_ROWS_MAX and not is_all:
             wanted = PAGE_SIZE if request.text else _RESULTS_MAX
             rows = await self.client.transactions(request.state, limit=wanted, before=before)
             for row in rows:
                 looked += 1
-                if _matches(row, request.text):
+                if _matches_search_text(row, request.text):
                     found.append(row)
                     if len(found) == _RESULTS_MAX:
                         break
@@ -157,9 +165,10 @@ class ClusterHandlers:
     # -- open transactions ----------------------------------------------------------------------------------------
 
     async def _list_waiting(self, request: operations.EmptyRequest) -> dict[str, Any]:
-        """Return the oldest open transactions, and explain the delay of up to _BRANCHES_EXPLAINED outstanding branches.
+        """Return the oldest open transactions, with the reasons why their branches are delayed.
 
-        ``all`` is true if every such transaction was counted and every branch explained.
+        At most _BRANCHES_EXPLAINED branches are explained. In the response, ``all`` is true if every delayed
+        transaction was counted and every branch was explained.
         """
         rows, is_all = await find_late_decisions(self.client)
         waits: dict[str, list[Row]] = {}
@@ -177,7 +186,7 @@ class ClusterHandlers:
         return {**shown, "why": why.about(name)}
 
 
-def _matches(row: Row, text: str) -> bool:
+def _matches_search_text(row: Row, text: str) -> bool:
     digits = text.replace("-", "")
     return (
         not text

@@ -22,7 +22,7 @@ log: Final = logging.getLogger("raftcoord.http")
 _limited_log: Final = RateLimitedLogger(log, lambda: asyncio.get_running_loop().time())
 
 
-class _DelegatedClose:
+class _TransportWithCloseHook:
     """A transport proxy that overrides ``close``, which uvicorn calls in several places without offering a hook."""
 
     def __init__(self, transport: asyncio.Transport, close: Callable[[], None]) -> None:
@@ -34,10 +34,10 @@ class _DelegatedClose:
 
 
 class BoundedProtocol(H11Protocol):
-    """A connection that is closed if the client sends no request or does not read the response.
+    """An HTTP connection that is closed if the client sends no request or does not read the response.
 
-    If there are more than limits.HTTP_CONNECTIONS_MAX, the oldest idle one is closed. So health checks get through,
-    however many silent clients connect.
+    Above HTTP_CONNECTIONS_MAX connections, the oldest idle one is closed. This keeps idle clients from blocking health
+    checks.
     """
 
     _raw_transport: asyncio.Transport
@@ -48,7 +48,9 @@ class BoundedProtocol(H11Protocol):
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         self._raw_transport = transport
-        super().connection_made(cast("asyncio.Transport", _DelegatedClose(transport, self._close_after_request)))
+        super().connection_made(
+            cast("asyncio.Transport", _TransportWithCloseHook(transport, self._close_after_request))
+        )
         self.app_state = {**self.app_state, SESSION: transport.get_extra_info("tls")}
         # asyncio sets TCP_NODELAY only on sockets with an explicit protocol. Without it, every response after the first
         # is delayed by 40 ms.
@@ -86,7 +88,7 @@ class BoundedProtocol(H11Protocol):
                 "shorten the headers, or send the parameters in a POST body"
             )
         if self.conn.our_state in (h11.IDLE, h11.SEND_RESPONSE):  # otherwise a response has already started
-            self.transport.write(_bad_request(message))
+            self.transport.write(_build_400_response(message))
         self.transport.close()
 
     def _head_bytes_left(self) -> int:
@@ -147,7 +149,10 @@ class BoundedProtocol(H11Protocol):
             self._stuck.cancel()
 
     def shutdown(self) -> None:
-        """Close the connection for shutdown, interrupting a streaming response but not a request that awaits one."""
+        """Close the connection because the server is stopping.
+
+        A response that is being streamed is interrupted. A request whose response has not started may finish first.
+        """
         super().shutdown()
         if self.is_idle or self.cycle.response_started:
             self._raw_transport.close()
@@ -157,7 +162,7 @@ class BoundedProtocol(H11Protocol):
             self.transport.abort()
 
 
-def _bad_request(message: str) -> bytes:
+def _build_400_response(message: str) -> bytes:
     body = json.dumps({"error": codes.BAD_REQUEST, "message": message})
     headers = f"Content-Type: application/json\r\nContent-Length: {len(body)}\r\nConnection: close"
     return f"HTTP/1.1 400 Bad Request\r\n{headers}\r\n\r\n{body}".encode()

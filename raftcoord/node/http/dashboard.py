@@ -31,10 +31,10 @@ _HEADERS: Final = {
 def routes() -> list[Route]:
     """Return one route for each file. ``/`` is the page itself."""
     names = sorted(path.name for path in _STATIC_DIR.iterdir() if path.suffix in _MEDIA_TYPES)
-    return [Route("/" if name == _INDEX_FILE else f"/{name}", partial(_send, name)) for name in names]
+    return [Route("/" if name == _INDEX_FILE else f"/{name}", partial(_serve_static_file, name)) for name in names]
 
 
-async def _send(name: str, request: Request) -> Response:
+async def _serve_static_file(name: str, request: Request) -> Response:
     check_host(request)
     path = _STATIC_DIR / name
     return Response(path.read_bytes(), media_type=_MEDIA_TYPES[path.suffix], headers=_HEADERS)

@@ -45,18 +45,18 @@ def check_host(request: Request) -> None:
     With TLS any host is allowed, because the caller is authenticated.
     """
     if request.scope["scheme"] == "https":
-        check_site(request)
+        reject_cross_origin(request)
         return
     # Check the header as sent: request.url has this machine's address if the host cannot be parsed. HTTP/1.0 has no
     # Host.
     sent = _HOST.fullmatch(request.headers.get("host", "localhost").lower())
     if sent is None or not Address(sent["ipv6"] or sent["name"], 0).loopback:
         raise HTTPException(421, "use a loopback address, such as 127.0.0.1, or localhost as the host for this port")
-    check_site(request)
+    reject_cross_origin(request)
 
 
-def check_site(request: Request) -> None:
-    """Refuse requests from pages of other origins (Fetch Metadata Request Headers). They may link to the dashboard."""
+def reject_cross_origin(request: Request) -> None:
+    """Reject a request whose Sec-Fetch-Site header shows another origin. Links to the dashboard are allowed."""
     is_link = request.scope["path"] == "/" and request.headers.get("sec-fetch-dest") == "document"
     if request.headers.get("sec-fetch-site", "none") not in ("none", "same-origin") and not is_link:
         raise HTTPException(403, "web pages of other origins may not use this port")
@@ -110,7 +110,9 @@ class AuthenticatedApp:
         session: TlsSession = scope["state"][SESSION]
         if session.proof is not None:
             self._trust.keyring.check(session.proof)  # the certificate may have expired since the handshake
-        return self._trust.prove(session.principal, _parse_token(dict(scope["headers"]).get(b"authorization", b"")))
+        return self._trust.authenticate(
+            session.principal, _parse_token(dict(scope["headers"]).get(b"authorization", b""))
+        )
 
 
 def get_principal(request: Request) -> Principal | None:
@@ -126,7 +128,10 @@ def reauthenticate(request: Request) -> None:
 
 
 def _parse_token(header: bytes) -> Any:
-    """Return the token in a Bearer or Basic Authorization header: None for other schemes, "" if it is undecodable."""
+    """Return the token from a Bearer or Basic Authorization header.
+
+    Returns None for any other scheme, and "" if Basic credentials cannot be decoded.
+    """
     kind, _, token = header.decode("latin-1").partition(" ")
     if kind.lower() == "bearer":
         return token.strip()

@@ -40,12 +40,15 @@ from raftcoord.types import Cause, NodeName, State, Verdict
 CONTENT_TYPE: Final = CONTENT_TYPE_LATEST
 
 _BRANCH_ABORT_SERIES_MAX: Final = 200
-"""Cap on label combinations, since participants choose their codes. The overflow has an empty branch and code."""
+"""Maximum number of label combinations for ``raftcoord_branch_aborts``.
+
+The limit is needed because participants choose their own codes. Further aborts get an empty branch and code.
+"""
 
 _BUCKETS_S: Final = (0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
 """The upper bounds of the buckets of every histogram (s)."""
 
-_AGES_S: Final = (10, 60, 600, 3600)
+_AGE_THRESHOLDS_S: Final = (10, 60, 600, 3600)
 """Thresholds for counting open transactions by the age of their decision (s)."""
 
 OVERFLOW_LABEL: Final = "others"
@@ -181,7 +184,7 @@ class Metrics(Collector):
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=registry)
         # Counting is quick. Without ``holds``, a pause of the process would look like a slow observer and lose counts.
-        replica.events.attach(self._observe, holds=True, decisions=False)
+        replica.events.attach(self._on_event, holds=True, decisions=False)
 
     def facts(self, status: NodeStatus) -> NodeMeasurements:
         """Return the values that a scrape needs, read from the ledger, the queues and the peers' clock offsets.
@@ -205,7 +208,7 @@ class Metrics(Collector):
 
     # -- observing ------------------------------------------------------------------------------------------------
 
-    def _observe(self, event: Any) -> None:
+    def _on_event(self, event: Any) -> None:
         take = self._event_handlers.get(type(event))
         if take is not None:
             take(event)
@@ -315,7 +318,7 @@ class Metrics(Collector):
             "Open transactions that were decided at least this many seconds ago",
             labels=["older_than"],
         )
-        for least_s in _AGES_S:
+        for least_s in _AGE_THRESHOLDS_S:
             aged.add_metric([str(least_s)], sum(age_s >= least_s for age_s in ages_s))
         yield aged
         awaited = GaugeMetricFamily(

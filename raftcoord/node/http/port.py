@@ -68,7 +68,7 @@ def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: T
 class HttpPort:
     """The HTTP port of a node.
 
-    Must be created in the node's event loop. Listens from then on, and serves after ``start``.
+    It must be created in the node's event loop. The constructor opens the socket, and ``start`` begins serving.
     """
 
     def __init__(self, address: Address, node: Node, cluster: ClusterNodes, trust: Trust | None = None) -> None:

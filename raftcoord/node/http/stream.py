@@ -28,7 +28,7 @@ from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.rpc import codes
 
 EVENT_STREAM_TYPE: Final = "text/event-stream"
-_ID: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<index>[0-9]{1,19})", re.ASCII)
+_EVENT_ID_PATTERN: Final = re.compile(r"(?P<cluster>[0-9a-f]{16})-(?P<index>[0-9]{1,19})", re.ASCII)
 
 _POLL_INTERVAL_S: Final = 0.2
 """The shortest time between two requests to the node (s).
@@ -42,7 +42,7 @@ def parse_event_id(last_id: str, cluster: str) -> int:
 
     Raises LocalProtocolError if the id is malformed, and ConfigError if it is from another cluster.
     """
-    read = _ID.fullmatch(last_id)
+    read = _EVENT_ID_PATTERN.fullmatch(last_id)
     if read is None:
         raise LocalProtocolError(
             f"Last-Event-ID {last_id[:60]!r} is not an id of this stream; leave it out to start with new outcomes, "
@@ -91,7 +91,8 @@ async def _events(
 class OutcomeStream(StreamingResponse):
     """A streaming response of outcome events.
 
-    ``first`` is the page after index ``after``, ``ask`` fetches the next page, and ``ended`` is called once at the end.
+    ``first`` is the first page, which starts after log index ``after``. ``ask`` fetches each following page. ``ended``
+    is called once when the stream ends.
     """
 
     def __init__(
