@@ -56,7 +56,10 @@ def _describe_newest_decision(newest_decision_ms: int) -> str:
 
 
 def _choose_backup_source(name: str | None, config: Config) -> BackupSource:
-    """Return the named node or, by default, the local node with the newest ledger, since others may be stale."""
+    """Return the node to back up.
+
+    If ``name`` is None, choose the local node with the newest ledger, because the others may be stale.
+    """
     from raftcoord.admin.backup.archive import inspect_node
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
 
@@ -144,7 +147,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         _check_cluster_name(manifest.cluster_name, config)
         name = _choose_target_node(config, node)
         head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
-        others = _other_nodes(config, name, head.fields["members"], head.index)
+        others = _nodes_to_add_back(config, name, head.fields["members"], head.index)
         output.progress(what)
         empty = _is_empty_node(config.node(name).data_dir)
         if left := [each for each in _local_data_dirs(config) if not (empty and each.name == name)]:
@@ -201,7 +204,7 @@ def recover(
             err=True,
         )
     if check:
-        value = {"survivors": [_survivor_json(each) for each in found], "latest": str(best.directory)}
+        value = {"survivors": [_survivor_to_json(each) for each in found], "latest": str(best.directory)}
         output.result(value, lambda: _survivors_table(found, best))
         return
     _check_cluster_name(best.cluster_name, config)
@@ -209,7 +212,7 @@ def recover(
         summary = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
         output.progress(f"{summary}{', the latest' if each is best else ''}")
     name = best.node if best.node in [node.name for node in local_nodes(config)] else _choose_target_node(config, None)
-    others = _other_nodes(config, name, best.members, best.applied)
+    others = _nodes_to_add_back(config, name, best.members, best.applied)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
     confirm(
         f"start a new cluster on node {name} with the data of node {best.node}? {lost} {_old_nodes_warning(others)}",
@@ -275,7 +278,7 @@ def _choose_target_node(config: Config, given: str | None) -> str:
     return given or own
 
 
-def _other_nodes(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
+def _nodes_to_add_back(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
     """Return the nodes to add back after a recovery. ``members`` is the membership as of log index ``applied``."""
     from raftcoord.storage.known_members import as_nodes, is_grown, members_of, read_record, to_rows
 
@@ -290,7 +293,10 @@ def _old_nodes_warning(others: list[NodeConfig]) -> str:
 
 
 def _is_empty_node(directory: Path) -> bool:
-    """Return whether the directory holds an empty node, such as one that a supervisor restarted after data loss."""
+    """Return whether the directory belongs to a node that has no cluster data.
+
+    This happens when a supervisor restarts a node after its data was lost.
+    """
     from raftcoord.admin.backup.survivors import read_survivor
     from raftcoord.errors import RaftcoordError
 
@@ -307,7 +313,7 @@ def _archive_path(config: Config, name: str) -> Path | None:
     return target.with_name(f"{target.name}.before-{_now_ms() // 1000}") if target.exists() else None
 
 
-def _next_steps(name: str, others: list[NodeConfig], config: Config) -> list[str]:
+def _format_next_steps(name: str, others: list[NodeConfig], config: Config) -> list[str]:
     from raftcoord.storage.known_members import is_grown, joined_name
     from raftcoord.tls.listing import list_credentials
 
@@ -331,7 +337,7 @@ def _now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
-def _survivor_json(survivor: Survivor) -> dict[str, object]:
+def _survivor_to_json(survivor: Survivor) -> dict[str, object]:
     fields = {**survivor._asdict(), "directory": str(survivor.directory), "last": survivor.last._asdict()}
     del fields["terms"], fields["members"]
     return fields
@@ -355,7 +361,7 @@ def _print_recovery(
     lines.append(f"Node {made.node} is now the only node of the cluster.")
     if made.moved is not None:
         lines.append(f"Its earlier data is in {made.moved}.")
-    lines += ["Next:", *_next_steps(made.node, others, config)]
+    lines += ["Next:", *_format_next_steps(made.node, others, config)]
     lines.append(
         f"Transactions older than {format_time(made.gap.until_ms)} that have no outcome are not resolved "
         "automatically. "

@@ -188,8 +188,8 @@ def hops(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench.hops import bench_hops
 
-    report = bench_hops(**_drop_unset(given))
-    output.result(report.to_json(), lambda: _hops_table(report))
+    report = bench_hops(**_drop_unset_options(given))
+    output.result(report.to_json(), lambda: _build_hops_table(report))
 
 
 @bench.command()
@@ -239,7 +239,7 @@ def databases(output: Output, **given: Any) -> None:
     """
     from raftcoord.tools.bench import databases
 
-    options = _make_options({"seconds": 6.0} | _drop_unset(given))
+    options = _make_options({"seconds": 6.0} | _drop_unset_options(given))
     report = databases.bench_databases(options, lambda compared: output.progress(_format_comparison(compared)))
     output.result(report.to_json(), lambda: _databases_table(report))
 
@@ -259,7 +259,7 @@ def failover(output: Output, **given: Any) -> int:
     from raftcoord.tools.bench import cluster
 
     with EventPrinter(output) as printer:
-        report = cluster.bench_failover(**_drop_unset(given), on_event=printer)
+        report = cluster.bench_failover(**_drop_unset_options(given), on_event=printer)
     return show_report(report, output)
 
 
@@ -295,7 +295,7 @@ def growth(output: Output, **given: Any) -> int:
     """
     from raftcoord.tools.bench.growth import GrowthOptions, bench_growth
 
-    options = GrowthOptions(**_drop_unset(given))
+    options = GrowthOptions(**_drop_unset_options(given))
     with EventPrinter(output) as printer:
         report = bench_growth(options, printer)
     output.result(report.to_json(), lambda: _growth_table(report))
@@ -342,8 +342,8 @@ def outbox(output: Output, **given: Any) -> None:
     def print_progress(rate: RelayRate) -> None:
         output.progress(f"{rate.broker}, {rate.messages:,} messages: ratio {rate.ratio:.2f}")
 
-    report = bench_outbox(**_drop_unset(given), on_result=print_progress)
-    output.result(report.to_json(), lambda: _outbox_table(report))
+    report = bench_outbox(**_drop_unset_options(given), on_result=print_progress)
+    output.result(report.to_json(), lambda: _build_outbox_table(report))
 
 
 _DATABASE_OPTION: Final = click.option(
@@ -395,11 +395,11 @@ def orders(output: Output, names: Sequence[str], provider: float | None, *, popu
         output.progress(f"{rates.database}, {rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
     options, provider_ms = (
-        _make_options({"workers": (1, 8)} | _drop_unset(given)),
+        _make_options({"workers": (1, 8)} | _drop_unset_options(given)),
         200 * popular if provider is None else provider,
     )
     report = bench_orders(options, names, provider_ms, popular=popular, on_result=print_progress)
-    output.result(report.to_json(), lambda: _orders_table(report))
+    output.result(report.to_json(), lambda: _build_orders_table(report))
 
 
 @bench.command()
@@ -436,8 +436,8 @@ def tasks(
         output.progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
 
     options = _make_options({"seconds": seconds or 2.0, "round_trip_ms": round_trip_ms})
-    report = bench_tasks(options, names, **_drop_unset(given), on_result=print_progress)
-    output.result(report.to_json(), lambda: _tasks_table(report))
+    report = bench_tasks(options, names, **_drop_unset_options(given), on_result=print_progress)
+    output.result(report.to_json(), lambda: _build_tasks_table(report))
 
 
 @bench.command()
@@ -463,11 +463,11 @@ def services(output: Output, **given: Any) -> None:
     def print_progress(rates: CheckoutRates) -> None:
         output.progress(f"{rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
-    report = bench_services(_make_options({"workers": (1, 8)} | _drop_unset(given)), print_progress)
-    output.result(report.to_json(), lambda: _services_table(report))
+    report = bench_services(_make_options({"workers": (1, 8)} | _drop_unset_options(given)), print_progress)
+    output.result(report.to_json(), lambda: _build_services_table(report))
 
 
-def _services_table(report: BenchReport) -> PrintedTable:
+def _build_services_table(report: BenchReport) -> PrintedTable:
     roles = ("services", "databases", "nodes")
     drops = {"checkouts/s": 0, "ratio": 0, "of single turns": 5, "failed": 1, "p50 ms": 2, "p99 ms": 4, "CPU us": 3}
     columns = [
@@ -482,12 +482,12 @@ def _services_table(report: BenchReport) -> PrintedTable:
         compared = (_format_number(each.ratio), f"{each.ratio_min:.2f} to {each.ratio_max:.2f}", str(each.failed))
         for kind, rate, more in (("separate", each.separate, ("", "", "")), ("joined", each.joined, compared)):
             latencies = (_format_number(rate.latency_ms_p50), _format_number(rate.latency_ms_p99))
-            cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
+            cpu = _format_cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append((each.case, str(each.workers), kind, f"{rate.rate_per_s:,.1f}", *more, *latencies, *cpu))
-    return _compact_table(columns, rows)
+    return _build_compact_table(columns, rows)
 
 
-def _orders_table(report: BenchReport) -> PrintedTable:
+def _build_orders_table(report: BenchReport) -> PrintedTable:
     drops = {"workers": 0, "orders/s": 0, "plain/s": 1, "ratio": 0, "of single turns": 7, "p50 ms": 4, "p99 ms": 5}
     drops |= {"CPU us": 6, "failed": 2, "refunds": 3, "RTT ms": 1}
     rows = []
@@ -498,7 +498,7 @@ def _orders_table(report: BenchReport) -> PrintedTable:
         costs = (
             _format_number(ours.latency_ms_p50),
             _format_number(ours.latency_ms_p99),
-            *_cpu_cells(ours.cpu_us_per_operation, ()),
+            *_format_cpu_cells(ours.cpu_us_per_operation, ()),
         )
         losses = (str(each.failed), str(each.refunds))
         rows.append(
@@ -513,10 +513,10 @@ def _orders_table(report: BenchReport) -> PrintedTable:
                 _format_number(each.round_trip_ms),
             )
         )
-    return _compact_table([Column("database"), Column("case", wrap=True), *_numeric_columns(drops)], rows)
+    return _build_compact_table([Column("database"), Column("case", wrap=True), *_numeric_columns(drops)], rows)
 
 
-def _tasks_table(report: BenchReport) -> PrintedTable:
+def _build_tasks_table(report: BenchReport) -> PrintedTable:
     drops = {"backlog": 0, "tasks/s": 0, "plain/s": 1, "ratio": 0, "of single pairs": 5, "MB": 3, "start ms": 2}
     rows = []
     for each in report.results:
@@ -525,10 +525,10 @@ def _tasks_table(report: BenchReport) -> PrintedTable:
         memory = f"{each.resident_bytes / 1e6:,.0f}" if each.resident_bytes else ""
         starts = (f"{each.other_process.ms_p50:.1f}", f"{each.same_process.ms_p50:.1f}")
         rows.append((each.database, *figures, *ratios, memory, *starts, _format_number(each.round_trip_ms)))
-    return _compact_table([Column("database"), *_numeric_columns(drops | {"in process": 4, "RTT ms": 1})], rows)
+    return _build_compact_table([Column("database"), *_numeric_columns(drops | {"in process": 4, "RTT ms": 1})], rows)
 
 
-def _outbox_table(report: BenchReport) -> PrintedTable:
+def _build_outbox_table(report: BenchReport) -> PrintedTable:
     drops = {"messages": 0, "keys": 3, "relay/s": 0, "batched/s": 1, "ratio": 0, "of single pairs": 2}
     table = PrintedTable([Column("broker"), *_numeric_columns(drops)])
     for each in report.results:
@@ -537,7 +537,7 @@ def _outbox_table(report: BenchReport) -> PrintedTable:
     return table
 
 
-def _hops_table(report: BenchReport) -> PrintedTable:
+def _build_hops_table(report: BenchReport) -> PrintedTable:
     table = PrintedTable([Column("step", wrap=True), *_numeric_columns({"p50 us": 0, "p90 us": 0})])
     for hop in report.results:
         table.add(hop.what, f"{hop.us_p50:,.0f}", f"{hop.us_p90:,.0f}")
@@ -552,7 +552,7 @@ def _growth_table(report: GrowthReport) -> PrintedTable:
         sizes = (step.resident_bytes, step.resident_bytes_per_million, step.disk_bytes, step.disk_bytes_per_million)
         megabytes = (" ".join(f"{size / 1e6:,.0f}" for size in each.values()) for each in sizes)
         rows.append((f"{step.decisions:,}", f"{step.rate_per_s:,.0f}", *megabytes))
-    return _compact_table(_numeric_columns({"decisions": 0, **drops}), rows)
+    return _build_compact_table(_numeric_columns({"decisions": 0, **drops}), rows)
 
 
 def _describe_recoveries(report: GrowthReport) -> Iterator[str]:
@@ -564,14 +564,14 @@ def _describe_recoveries(report: GrowthReport) -> Iterator[str]:
         yield "interrupted; the benchmark's processes were stopped and its files removed"
 
 
-def _drop_unset(options: dict[str, Any]) -> dict[str, Any]:
+def _drop_unset_options(options: dict[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in options.items() if value not in (None, ())}
 
 
 def _make_options(options: dict[str, Any]) -> BenchOptions:
     from raftcoord.tools.bench.measurement import BenchOptions
 
-    return BenchOptions(**_drop_unset(options))
+    return BenchOptions(**_drop_unset_options(options))
 
 
 def _print_measurement(output: Output, measured: Measurement) -> None:
@@ -589,9 +589,9 @@ def _measurements_table(report: BenchReport) -> PrintedTable:
     rows = []
     for each in report.results:
         latencies = (f"{ms:.2f}" for ms in (each.latency_ms_p50, each.latency_ms_p99, each.latency_ms_max))
-        cpu = _cpu_cells(each.cpu_us_per_operation, roles)
+        cpu = _format_cpu_cells(each.cpu_us_per_operation, roles)
         rows.append((each.what, str(each.in_flight or ""), f"{each.rate_per_s:,.0f}", *latencies, *cpu))
-    return _compact_table([Column("what", wrap=True), *_numeric_columns(drops), *_cpu_columns(roles)], rows)
+    return _build_compact_table([Column("what", wrap=True), *_numeric_columns(drops), *_cpu_columns(roles)], rows)
 
 
 def _numeric_columns(drops: Mapping[str, int]) -> list[Column]:
@@ -603,12 +603,12 @@ def _cpu_columns(roles: Sequence[str]) -> list[Column]:
     return _numeric_columns({f"{role} us": _HIGHEST_DROP_PRIORITY + number for number, role in enumerate(roles)})
 
 
-def _cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list[str]:
+def _format_cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list[str]:
     """Format the total and per-role CPU time of an operation, leaving unknown values blank."""
     return [f"{us:,.0f}" if us else "" for us in (sum(cpu_us.values()), *(cpu_us.get(role) for role in roles))]
 
 
-def _compact_table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
+def _build_compact_table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
     """Build a table, omitting columns that are empty in every row."""
     known = [number for number in range(len(columns)) if any(row[number] for row in rows)]
     return table_of([columns[number] for number in known], ([row[number] for number in known] for row in rows))
@@ -654,8 +654,8 @@ def _databases_table(report: BenchReport) -> PrintedTable:
         for kind, rate, beside in (("plain", each.plain, ("", "", "")), ("coordinated", each.coordinated, ratios)):
             latencies = (f"{rate.latency_ms_p50:.2f}", f"{rate.latency_ms_p99:.2f}")
             trips = (str(each.round_trips.get(kind, "")), _format_number(each.round_trip_ms))
-            cpu = _cpu_cells(rate.cpu_us_per_operation, roles)
+            cpu = _format_cpu_cells(rate.cpu_us_per_operation, roles)
             rows.append(
                 (each.pair, str(each.workers), kind, f"{rate.rate_per_s:,.0f}", *beside, *trips, *latencies, *cpu)
             )
-    return _compact_table(columns, rows)
+    return _build_compact_table(columns, rows)

@@ -202,9 +202,10 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
 
 
 async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
-    """Exchange certificate revocations with the nodes. Return errors keyed by the nodes that did not confirm.
+    """Exchange certificate revocations with the nodes.
 
-    Nodes whose data is next to the certificate directory read its files directly, so their errors are omitted.
+    Return an error for each node that did not confirm, keyed by node name. Nodes whose data is stored next to the
+    certificate directory are omitted, because they read the revocations from that directory.
     """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError
@@ -279,7 +280,10 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
 
 
 def _check_ready_to_rotate(config: Config, authority: Authority) -> list[str]:
-    """Raise LocalProtocolError if the next rotation step would lock out a node. Return the unresponsive nodes."""
+    """Check that the next CA rotation step will not lock out a node.
+
+    Raises LocalProtocolError if it would. Return the nodes that could not be checked because they did not respond.
+    """
     from raftcoord.errors import LocalProtocolError
 
     with connect(config, "certs") as client:
@@ -306,7 +310,10 @@ _ROTATION_STEPS: Final = (
 
 
 def _reload_local_nodes(config: Config) -> str:
-    """Make the local nodes reload their certificates. Return a line that names them, or "" if none is running."""
+    """Make the local nodes reload their certificates.
+
+    Return a message that lists those nodes, or "" if none is running.
+    """
     from raftcoord.processes.local_cluster import LocalCluster
 
     names = LocalCluster(config).reload()

@@ -108,7 +108,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
         except BaseException as error:  # including Ctrl-C
             stopped = cluster.stop_nodes(started)
             if isinstance(error, KeyboardInterrupt):
-                error.add_note(_format_stopped(stopped))
+                error.add_note(_format_stopped_processes(stopped))
             raise
     if restart:
         _supervise_processes(config.path, logs, output)
@@ -133,7 +133,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
             cluster.resolver.keep_stopped()
         stopped = [_RESOLVER] if resolver_started and cluster.resolver.stop() else []
         stopped += cluster.stop_nodes(started)
-        output.line({"stopped": stopped}, _format_stopped(stopped))
+        output.line({"stopped": stopped}, _format_stopped_processes(stopped))
     return 0
 
 
@@ -199,17 +199,20 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     """
     import asyncio
 
-    from raftcoord_cli.top_screen import print_views, show_live
+    from raftcoord_cli.top_screen import print_status_repeatedly, run_top_screen
 
     screen = console()
     is_live = screen.is_terminal and not output.as_json
-    asyncio.run(show_live(config, every, count) if is_live else print_views(config, every, count or 1, output))
+    asyncio.run(
+        run_top_screen(config, every, count) if is_live else print_status_repeatedly(config, every, count or 1, output)
+    )
 
 
 def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> None:
-    """Print the logs and restart dead cluster processes until Ctrl-C or SIGTERM, then stop them all.
+    """Print the cluster's logs and restart any process that dies.
 
-    This includes processes that another program started from the same cluster.yaml.
+    On Ctrl-C or SIGTERM, stop all of the cluster's processes. This includes processes that another program started from
+    the same cluster.yaml.
     """
     from raftcoord._internal.env import monotonic
     from raftcoord.config import Config
@@ -225,7 +228,7 @@ def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> No
             for line in log.new_lines():
                 output.line({"node": log.node, "line": line}, f"{log.node:>8} | {line}")
     stopped = LocalCluster(Config.load(path)).stop_all()
-    output.line({"stopped": stopped}, _format_stopped(stopped))
+    output.line({"stopped": stopped}, _format_stopped_processes(stopped))
 
 
 def _enable_tls(config: Config, output: Output) -> Config:
@@ -244,7 +247,7 @@ def _enable_tls(config: Config, output: Output) -> Config:
     return config
 
 
-def _format_stopped(stopped: list[str]) -> str:
+def _format_stopped_processes(stopped: list[str]) -> str:
     return f"stopped: {', '.join(stopped)}" if stopped else "nothing was stopped"
 
 
@@ -317,12 +320,12 @@ class _ForegroundMonitor:
         assert task is not None
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel, "SIGTERM")
         try:
-            await self._watch()
+            await self._monitor_nodes()
         except asyncio.CancelledError as cancelled:
             if "SIGTERM" not in cancelled.args:
                 raise
 
-    async def _watch(self) -> None:
+    async def _monitor_nodes(self) -> None:
         import asyncio
 
         from raftcoord.api.leader import Leader

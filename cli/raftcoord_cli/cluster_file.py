@@ -84,10 +84,10 @@ def render_config(cluster: str, addresses: Iterable[Sequence[Address]]) -> str:
 def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = False, force: bool = False) -> Config:
     """Write a configuration for ``nodes`` nodes on free loopback ports, and return it.
 
-    The cluster name defaults to the directory name. Raises LocalProtocolError for an invalid name, and ConfigError if
-    ``path`` is not writable, or exists and ``force`` is not set.
+    The cluster name defaults to the directory name. An invalid name raises LocalProtocolError. An existing file is
+    overwritten only if ``force`` is set. Raises ConfigError if the file cannot be written.
     """
-    name = checked_name(cluster, "cluster") if cluster else _default_name(path.absolute().parent)
+    name = checked_name(cluster, "cluster") if cluster else _default_cluster_name(path.absolute().parent)
     kinds = 3 if http else 2
     free = [Address("127.0.0.1", port) for port in free_ports(kinds * nodes)]
     text = render_config(name, [free[first : first + kinds] for first in range(0, len(free), kinds)])
@@ -106,7 +106,7 @@ def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = 
     return config
 
 
-def _default_name(directory: Path) -> str:
+def _default_cluster_name(directory: Path) -> str:
     try:
         return checked_name(directory.name, "cluster")
     except LocalProtocolError:

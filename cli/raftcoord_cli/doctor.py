@@ -203,7 +203,7 @@ def _render_report(report: DoctorReport) -> Group:
 
     parts: list[Text | Table] = []
     for subject, rows in report.by_subject().items():
-        parts += [Text(subject, style="bold"), _checks_table(rows)]
+        parts += [Text(subject, style="bold"), _build_checks_table(rows)]
     found = {verdict.name: report.count(verdict) for verdict in Severity}
     check(
         sum(found.values()) == len(report.rows),
@@ -215,7 +215,7 @@ def _render_report(report: DoctorReport) -> Group:
     return Group(*parts, Text(last, style=_STYLES[style]))
 
 
-def _checks_table(rows: list[Row]) -> Table:
+def _build_checks_table(rows: list[Row]) -> Table:
     from rich.table import Table
     from rich.text import Text
 

@@ -12,11 +12,11 @@ import click
 
 from raftcoord_cli.errors import BROKEN, INTERRUPTED
 from raftcoord_cli.options import FILE, Commands, Number, Output, with_options, with_output
-from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, report_text, show_plan, show_report, show_series
+from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, format_drill_result, show_plan, show_report, show_series
 from raftcoord_cli.tables import Column, PrintedTable, table_of
 
 if TYPE_CHECKING:
-    from raftcoord.tools.demos.interactive import InteractiveDemo
+    from raftcoord.tools.demos.interactive import DemoConnectionInfo
     from raftcoord.tools.drills.series import SeriesRow
 
 _SEED_OPTION: Final = click.option("--seed", type=int, help="Random seed for orders and faults. [default: 1]")
@@ -206,7 +206,7 @@ def ls(output: Output) -> None:
     output.result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
 
 
-def _complete_drill(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def _complete_drill_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     from raftcoord.tools.drills.catalog import DRILLS
     from raftcoord.tools.drills.series import ALL_DRILLS
 
@@ -214,7 +214,7 @@ def _complete_drill(ctx: click.Context, parameter: click.Parameter, incomplete: 
 
 
 @drill.command(cls=_DrillRunCommand)
-@click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete_drill)
+@click.argument("names", nargs=-1, metavar="[NAMES]", shell_complete=_complete_drill_name)
 @click.option("--file", "files", multiple=True, type=FILE, help="A YAML file that defines a custom drill. Repeatable.")
 @click.option("--dry-run", is_flag=True, help="Validate the options and show the plan without running it.")
 @with_options(
@@ -259,7 +259,7 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
 
     Exit code 0: HELD; 6: one was BROKEN, and the verdict names the transaction; 130: Ctrl-C.
     """
-    return _run(names, output, given, files, dry_run)
+    return _run_drills(names, output, given, files, dry_run)
 
 
 @drill.group(cls=Commands)
@@ -276,7 +276,7 @@ def crashes(output: Output, **given: Any) -> int:
     This is the drill databases-crash-matrix. It tries every pair of databases, with each installed driver. Afterwards
     both databases must have the same data, and nothing may be prepared or locked. Exit code 0: HELD; 6: BROKEN.
     """
-    return _run(["databases-crash-matrix"], output, given)
+    return _run_drills(["databases-crash-matrix"], output, given)
 
 
 @databases.command()
@@ -289,10 +289,10 @@ def transfers(output: Output, **given: Any) -> int:
     the end, every order must be paid exactly once, in both databases, and nothing may be prepared. Exit code 0: HELD;
     6: BROKEN.
     """
-    return _run(["databases-transfers"], output, given)
+    return _run_drills(["databases-transfers"], output, given)
 
 
-def _run(
+def _run_drills(
     names: Sequence[str], output: Output, given: dict[str, Any], own: Sequence[Path] = (), dry_run: bool = False
 ) -> int:
     from raftcoord.tools.drills import html_report, report_files, series
@@ -312,7 +312,9 @@ def _run(
         if dry_run:
             return show_plan(plan, output)
         with EventPrinter(output) as printer:
-            ran = series.run(plan, printer, lambda report: None if single else output.progress(report_text(report)))
+            ran = series.run(
+                plan, printer, lambda report: None if single else output.progress(format_drill_result(report))
+            )
         if not (single and ran.error):
             code = show_report(ran.reports[0], output) if single else show_series(ran, output)
         for file, render in files:
@@ -334,8 +336,8 @@ def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, outpu
 
     Exit code 0: all held; 6: one was BROKEN; 1: one could not be run; 130: one was ended by Ctrl-C.
     """
+    from raftcoord.tools.drills import format_drill_result as words
     from raftcoord.tools.drills import report_files
-    from raftcoord.tools.drills import report_text as words
     from raftcoord.tools.drills.report_files import ReportFile
 
     results = report_files.merge_reports(files)
@@ -360,7 +362,7 @@ def _merged_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
     return table_of([Column("file", wrap=True), *DRILL_COLUMNS], ((file, *row) for file, row in rows))
 
 
-def _print_dashboard_url(held: InteractiveDemo, output: Output, printer: EventPrinter) -> None:
+def _print_dashboard_url(held: DemoConnectionInfo, output: Output, printer: EventPrinter) -> None:
     """Print the dashboard URL. In JSON mode it goes to stderr, because stdout is reserved for the result."""
     if output.as_json:
         click.echo(json.dumps(held._asdict()), err=True)

@@ -83,17 +83,19 @@ def report(error: BaseException, as_json: bool) -> int:
     if isinstance(error, OSError) and error.errno in _DISK_FULL_ERRNOS:
         kind, message = "NoRoom", f"{error.strerror}: free up disk space for the output and the temporary directory"
     elif isinstance(error, RaftcoordError):
-        kind, message = type(error).__name__, _one_line(f"{error}{notes}")
+        kind, message = type(error).__name__, _to_one_line(f"{error}{notes}")
     elif isinstance(error, PermissionError) and error.filename:
         kind, code = "ConfigError", USAGE
-        message = _one_line(f"this user cannot access {error.filename}; run the command as the owner of that directory")
+        message = _to_one_line(
+            f"this user cannot access {error.filename}; run the command as the owner of that directory"
+        )
     elif _is_cwd_deleted():
         kind, code = "Usage", USAGE
         message = "the current directory was deleted: change to another directory and try again"
     else:
         kind = "Internal"
         message = (
-            f"{type(error).__name__}: {_one_line(f'{error}{notes}')}; this is a bug in raftcoord: run it again with "
+            f"{type(error).__name__}: {_to_one_line(f'{error}{notes}')}; this is a bug in raftcoord: run it again with "
             "RAFTCOORD_TRACEBACK=1 and report the output"
         )
     _print_error(kind, message, code, as_json, _error_fields(error))
@@ -108,7 +110,7 @@ def _is_cwd_deleted() -> bool:
     return False
 
 
-def report_usage(error: click.ClickException, as_json: bool) -> int:
+def report_usage_error(error: click.ClickException, as_json: bool) -> int:
     """Print a usage error with a pointer to the command's help, and return the exit code."""
     _print_error(
         "Usage", _append_help_hint(_format_usage_error(error), getattr(error, "ctx", None)), USAGE, as_json, {}
@@ -140,7 +142,7 @@ def _format_usage_error(error: click.ClickException) -> str:
             error.param.opts[0] if isinstance(error.param, click.Option) else _format_argument(error.param, context)
         )
         return f"missing {error.param.param_type_name} {missing!r}; write: {_format_synopsis(context)}"
-    text = _one_line(error.format_message()).removesuffix(".")
+    text = _to_one_line(error.format_message()).removesuffix(".")
     text = _MISSING_FILE_PATTERN.sub(r"there is no file '\1'", _RANGE_PATTERN.sub(_reword_range_error, text))
     for theirs, ours in _TYPE_NAMES.items():
         text = text.replace(theirs, ours)
@@ -210,7 +212,7 @@ def _error_fields(error: BaseException) -> dict[str, Any]:
     return {name: str(value) for name, value in found.items() if value is not None}
 
 
-def _one_line(text: object) -> str:
+def _to_one_line(text: object) -> str:
     from raftcoord._internal.sanitize import sanitize
 
     return sanitize(" ".join(str(text).split()), _MESSAGE_LENGTH_MAX)

@@ -47,7 +47,7 @@ _WAIT_FOR_WORKER_HINT: Final = (
 
 
 def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the job filter options, and pass those that are set as ``filters``."""
+    """Add the job filter options to a command. The command receives the given values as ``filters``."""
 
     @click.option(
         "--function", "functions", metavar="NAME", multiple=True, help="Select the jobs of a step or task. Repeatable."
@@ -71,7 +71,10 @@ def _with_filters(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
-    """Add the ID argument, the filters and --all, and pass them as a single ``selection``."""
+    """Add the ID argument, the filter options and --all to a command.
+
+    The command receives them as one ``selection`` argument.
+    """
 
     @click.argument("ids", metavar="[ID]...", nargs=-1)
     @click.option("--all", "every", is_flag=True, help="Select all unfinished jobs.")
@@ -315,9 +318,9 @@ def _open_home_databases(config: Config) -> Iterator[Homes]:
 
 
 def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config) -> AttemptRow:
-    """Return ``attempt`` with its state looked up in the cluster, if the home database does not show an outcome.
+    """Return ``attempt``, filling in an unknown outcome from the cluster.
 
-    The database shows no outcome while the attempt's branch is still prepared.
+    The home database shows no outcome while the attempt's branch is still prepared.
     """
     from raftcoord.errors import Overloaded, Unavailable
     from raftcoord.types import State

@@ -17,7 +17,7 @@ from raftcoord_cli.options import (
     Commands,
     Number,
     Output,
-    complete_resource,
+    complete_resource_name,
     connect,
     format_time,
     with_cluster,
@@ -51,7 +51,10 @@ class _LockGroup(Commands):
     """Accepts ``lock NAME -- COMMAND`` as a short form of ``lock run NAME -- COMMAND``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Default to ``run`` if the arguments contain ``--``, so that a lock can share a subcommand's name."""
+        """Default to the ``run`` subcommand if the arguments contain ``--``.
+
+        This allows a lock to have the same name as a subcommand.
+        """
         return super().parse_args(ctx, ["run", *args] if "--" in args[1:] and args[0] != "run" else args)
 
     def resolve_command(
@@ -127,14 +130,14 @@ def run(
         connect(config, f"{command[0].rpartition('/')[2]} ({os.getpid()})") as client,
         client.lock(name, timeout=timeout, ttl=ttl, shared=shared, wound=wound) as held,
     ):
-        code = _run(command, held, output)
+        code = _run_command_under_lock(command, held, output)
         token = held.token
     if output.as_json:
         output.result({"lock": name, "token": token, "exit_code": code}, "")
     return code
 
 
-def _run(command: tuple[str, ...], held: Lock, output: Output) -> int:
+def _run_command_under_lock(command: tuple[str, ...], held: Lock, output: Output) -> int:
     """Run ``command`` while checking that the lock is still held, and return its exit code as a shell would.
 
     With -o json, the command's stdout goes to stderr. The first termination signal is forwarded, so that the command
@@ -212,7 +215,7 @@ def _send_signal(process: subprocess.Popen[bytes], group: int | None, number: in
 
 
 @lock.command()
-@click.argument("resource", shell_complete=complete_resource)
+@click.argument("resource", shell_complete=complete_resource_name)
 @with_cluster
 def init(resource: str, config: Config, output: Output) -> None:
     """Create the fence table in the database RESOURCE.

@@ -73,8 +73,8 @@ def finish_lost(
     from raftcoord.types import Verdict, checked_cluster_id
 
     cluster, resources = checked_cluster_id(cluster), named(config)
-    chosen = _parse_choices(cluster, commit, roll_back)
-    _check_lost(config, cluster, has_choices=bool(chosen))
+    chosen = _parse_chosen_verdicts(cluster, commit, roll_back)
+    _check_ledger_is_lost(config, cluster, has_choices=bool(chosen))
     survey = lost.EvidenceCollector(resources, cluster, lost.chosen_txids(chosen))
     plans = lost.plans(survey, chosen)
     is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
@@ -98,7 +98,7 @@ def finish_lost(
     return UNAVAILABLE if survey.unreadable else IN_DOUBT if left else 0
 
 
-def _parse_choices(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, ...]) -> Choices:
+def _parse_chosen_verdicts(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, ...]) -> Choices:
     from raftcoord.databases import gid as gids
     from raftcoord.types import TxId, Verdict
 
@@ -112,7 +112,7 @@ def _parse_choices(cluster: str, commit: tuple[str, ...], roll_back: tuple[str, 
     return chosen
 
 
-def _check_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
+def _check_ledger_is_lost(config: Config, cluster: str, *, has_choices: bool) -> None:
     from raftcoord.errors import LocalProtocolError, Unavailable
     from raftcoord.resolver.listing import cluster_of
 

@@ -15,7 +15,7 @@ from typing import Any, Final, NoReturn
 
 import click
 
-from raftcoord_cli.errors import report, report_interrupt, report_usage, wants_json
+from raftcoord_cli.errors import report, report_interrupt, report_usage_error, wants_json
 from raftcoord_cli.options import Commands, command_summary
 
 _SECTIONS: Final = {
@@ -93,7 +93,7 @@ class RootGroup(Commands):
                 require_unix("the raftcoord command, which also starts the nodes,")
             code = super().main(arguments, prog_name or "raftcoord", **extra)
         except click.ClickException as error:
-            sys.exit(report_usage(error, as_json))
+            sys.exit(report_usage_error(error, as_json))
         except (click.Abort, KeyboardInterrupt) as interrupt:
             sys.exit(report_interrupt(interrupt, as_json))
         except Exception as error:  # including errors of other packages and bugs

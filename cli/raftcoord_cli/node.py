@@ -12,7 +12,16 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.joining import invite, join
-from raftcoord_cli.options import Commands, Output, complete_node, confirm, connect, with_cluster, with_why, with_yes
+from raftcoord_cli.options import (
+    Commands,
+    Output,
+    complete_node_name,
+    confirm,
+    connect,
+    with_cluster,
+    with_why,
+    with_yes,
+)
 from raftcoord_cli.reports import make_loading_reporter
 
 if TYPE_CHECKING:
@@ -35,32 +44,32 @@ def node() -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @with_cluster
 def start(name: str, config: Config, output: Output) -> None:
     """Start node NAME in the background and wait until it is ready."""
-    _check_local(config, name)
-    cluster = _local_cluster(config)
+    _check_node_is_local(config, name)
+    cluster = _make_local_cluster(config)
     cluster.start(name, on_reading=make_loading_reporter(output))
     output.result({"node": name, "pid": cluster.pid(name)}, f"node {name} is ready (pid {cluster.pid(name)})")
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @with_cluster
 def stop(name: str, config: Config, output: Output) -> None:
     """Stop node NAME (SIGTERM). Does nothing if it is not running.
 
     This also works for a node that was removed from cluster.yaml.
     """
-    was_running = _local_cluster(config).stop(name)
+    was_running = _make_local_cluster(config).stop(name)
     output.result(
         {"node": name, "was_running": was_running}, f"node {name} {'is stopped' if was_running else 'was not running'}"
     )
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @with_cluster
 def kill(name: str, config: Config, output: Output) -> None:
     """Kill node NAME at once (kill -9).
@@ -71,7 +80,7 @@ def kill(name: str, config: Config, output: Output) -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @with_cluster
 def pause(name: str, config: Config, output: Output) -> None:
     """Pause node NAME (SIGSTOP), as if its machine hung.
@@ -82,7 +91,7 @@ def pause(name: str, config: Config, output: Output) -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @with_cluster
 def resume(name: str, config: Config, output: Output) -> None:
     """Resume the paused node NAME (SIGCONT)."""
@@ -90,7 +99,7 @@ def resume(name: str, config: Config, output: Output) -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node)
+@click.argument("name", shell_complete=complete_node_name)
 @click.option(
     "-n", "--lines", type=click.IntRange(0, 100_000), default=50, show_default=True, help="Number of lines to show."
 )
@@ -101,8 +110,8 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
     from raftcoord._internal.logs import LogFollower, files, last_lines
     from raftcoord.errors import ConfigError
 
-    _check_local(config, name)
-    path = _local_cluster(config).log_path(name)
+    _check_node_is_local(config, name)
+    path = _make_local_cluster(config).log_path(name)
     following = LogFollower(path)
     try:
         if not files(path):
@@ -121,7 +130,7 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
 
 
 @node.command()
-@click.argument("name", default="", shell_complete=complete_node)
+@click.argument("name", default="", shell_complete=complete_node_name)
 @with_cluster
 def run(name: str, config: Config, output: Output) -> None:
     """Run node NAME in the foreground until Ctrl-C or SIGTERM.
@@ -136,7 +145,7 @@ def run(name: str, config: Config, output: Output) -> None:
     if not name and len(names) > 1:
         raise click.UsageError(f"missing argument 'NAME'; the nodes are {', '.join(names)}")
     name = name or names[0]
-    _check_local(config, name)
+    _check_node_is_local(config, name)
     run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
 
 
@@ -236,9 +245,10 @@ def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
 
 
 def _check_upgraded(client: Client, version: int) -> None:
-    """Raise NotYet if the cluster ``version`` is older than this release's, and name the nodes on an older release.
+    """Raise NotYet if the cluster has not reached the newest version that this release supports.
 
-    A leader on an older release reports success without raising the version.
+    The error lists the nodes that run an older release. The check is needed because an older leader reports a
+    successful upgrade without changing the version.
     """
     from raftcoord.core.tables.version import NEWEST
     from raftcoord.errors import NotYet
@@ -263,15 +273,15 @@ def _signal_node(
 ) -> None:
     from raftcoord.errors import ConfigError
 
-    _check_local(config, name)
-    if not action(_local_cluster(config), name):
+    _check_node_is_local(config, name)
+    if not action(_make_local_cluster(config), name):
         raise ConfigError(
             f"node {name} is not running on this machine; start it with: raftcoord node start {name} -c {config.path}"
         )
     output.result({"node": name, "done": done}, f"node {name} is {done}")
 
 
-def _check_local(config: Config, name: str) -> None:
+def _check_node_is_local(config: Config, name: str) -> None:
     from raftcoord.errors import ConfigError
     from raftcoord.storage.known_members import is_grown, other_members
 
@@ -280,7 +290,7 @@ def _check_local(config: Config, name: str) -> None:
             raise ConfigError(f"node {name} runs on {each.peer.host}; run this command there, in the node's directory")
 
 
-def _local_cluster(config: Config) -> LocalCluster:
+def _make_local_cluster(config: Config) -> LocalCluster:
     from raftcoord._internal.permissions import check_access
     from raftcoord.processes.local_cluster import LocalCluster
 

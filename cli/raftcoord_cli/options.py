@@ -65,18 +65,24 @@ class Output:
         self.as_json = as_json
 
     def result(self, value: dict[str, Any], text: str | Callable[[], RenderableType]) -> None:
-        """Print ``value`` in JSON mode, otherwise ``text``, which can be a function that returns a table."""
+        """Print ``value`` in JSON mode, and ``text`` otherwise.
+
+        ``text`` can also be a function that returns a table.
+        """
         if self.as_json:
             click.echo(json.dumps(value))
         else:
             if isinstance(text, str):
                 click.echo(text)
             else:
-                text = _print(text())
+                text = _print_renderable(text())
             _print_config_hint(text)
 
     def outcome(self, value: dict[str, Any], text: str) -> None:
-        """Print the result of a completed action. If stdout fails, use stderr and leave the exit code unchanged."""
+        """Print the result of a completed action.
+
+        If stdout cannot be written, print to stderr. The exit code is unaffected, because the action has taken effect.
+        """
         try:
             self.result(value, text)
             sys.stdout.flush()
@@ -136,7 +142,7 @@ def console() -> Console:
     return Console(highlight=False, width=width)
 
 
-def _print(shown: RenderableType) -> str:
+def _print_renderable(shown: RenderableType) -> str:
     """Print a rich renderable and return the rendered text."""
     screen = console()
     with screen.capture() as captured:
@@ -150,7 +156,10 @@ def _print(shown: RenderableType) -> str:
 
 
 def _print_config_hint(text: str) -> None:
-    """If ``text`` suggests a raftcoord command and a non-default ``-c`` was given, remind the user to repeat it."""
+    """Remind the user to add ``-c PATH`` to any raftcoord command that ``text`` suggests.
+
+    The reminder is printed only if the current command was given a non-default ``-c``.
+    """
     context = click.get_current_context(silent=True)
     path = None if context is None else context.meta.get(_CONFIG_META_KEY)
     if path is not None and re.search(r"\braftcoord [a-z]", text):
@@ -166,7 +175,7 @@ def _load_config(ctx: click.Context, parameter: click.Parameter, value: Path) ->
         ctx.meta[_CONFIG_META_KEY] = value
     if ctx.params.get("check") and _command_names(ctx) == ["restore"] and not is_given:
         return cast("Config", None)  # a backup can be checked on any machine
-    if is_given or ctx.resilient_parsing or _needs_file(ctx):
+    if is_given or ctx.resilient_parsing or _requires_config_file(ctx):
         return Config.load(value)
     return _config_from_environment(ctx, value)
 
@@ -175,7 +184,7 @@ def _command_names(ctx: click.Context) -> list[str]:
     return [] if ctx.parent is None else [*_command_names(ctx.parent), ctx.command.name or ""]
 
 
-def _needs_file(ctx: click.Context) -> bool:
+def _requires_config_file(ctx: click.Context) -> bool:
     """Return whether the command manages local processes or files, and therefore cannot work from a URL."""
     names = _command_names(ctx)
     return bool(names) and names[0] in _COMMANDS_NEEDING_FILE and names not in (["node", "remove"], ["node", "replace"])
@@ -305,7 +314,7 @@ with_days = click.option(
 with_why = click.option("--why", default="", help="The reason, for the audit log.")
 
 
-def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def complete_node_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Return the local node names for shell completion."""
     from raftcoord.storage.known_members import local_nodes
 
@@ -313,7 +322,7 @@ def complete_node(ctx: click.Context, parameter: click.Parameter, incomplete: st
     return [] if config is None else [node.name for node in local_nodes(config) if node.name.startswith(incomplete)]
 
 
-def complete_resource(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+def complete_resource_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Return the resource names in cluster.yaml for shell completion."""
     config: Config | None = ctx.params.get("config")
     return [] if config is None else [each.name for each in config.resources if each.name.startswith(incomplete)]
@@ -414,7 +423,10 @@ class Commands(click.Group):
         )
 
     def _suggest_subcommand(self, ctx: click.Context, name: str) -> str:
-        """Suggest the full command for a subcommand typed without its group, as in "; did you mean 'node kill'?"."""
+        """Return a hint for a subcommand that was typed without its group.
+
+        For "kill", the hint is "; did you mean 'node kill'?". Return "" if no group has the subcommand.
+        """
         groups = [
             key
             for key, command in self.load_commands(ctx).items()

@@ -14,7 +14,7 @@ from raftcoord_cli.options import (
     Function,
     Number,
     Output,
-    complete_resource,
+    complete_resource_name,
     format_count,
     with_cluster,
     with_options,
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from raftcoord.config import Config
 
 
-def with_targets(*, required: bool) -> Callable[[Function], Function]:
+def with_relay_options(*, required: bool) -> Callable[[Function], Function]:
     """Add the outbox relay options."""
     return with_options(
         click.option(
@@ -63,7 +63,7 @@ def with_targets(*, required: bool) -> Callable[[Function], Function]:
     )
 
 
-def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
+def parse_target_options(targets: tuple[str, ...]) -> dict[str, str]:
     """Parse the --to options into URLs keyed by topic. Raises ConfigError."""
     from raftcoord.errors import ConfigError
     from raftcoord.outbox.targets.urls import expand_target_url
@@ -80,7 +80,7 @@ def targets_by_topic(targets: tuple[str, ...]) -> dict[str, str]:
     return by_topic
 
 
-def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
+def parse_header_options(headers: tuple[str, ...], targets: Mapping[str, str]) -> dict[str, dict[str, str]]:
     """Parse the --header options into a dict of headers for each webhook topic.
 
     Invalid options raise ConfigError. Its message omits the header's value, which may be a secret.
@@ -107,7 +107,7 @@ def headers_by_topic(headers: tuple[str, ...], targets: Mapping[str, str]) -> di
     return by_topic
 
 
-def warn_without_webhook(targets: Mapping[str, str]) -> None:
+def warn_unused_webhook_options(targets: Mapping[str, str]) -> None:
     """Warn if --secret-file or --timeout was given although no target is a webhook."""
     from raftcoord.outbox.adapters import is_webhook
 
@@ -124,7 +124,7 @@ def outbox() -> None:
 
 
 @outbox.command()
-@click.argument("resource", shell_complete=complete_resource)
+@click.argument("resource", shell_complete=complete_resource_name)
 @with_cluster
 def init(resource: str, config: Config, output: Output) -> None:
     """Create the outbox tables in RESOURCE, a database in cluster.yaml. Existing tables are not changed."""
@@ -135,8 +135,8 @@ def init(resource: str, config: Config, output: Output) -> None:
 
 
 @outbox.command()
-@click.argument("resource", shell_complete=complete_resource)
-@with_targets(required=True)
+@click.argument("resource", shell_complete=complete_resource_name)
+@with_relay_options(required=True)
 @with_cluster
 def run(
     resource: str,
@@ -155,15 +155,15 @@ def run(
     from raftcoord.outbox.serve import serve
     from raftcoord.rpc.http_service import read_secret
 
-    by_topic = targets_by_topic(targets)
-    added = headers_by_topic(headers, by_topic)
-    warn_without_webhook(by_topic)
+    by_topic = parse_target_options(targets)
+    added = parse_header_options(headers, by_topic)
+    warn_unused_webhook_options(by_topic)
     ready = {"outbox": resource, "topics": list(by_topic), "ready": True}
     serve(config, resource, by_topic, read_secret(secret_file), lambda line: output.line(ready, line), timeout, added)
 
 
 @outbox.command()
-@click.argument("resource", shell_complete=complete_resource)
+@click.argument("resource", shell_complete=complete_resource_name)
 @with_cluster
 def ls(resource: str, config: Config, output: Output) -> None:
     """List the waiting messages of RESOURCE by topic."""

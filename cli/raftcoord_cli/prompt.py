@@ -24,7 +24,7 @@ def run_repl(names: dict[str, Any]) -> None:
     if sys.stdin.isatty():
         _enable_completion(names)
     with asyncio.Runner() as runner:
-        prompt = _Prompt(names, runner)
+        prompt = _AsyncConsole(names, runner)
         for line in _STARTUP_STATEMENTS:
             prompt.push(line)
         try:
@@ -45,7 +45,7 @@ def _enable_completion(names: dict[str, Any]) -> None:
     readline.parse_and_bind("bind ^I rl_complete" if editline else "tab: complete")
 
 
-class _Prompt(code.InteractiveConsole):
+class _AsyncConsole(code.InteractiveConsole):
     def __init__(self, names: dict[str, Any], runner: asyncio.Runner) -> None:
         super().__init__(names)
         self.compile.compiler.flags |= ast.PyCF_ALLOW_TOP_LEVEL_AWAIT

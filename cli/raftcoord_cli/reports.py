@@ -87,7 +87,10 @@ class EventPrinter:
 
 
 def make_loading_reporter(output: Output) -> Callable[[str, str], None]:
-    """Return a callback that prints a starting node's loading progress to stderr, keeping stdout for the result."""
+    """Return a callback that reports a node's progress in loading its data at startup.
+
+    The callback prints to stderr, because stdout is reserved for the result.
+    """
 
     def print_progress(what: str, text: str) -> None:
         node = what.removeprefix("node ")
@@ -101,7 +104,7 @@ def verdict_text(held: bool, verdict: str) -> str:
     return click.style(verdict, fg="green" if held else "red", bold=True)
 
 
-def figures_text(figures: Mapping[str, int | float]) -> str:
+def format_figure_lines(figures: Mapping[str, int | float]) -> str:
     """Format the figures with labels and units, one per line."""
     from raftcoord.tools.drills.report_text import format_figures
 
@@ -110,7 +113,7 @@ def figures_text(figures: Mapping[str, int | float]) -> str:
     return "\n".join(f"{label:<{width}}  {value}" for label, value in rows)
 
 
-def violations_text(violations: Sequence[Any]) -> str:
+def format_violations(violations: Sequence[Any]) -> str:
     """Format the first few violations, followed by a count of the rest."""
     lines = [
         f"  {each.kind}{f' {each.txid}' if each.txid else ''}: {each.what}"
@@ -122,7 +125,7 @@ def violations_text(violations: Sequence[Any]) -> str:
 
 
 def _format_first_history(violations: Sequence[Any]) -> str:
-    """Format the history of the first violating transaction that has one."""
+    """Format the first transaction history attached to a violation, or return "" if there is none."""
     why = next((each.why for each in violations if each.why is not None), None)
     return (
         ""
@@ -143,9 +146,9 @@ def show_report(report: DrillReport, output: Output) -> int:
     untested = [click.style(f"not tested: {each}", fg="yellow") for each in more.get("not_tested", ())]
     parts = [
         *(
-            _report_sections(report)
+            _format_report_sections(report)
             if "did" not in more
-            else [_format_section("Actions", more["did"]), violations_text(report.violations)]
+            else [_format_section("Actions", more["did"]), format_violations(report.violations)]
         ),
         *untested,
         _format_section("Next steps", (*_venv_activation_hint(), *next_steps) if next_steps else ()),
@@ -155,12 +158,12 @@ def show_report(report: DrillReport, output: Output) -> int:
     return _report_exit_code(report)
 
 
-def _report_sections(report: DrillReport) -> list[str]:
+def _format_report_sections(report: DrillReport) -> list[str]:
     """Return the text sections of a drill report: claim, actions, result, figures and rerun command."""
     from raftcoord.tools.drills import report_text as words
 
     about = report.details
-    found = [*words.describe_findings(report), *violations_text(report.violations).splitlines()]
+    found = [*words.describe_findings(report), *format_violations(report.violations).splitlines()]
     if report.directory is not None:
         found.append(f"the files, the logs and history.jsonl are in {report.directory}")
     repeat = [about.command, f"seed {report.seed}, {about.machine}"] if about.command else []
@@ -169,7 +172,7 @@ def _report_sections(report: DrillReport) -> list[str]:
         _format_section("Actions", words.describe_actions(report)),
         _format_section("Result", found),
         _format_first_history(report.violations),
-        _format_section("Figures", figures_text(report.figures).splitlines()),
+        _format_section("Figures", format_figure_lines(report.figures).splitlines()),
         _format_section("To repeat it", repeat),
     ]
 
@@ -180,9 +183,9 @@ def _report_exit_code(report: DrillReport | SeriesReport) -> int:
     return INTERRUPTED if report.interrupted else 0
 
 
-def report_text(report: DrillReport) -> str:
+def format_drill_result(report: DrillReport) -> str:
     """Format the violations and verdict of one drill in a series."""
-    broken = violations_text(report.violations), _format_first_history(report.violations)
+    broken = format_violations(report.violations), _format_first_history(report.violations)
     return "\n".join(filter(None, (*broken, verdict_text(report.held, report.verdict), "")))
 
 
@@ -275,7 +278,10 @@ class ProgressBar:
             self._progress.update(self._task, advance=1, description=text)
 
     def print_line(self, line: str, *, in_pipes: bool = True) -> None:
-        """Print a line above the bar. Without a bar, print it only if ``in_pipes`` is set and JSON mode is off."""
+        """Print a line above the progress bar.
+
+        If stdout is not a terminal, the line is printed only if ``in_pipes`` is set. Nothing is printed in JSON mode.
+        """
         if self._progress is not None:
             self._progress.console.print(line, markup=False)
         elif in_pipes and not self._silent:

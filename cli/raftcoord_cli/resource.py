@@ -12,7 +12,7 @@ from raftcoord_cli.options import (
     Commands,
     Number,
     Output,
-    complete_resource,
+    complete_resource_name,
     confirm,
     format_count,
     with_cluster,
@@ -37,7 +37,7 @@ def resource() -> None:
 
 
 @resource.command()
-@click.argument("name", required=False, shell_complete=complete_resource)
+@click.argument("name", required=False, shell_complete=complete_resource_name)
 @with_cluster
 def init(name: str | None, config: Config, output: Output) -> int:
     """Create the marker table in resource NAME, or in all resources.
@@ -108,7 +108,7 @@ def ls(config: Config, output: Output) -> int:
 
 
 @resource.command()
-@click.argument("name", shell_complete=complete_resource)
+@click.argument("name", shell_complete=complete_resource_name)
 @with_yes
 @with_cluster
 def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:

@@ -182,10 +182,10 @@ class _InputLine(NamedTuple):
 
 
 class _TransactionReader:
-    """Lazily reads transactions from a JSON Lines file. ``open`` holds those that await a result.
+    """Lazily reads transactions from a JSON Lines file.
 
     A seekable file is validated and counted before anything is sent. For other input, ``count`` is None and reading
-    stops at the first invalid line.
+    stops at the first invalid line. ``open`` holds the lines that have been read but have no result yet.
     """
 
     def __init__(self, file: IO[str]) -> None:
@@ -195,17 +195,17 @@ class _TransactionReader:
         self.count: int | None = None
         if file.seekable():
             given: dict[TxId, int] = {}
-            self.count = sum(1 for _ in self._read(given))
+            self.count = sum(1 for _ in self._parse_lines(given))
             file.seek(0)
             if not self.count:
-                _refuse(f"{self._name} is empty; each line must contain a transaction, such as {_EXAMPLE}")
+                _raise_config_error(f"{self._name} is empty; each line must contain a transaction, such as {_EXAMPLE}")
 
     def __iter__(self) -> Iterator[tuple[TxId, Any, tuple[str, ...]]]:
-        for line in self._read():
+        for line in self._parse_lines():
             self.open.append(line)
             yield line.txid, line.work, line.locks
 
-    def _read(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
+    def _parse_lines(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
         """Yield the transaction on each non-blank line. Raises ConfigError for an invalid line.
 
         If ``given`` is passed, the line number of each explicit txid is recorded in it. A repeated txid is then
@@ -220,7 +220,7 @@ class _TransactionReader:
                 if text.strip():
                     _check_encoding(text, f"{self._name}:{number}")
                     if text.lstrip().startswith("["):
-                        _refuse(
+                        _raise_config_error(
                             f"{self._name}:{number}: found a list; write one transaction on each line, without the "
                             f"brackets and the commas between them: {_EXAMPLE}"
                         )
@@ -229,13 +229,13 @@ class _TransactionReader:
                     _, work, locks = _parse_transaction(value, f"{self._name}:{number}")
                     txid = TxId.new() if written is None else TxId.parse(written)
                     if written is not None and given is not None and given.setdefault(txid, number) != number:
-                        _refuse(
+                        _raise_config_error(
                             f"{self._name}:{number}: line {given[txid]} already uses this txid; each txid must be "
                             "unique"
                         )
                     yield _InputLine(number, txid, work, locks)
         except LocalProtocolError as error:
-            _refuse(f"{self._name}:{number}: {error}")
+            _raise_config_error(f"{self._name}:{number}: {error}")
 
 
 class _ReasonCounter:
@@ -246,7 +246,10 @@ class _ReasonCounter:
         self._counts = Counter[int]()
 
     def shorten(self, line: int, reason: str) -> str:
-        """Count ``reason`` and return it, or "same reason as line N" if it is a repeat and that text is shorter."""
+        """Count an occurrence of ``reason``, and return the text to print.
+
+        A repeated reason is replaced with "same reason as line N" if that is shorter.
+        """
         if reason not in self._first and len(self._first) == _REASONS_MAX:
             return reason
         first = self._first.setdefault(reason, line)
@@ -322,7 +325,7 @@ def read_transaction(file: IO[str]) -> tuple[bool, Any, tuple[str, ...]]:
     text = file.read()
     _check_encoding(text, name)
     if not text.strip():
-        _refuse(f"{name} is empty; expected a transaction, such as {_EXAMPLE}")
+        _raise_config_error(f"{name} is empty; expected a transaction, such as {_EXAMPLE}")
     return _parse_transaction(_parse_json(text, name), name)
 
 
@@ -330,7 +333,7 @@ def _parse_transaction(value: object, where: str) -> tuple[bool, Any, tuple[str,
     """Validate a parsed transaction and return (is_saga, steps or branches, locks)."""
     if isinstance(value, dict) and "steps" in value:
         if set(value) != {"steps"} or not isinstance(value["steps"], list):
-            _refuse(
+            _raise_config_error(
                 f"{where}: a saga must have the single key 'steps', which lists its steps in order, such as "
                 f"{_SAGA_EXAMPLE}"
             )
@@ -346,7 +349,7 @@ def _parse_locks(value: object, where: str) -> tuple[str, ...]:
     try:
         return validate_lock_names(value) if isinstance(value, list) else validate_lock_names(())
     except LocalProtocolError as error:
-        _refuse(f"{where}: 'locks': {error}")
+        _raise_config_error(f"{where}: 'locks': {error}")
 
 
 def _display_name(file: IO[str]) -> str:
@@ -355,11 +358,14 @@ def _display_name(file: IO[str]) -> str:
 
 
 def _check_encoding(text: str, where: str) -> None:
-    """Raise ConfigError if ``text`` contains invalid UTF-8 bytes, which ``surrogateescape`` decodes as surrogates."""
+    """Raise ConfigError if the input was not valid UTF-8.
+
+    ``text`` must have been decoded with ``surrogateescape``, which turns invalid bytes into surrogates.
+    """
     before, found, _ = _SURROGATE_PATTERN.split(text, 1) if _SURROGATE_PATTERN.search(text) else (text, "", "")
     if found:
         more = before.count("\n")
-        _refuse(f"{where}{f':{more + 1}' if more else ''}: not UTF-8; save it as UTF-8 text")
+        _raise_config_error(f"{where}{f':{more + 1}' if more else ''}: not UTF-8; save it as UTF-8 text")
 
 
 def _parse_json(text: str, name: str, line: int | None = None) -> Any:
@@ -367,15 +373,18 @@ def _parse_json(text: str, name: str, line: int | None = None) -> Any:
     where = name if line is None else f"{name}:{line}"
     try:
         return json.loads(
-            text, object_pairs_hook=_reject_duplicate_keys, parse_constant=_reject_constant, parse_int=_parse_integer
+            text,
+            object_pairs_hook=_reject_duplicate_keys,
+            parse_constant=_reject_non_finite_number,
+            parse_int=_parse_integer,
         )
     except json.JSONDecodeError as error:
         what = _describe_json_error(text, error)
-        _refuse(f"{name}:{(line or 1) + error.lineno - 1}:{error.colno}: {what}")
+        _raise_config_error(f"{name}:{(line or 1) + error.lineno - 1}:{error.colno}: {what}")
     except RecursionError:
-        _refuse(f"{where}: the JSON is nested too deeply; expected a transaction, such as {_EXAMPLE}")
+        _raise_config_error(f"{where}: the JSON is nested too deeply; expected a transaction, such as {_EXAMPLE}")
     except ValueError as error:
-        _refuse(f"{where}: {error}")
+        _raise_config_error(f"{where}: {error}")
 
 
 def _describe_json_error(text: str, error: json.JSONDecodeError) -> str:
@@ -393,9 +402,9 @@ def _describe_json_error(text: str, error: json.JSONDecodeError) -> str:
 
 def _parse_branches(value: object, where: str) -> dict[str, Any]:
     if isinstance(value, list):
-        _refuse(f"{where}: found a list; to run many transactions, write one on each line and add --many")
+        _raise_config_error(f"{where}: found a list; to run many transactions, write one on each line and add --many")
     if not isinstance(value, dict) or set(value) != {"branches"} or not isinstance(value["branches"], dict):
-        _refuse(
+        _raise_config_error(
             f"{where}: a transaction must have the key 'branches', with a payload for each participant, such as "
             f"{_EXAMPLE}"
         )
@@ -420,11 +429,11 @@ def _parse_integer(digits: str) -> int:
     return int(digits)
 
 
-def _reject_constant(text: str) -> NoReturn:
+def _reject_non_finite_number(text: str) -> NoReturn:
     raise ValueError(f"{text} is not a JSON number; amounts must be integers (cents)")
 
 
-def _refuse(message: str) -> NoReturn:
+def _raise_config_error(message: str) -> NoReturn:
     from raftcoord.errors import ConfigError
 
     raise ConfigError(message) from None

@@ -22,7 +22,10 @@ _WRAP_WIDTH_MIN: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Column:
-    """A table column. On a narrow screen, the highest ``drop`` value is dropped first; 0 means never."""
+    """A table column.
+
+    On a narrow screen, columns are hidden in descending order of ``drop``. A column with ``drop=0`` is never hidden.
+    """
 
     name: str
     drop: int = 0
@@ -69,7 +72,7 @@ class PrintedTable:
         """Return the indexes and widths of the columns to show. Required columns alone may exceed ``width``."""
         shown = list(range(len(self.columns)))
         while True:
-            widths = [self._width(number) for number in shown]
+            widths = [self._column_width(number) for number in shown]
             excess = sum(widths) + _COLUMN_GAP * (len(shown) - 1) - width
             for place, number in sorted(enumerate(shown), key=lambda each: -widths[each[0]]):
                 if self.columns[number].wrap and excess > 0:
@@ -82,7 +85,7 @@ class PrintedTable:
                 return shown, widths
             shown.remove(max(droppable, key=lambda number: self.columns[number].drop))
 
-    def _width(self, number: int) -> int:
+    def _column_width(self, number: int) -> int:
         from rich.cells import cell_len
 
         return max(cell_len(text) for text in (self.columns[number].name, *(cells[number] for cells, _ in self.rows)))

@@ -166,7 +166,7 @@ def decode_keys(typed: bytes) -> list[str]:
     return [key for key in found if key in _KEY_NAMES.values() or (len(key) == 1 and key.isprintable())]
 
 
-class Keyboard:
+class KeyboardReader:
     """A context manager that reads keys from the terminal as they are typed, and passes each to ``press``.
 
     It restores the terminal settings on exit, and does nothing if stdin is not a terminal.
@@ -180,14 +180,14 @@ class Keyboard:
         if sys.stdin.isatty():
             self._before = termios.tcgetattr(sys.stdin)
             tty.setcbreak(sys.stdin)
-            asyncio.get_running_loop().add_reader(sys.stdin, self._read)
+            asyncio.get_running_loop().add_reader(sys.stdin, self._read_keys)
 
     def __exit__(self, *_: object) -> None:
         if self._before is not None:
             asyncio.get_running_loop().remove_reader(sys.stdin)
             termios.tcsetattr(sys.stdin, termios.TCSAFLUSH, self._before)
 
-    def _read(self) -> None:
+    def _read_keys(self) -> None:
         typed = os.read(sys.stdin.fileno(), 1024)
         if not typed:  # the terminal was closed
             asyncio.get_running_loop().remove_reader(sys.stdin)
@@ -195,7 +195,7 @@ class Keyboard:
             self._press(key)
 
 
-async def print_views(config: Config, every: float, count: int, output: Output) -> None:
+async def print_status_repeatedly(config: Config, every: float, count: int, output: Output) -> None:
     """Print the cluster status ``count`` times, ``every`` seconds apart."""
 
     async with connect_async(config, "top") as client:
@@ -203,15 +203,15 @@ async def print_views(config: Config, every: float, count: int, output: Output) 
         for number in range(count):
             if number:
                 await asyncio.sleep(every)
-            view = await views.next()
+            view = await views.poll()
             output.result(view.to_json(), view.render)
 
 
-async def show_live(config: Config, every: float, count: int | None) -> None:
+async def run_top_screen(config: Config, every: float, count: int | None) -> None:
     """Run the interactive ``top`` screen until the user quits or it has been updated ``count`` times."""
     from rich.live import Live
 
-    from raftcoord_cli.top_screen import Keyboard, TopScreen
+    from raftcoord_cli.top_screen import KeyboardReader, TopScreen
 
     screen, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
 
@@ -225,16 +225,16 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
         while polls != count:
             pressed.clear()
             if not screen.is_paused:
-                screen.view = await views.next()
+                screen.view = await views.poll()
                 polls += 1
-            await _update_list(client, screen)
+            await _refresh_transactions(client, screen)
             changed.set()
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(every):
                     await pressed.wait()
 
     async with connect_async(config, "top") as client:
-        with Live(screen, console=console(), screen=True, auto_refresh=False) as live, Keyboard(press):
+        with Live(screen, console=console(), screen=True, auto_refresh=False) as live, KeyboardReader(press):
             polling = asyncio.create_task(poll_nodes(client))
             polling.add_done_callback(lambda _: changed.set())
             try:
@@ -248,8 +248,11 @@ async def show_live(config: Config, every: float, count: int | None) -> None:
             polling.result()
 
 
-async def _update_list(client: AsyncClient, screen: TopScreen) -> None:
-    """Refresh the open detail view, or the transaction list unless it is frozen. On an error, keep the old content."""
+async def _refresh_transactions(client: AsyncClient, screen: TopScreen) -> None:
+    """Refresh the detail view if it is open, and the transaction list otherwise.
+
+    A frozen list is refreshed only if it is empty. After an error, the old content stays on the screen.
+    """
     from raftcoord.client.overdue import find_late_decisions
     from raftcoord.errors import RaftcoordError
     from raftcoord.types import TxId
@@ -277,7 +280,7 @@ class _StatusPoller:
         self._answers: NodeAnswers = {}
         self._polled_s = 0.0
 
-    async def next(self) -> ClusterView:
+    async def poll(self) -> ClusterView:
         from raftcoord_cli.view import fetch_view, throughput_between
 
         view, now_s = await fetch_view(self._client, self._config), asyncio.get_running_loop().time()

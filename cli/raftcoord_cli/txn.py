@@ -71,12 +71,12 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
             raise click.UsageError("--heuristic cannot be combined with --state or --before")
         with connect(config, "txn") as client:
             found = client.damages(limit=min(limit, limits.DAMAGES_MAX))
-        shown = [_damage_json(damage) for damage in found.shown]
+        shown = [_damage_to_json(damage) for damage in found.shown]
         output.result({"damages": shown, "pending": found.pending, "total": found.total}, _format_damages(found))
         return
     with connect(config, "txn") as client:
         rows = client.transactions(state, limit=limit, before=before)
-    output.result({"transactions": [_row_json(row) for row in rows]}, lambda: _transactions_table(rows))
+    output.result({"transactions": [_row_to_json(row) for row in rows]}, lambda: _transactions_table(rows))
 
 
 @txn.command()
@@ -98,12 +98,14 @@ def show(txid: str, config: Config, output: Output) -> int:
     votes = details.votes
     more: dict[str, Any] = {"votes": [vote._asdict() for vote in votes]}
     if damages:
-        more["damages"] = [_damage_json(damage) for damage in damages]
+        more["damages"] = [_damage_to_json(damage) for damage in damages]
     below = "".join(f"\n{'vote':>12}  {vote.branch}: {sanitize_line(vote.text())}" for vote in votes)
     below += "".join(f"\n{'damage':>12}  {_format_damage(damage)}" for damage in damages)
     if row is not None:
-        shown = "\n".join(f"{name:>12}  {sanitize_line(value)}" for name, value in _display_fields(row).items())
-        output.result({**_row_json(row), **more}, shown + below)
+        shown = "\n".join(
+            f"{name:>12}  {sanitize_line(value)}" for name, value in _format_transaction_fields(row).items()
+        )
+        output.result({**_row_to_json(row), **more}, shown + below)
         return 0
     assert answer is not None
     unknown = (
@@ -300,7 +302,7 @@ def acknowledge(
         damage = client.acknowledge(txid, branch, who)
     first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
     output.result(
-        _damage_json(damage),
+        _damage_to_json(damage),
         f"acknowledged by {sanitize_line(damage.acknowledged_by)}{first}: {_format_damage(damage)}",
     )
 
@@ -450,11 +452,11 @@ def _check_no_marker(config: Config, cluster: str, given: str) -> None:
         click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
 
 
-def _row_json(row: Mapping[str, Any]) -> dict[str, Any]:
+def _row_to_json(row: Mapping[str, Any]) -> dict[str, Any]:
     return {**row, "txid": str(row["txid"]), "state": str(row["state"])}
 
 
-def _display_fields(row: Mapping[str, Any]) -> dict[str, str]:
+def _format_transaction_fields(row: Mapping[str, Any]) -> dict[str, str]:
     shown = {
         "txid": str(row["txid"]),
         "state": str(row["state"]),
@@ -496,7 +498,7 @@ def _transactions_table(rows: list[Any]) -> PrintedTable | str:
     return table
 
 
-def _damage_json(damage: DamageRow) -> dict[str, Any]:
+def _damage_to_json(damage: DamageRow) -> dict[str, Any]:
     return {**damage._asdict(), "txid": str(damage.txid)}
 
 

@@ -98,7 +98,7 @@ class ClusterView:
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         ]
-        not_members = dict(self._non_members())
+        not_members = dict(self._describe_non_members())
         others = [each for each in not_voting(self.answers).items() if each[0] not in not_members]
         names_of: dict[str, list[str]] = {}  # group identical messages about a wiped node
         for name, why in [*self._peer_refusals(), *others]:
@@ -183,7 +183,10 @@ class ClusterView:
             yield Text(f"{what} (raftcoord upgrade)")
 
     def explain_non_voters(self, ended: Collection[str]) -> dict[str, str]:
-        """Explain why each unreachable or non-voting node cannot vote, keyed by name. ``ended`` lists exited nodes."""
+        """Return the reason why each unreachable or non-voting node cannot vote, keyed by node name.
+
+        ``ended`` lists the nodes whose processes have exited.
+        """
         found = {
             name: f"has exited; check its log: raftcoord node logs {name}"
             if name in ended
@@ -194,12 +197,15 @@ class ClusterView:
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         }
-        for name, why in (*self._non_members(), *not_voting(self.answers).items()):
+        for name, why in (*self._describe_non_members(), *not_voting(self.answers).items()):
             found.setdefault(name, why)
         return found
 
     def _peer_refusals(self) -> list[tuple[str, str]]:
-        """Return (reporting node, reason) for each peer that a node refuses, for example because the peer was wiped."""
+        """Return a (node name, reason) pair for each peer connection that a node refuses.
+
+        For example, nodes refuse a peer whose data was wiped.
+        """
         links = ((name, peer) for name, status in self._reachable_nodes() for peer in status["peers"].values())
         return [(name, peer["why"]) for name, peer in links if peer.get("refused") and peer["why"]]
 
@@ -211,11 +217,11 @@ class ClusterView:
         members = None if newest is None else newest.get("members")
         return any(member["name"] == name for member in members) if members else None
 
-    def _non_members(self) -> Iterator[tuple[str, str]]:
-        """Yield each node in cluster.yaml that is not a member, with advice.
+    def _describe_non_members(self) -> Iterator[tuple[str, str]]:
+        """Yield (name, advice) for each node that is in cluster.yaml but is not a member.
 
-        Without a leader, such a node must keep running: if its removal is unfinished, it may be the only electable
-        node.
+        If the cluster has no leader, the advice is to keep the node running. Its removal may be unfinished, and it may
+        be the only node that can be elected.
         """
         for name in self.answers:
             if self._is_member(name) is False:
@@ -357,9 +363,9 @@ class ClusterThroughput(NamedTuple):
 
 
 def throughput_between(before: Mapping[str, Any], now: Mapping[str, Any], seconds: float) -> ClusterThroughput | None:
-    """Compute the throughput between two sets of node statuses.
+    """Compute the throughput between two status polls.
 
-    Return None unless some node responded both times without restarting.
+    This needs at least one node that responded to both polls and did not restart in between. Otherwise, return None.
     """
     pairs = [
         (before[name], status)

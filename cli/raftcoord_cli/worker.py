@@ -7,8 +7,13 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource, with_cluster
-from raftcoord_cli.outbox import headers_by_topic, targets_by_topic, warn_without_webhook, with_targets
+from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource_name, with_cluster
+from raftcoord_cli.outbox import (
+    parse_header_options,
+    parse_target_options,
+    warn_unused_webhook_options,
+    with_relay_options,
+)
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -19,7 +24,7 @@ if TYPE_CHECKING:
 @click.option(
     "--home",
     metavar="RESOURCE",
-    shell_complete=complete_resource,
+    shell_complete=complete_resource_name,
     help="The database that stores keys, steps and tasks. [default: the resource that already stores them, or else "
     "the first resource]",
 )
@@ -40,7 +45,7 @@ if TYPE_CHECKING:
     multiple=True,
     help="Also serve a participant. OBJECT is a Participant, or a function that returns one. Repeatable.",
 )
-@with_targets(required=False)
+@with_relay_options(required=False)
 @with_cluster
 def worker(
     modules: tuple[str, ...],
@@ -94,9 +99,9 @@ def worker(
     def on_ready(running: list[str]) -> None:
         output.line({"worker": running, "ready": True}, f"raftcoord worker ready: {', '.join(running)}")
 
-    by_topic = targets_by_topic(targets)
-    added = headers_by_topic(headers, by_topic)
-    warn_without_webhook(by_topic)
+    by_topic = parse_target_options(targets)
+    added = parse_header_options(headers, by_topic)
+    warn_unused_webhook_options(by_topic)
     relays = Relays(by_topic, read_secret(secret_file) if targets else b"", timeout, added)
     resolver = resolver or bool(config.url and config.resources)
     chosen = Home(config.resources, home)

@@ -98,10 +98,10 @@ def make_decide_request() -> Request:
 def bench_decide(
     options: BenchOptions, config: Config | None = None, on_result: OnResult = lambda measured: None
 ) -> BenchReport:
-    """Benchmark branchless decisions on the cluster in ``config``, or on a throwaway cluster.
+    """Benchmark decisions without branches.
 
-    Requests go through the leader and, at a concurrency of 1, also through a follower. Raises Unavailable if the
-    cluster has no leader.
+    If ``config`` is None, a throwaway cluster is started. Requests go to the leader. At a concurrency of 1, a follower
+    is measured too. Raises Unavailable if the cluster has no leader.
     """
 
     async def measure_on(links: Sequence[NodeLink], cluster: LocalCluster) -> BenchReport:

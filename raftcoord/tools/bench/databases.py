@@ -46,7 +46,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.database_banks import make_banks
-from raftcoord.tools.drills.runner import in_thread
+from raftcoord.tools.drills.runner import run_in_stoppable_thread
 from raftcoord.types import Branch
 
 KINDS: Final = {
@@ -127,14 +127,14 @@ def bench_databases(
                     bank.banks.register_owner(cluster_of(cluster.config))
                 round_trips = _count_round_trips(cluster, options.driver, banks)
                 for workers in options.workers:
-                    compared = _compare(cluster, options, pair, workers, banks, stop)
+                    compared = _compare_variants(cluster, options, pair, workers, banks, stop)
                     results.append(replace(compared, driver=options.driver, round_trips=round_trips))
                     on_result(results[-1])
         return BenchReport("databases", options.nodes, tuple(results))
 
     return run_benchmark(
         ClusterPlan(options.nodes, seed=1, clients=0),
-        lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)),
+        lambda cluster: run_in_stoppable_thread(lambda stop: compare_all(cluster, stop)),
     )
 
 
@@ -190,7 +190,7 @@ class RoundResult:
         return len(self.took_ms) / self.seconds
 
 
-class _Workers:
+class _TransferProcessPool:
     """A pool of transfer processes. ``threads`` gives the thread count for each process."""
 
     def __init__(
@@ -248,12 +248,17 @@ class _Workers:
 
 
 def _count_round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]) -> dict[str, float]:
-    """Count round trips per branch in a separate one-worker run, because the proxies would skew the timings."""
+    """Return the database round trips per branch, keyed by benchmark variant.
+
+    They are counted in a separate run with one worker, because the counting proxies would skew the timings.
+    """
     found = {}
     with ExitStack() as stack:
         proxies = [stack.enter_context(closing(CountingProxy(bank.banks.url))) for bank in banks]
         urls = [proxy.url for proxy in proxies]
-        worker = stack.enter_context(closing(_Workers(cluster, [1], "count", banks, driver, cluster.config_path, urls)))
+        worker = stack.enter_context(
+            closing(_TransferProcessPool(cluster, [1], "count", banks, driver, cluster.config_path, urls))
+        )
         for kind in (PLAIN, COORDINATED):
             worker.measure(kind, _ROUND_TRIP_SAMPLE_S)  # the first transactions on a connection check the database
             before = sum(proxy.round_trips for proxy in proxies)
@@ -262,7 +267,7 @@ def _count_round_trips(cluster: DrillCluster, driver: str, banks: Sequence[Bank]
     return found
 
 
-def _compare(
+def _compare_variants(
     cluster: DrillCluster,
     options: BenchOptions,
     pair: str,
@@ -279,7 +284,7 @@ def _compare(
         config = delayed_config(stack, cluster.config, options.round_trip_ms)
         urls = [delayed_url(stack, bank.banks.url, options.round_trip_ms) for bank in banks]
         round_trip_ms = measure_round_trip_ms(*urls)
-        worker_pool = _Workers(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
+        worker_pool = _TransferProcessPool(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
         stack.callback(worker_pool.close)
         counted = sum(len(worker_pool.measure(kind, WARM_UP_S).took_ms) for kind in measured)
         rounds = max(1, round(options.seconds / _ROUND_S / 2))
@@ -326,7 +331,10 @@ def _count_transfers(banks: Sequence[Bank]) -> int:
 
 
 def ratio_without_nodes(plain: Throughput, coordinated: Throughput) -> float:
-    """Return the ratio of plain to coordinated CPU time per transfer, excluding the nodes, or NaN if unknown."""
+    """Return the CPU time of a plain transfer divided by that of a coordinated transfer.
+
+    The nodes' CPU time is excluded. Return NaN if CPU time is unavailable.
+    """
     plain_us, coordinated_us = (
         sum(us for role, us in rate.cpu_us_per_operation.items() if role != NODES) for rate in (plain, coordinated)
     )

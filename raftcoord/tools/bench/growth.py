@@ -112,7 +112,8 @@ class NodeRecovery:
 class GrowthReport:
     """Results of the growth benchmark.
 
-    ``restart`` and ``copy`` time a node's recovery with and without its data. They may be None after an interrupt.
+    ``restart`` describes the recovery of a node that kept its data. ``copy`` describes the recovery of a wiped node.
+    Either may be None if the run was interrupted.
     """
 
     nodes: int
@@ -126,7 +127,10 @@ class GrowthReport:
 
 
 def bench_growth(options: GrowthOptions, on_event: OnEvent = lambda event: None) -> GrowthReport:
-    """Run the growth benchmark. On Ctrl-C, return the completed steps, or re-raise if there are none."""
+    """Run the growth benchmark.
+
+    On Ctrl-C, return a partial report. If no step has completed yet, raise KeyboardInterrupt.
+    """
     check_disk(options, Path(tempfile.gettempdir()))
     report = GrowthReport(options.nodes)
     plan = ClusterPlan(options.nodes, seed=1, clients=1, prefer=LEADER)
@@ -166,7 +170,7 @@ class GrowthBenchmark:
         for number in range(1, STEPS + 1):
             goal, began_s = self._decisions * number // STEPS, perf_counter()
             await self.decide(made, goal)
-            self._add_step(goal, goal - made, perf_counter() - began_s)
+            self._record_growth_step(goal, goal - made, perf_counter() - began_s)
             made = goal
         leader = await self._cluster.leader()
         follower = next(name for name in self._cluster.nodes if name != leader.name)
@@ -229,7 +233,7 @@ class GrowthBenchmark:
                 answered = loop.answered
         return loop
 
-    def _add_step(self, decisions: int, more: int, seconds: float) -> None:
+    def _record_growth_step(self, decisions: int, more: int, seconds: float) -> None:
         sizes = self._measure_sizes()
         grown = [
             {name: (size - before[name]) * _MILLION / decisions for name, size in now.items() if name in before}
@@ -259,13 +263,13 @@ class GrowthBenchmark:
         watching = asyncio.create_task(pauses.run())
         try:
             async with self._report_progress(lambda: f"{name} is not back after {perf_counter() - watch_s:.0f} s"):
-                index = await self._applied_index()
+                index = await self._fetch_applied_index()
                 await cluster.kill(name)
                 if emptied:
                     await cluster.wipe(name)
                     await start_interruptibly(cluster, name)
                     await cluster.wait_for_refusal(name)
-                    index = await self._applied_index()
+                    index = await self._fetch_applied_index()
                 began_s = perf_counter()
                 if emptied:
                     await cluster.change_members("replace", name)
@@ -280,7 +284,7 @@ class GrowthBenchmark:
         )
         return back
 
-    async def _applied_index(self) -> int:
+    async def _fetch_applied_index(self) -> int:
         """Return the leader's applied index."""
         leader = await self._cluster.leader()
         node = await self._cluster.links[NodeName(leader.name)].request("node", timeout_s=LEADER_TIMEOUT_S)
@@ -316,7 +320,10 @@ class GrowthBenchmark:
 
 
 async def start_interruptibly(cluster: DrillCluster, name: str) -> None:
-    """Start a node. On cancellation, kill it rather than wait minutes for it to load its data."""
+    """Start a node, and kill it if this call is cancelled.
+
+    Otherwise, cancellation could take minutes while the node loads its data.
+    """
     starting = asyncio.ensure_future(cluster.start(name))
     try:
         await asyncio.wait([starting])  # not shield, which logs the error of the killed start in Python 3.14

@@ -31,7 +31,7 @@ from raftcoord.types import NodeName
 SECONDS_MAX: Final = 60.0
 
 
-class HopEnd(NamedTuple):
+class HopEndEvent(NamedTuple):
     """The event that ends a hop, and whether it occurs at the leader or at the follower."""
 
     what: str
@@ -40,14 +40,14 @@ class HopEnd(NamedTuple):
 
 
 HOPS: Final = (
-    HopEnd("client to leader: the request is read and checked", "Proposed", True),
-    HopEnd("the leader sends the entry to a follower", "Sending", True),
-    HopEnd("leader to follower: the entry is read and checked", "MessageReceived", False),
-    HopEnd("the follower begins to write the entry", "Syncing", False),
-    HopEnd("the entry is synced to the follower's journal", "Synced", False),
-    HopEnd("the follower acknowledges it", "Sending", False),
-    HopEnd("follower to leader: the acknowledgement is read", "MessageReceived", True),
-    HopEnd("the leader commits and applies the entry", "Applied", True),
+    HopEndEvent("client to leader: the request is read and checked", "Proposed", True),
+    HopEndEvent("the leader sends the entry to a follower", "Sending", True),
+    HopEndEvent("leader to follower: the entry is read and checked", "MessageReceived", False),
+    HopEndEvent("the follower begins to write the entry", "Syncing", False),
+    HopEndEvent("the entry is synced to the follower's journal", "Synced", False),
+    HopEndEvent("the follower acknowledges it", "Sending", False),
+    HopEndEvent("follower to leader: the acknowledgement is read", "MessageReceived", True),
+    HopEndEvent("the leader commits and applies the entry", "Applied", True),
 )
 _SYNCED_INDEX: Final = 5
 """Index of the follower's Synced timestamp in a decision's trace, where index 0 is the client's call."""

@@ -219,7 +219,7 @@ class ClosedLoop:
         self.begin()
 
 
-class PacedLoop(ClosedLoop):
+class FixedRateLoop(ClosedLoop):
     """An open loop that starts ``rate_per_s`` operations per second, regardless of completions."""
 
     def __init__(self, operation: Operation, rate_per_s: float) -> None:
@@ -274,14 +274,16 @@ async def measure(
     calls: list[tuple[float, float]] | None = None,
     rate_per_s: float = 0.0,
 ) -> Measurement:
-    """Warm up, then measure ``operation`` for ``seconds``, or longer if no call has finished by then.
+    """Warm up, then measure the throughput and latency of ``operation``.
 
-    The load is either ``in_flight`` concurrent calls or, if set, a fixed ``rate_per_s``. See ClosedLoop for ``calls``.
+    The measurement lasts ``seconds``, and is extended if no call has finished yet. If ``rate_per_s`` is set, calls
+    start at that rate. Otherwise, ``in_flight`` calls run concurrently. See ClosedLoop for ``calls``.
+
     Raises the first operation error, or Unavailable if operations hang.
     """
     calls = [] if calls is None else calls
     meter = meter or CpuMeter({})
-    loop = PacedLoop(operation, rate_per_s) if rate_per_s else ClosedLoop(operation)
+    loop = FixedRateLoop(operation, rate_per_s) if rate_per_s else ClosedLoop(operation)
     loop.start(in_flight)
     await wait_until(lambda: loop.failed is not None, WARM_UP_S)
     loop.calls = calls

@@ -59,17 +59,20 @@ def bench_orders(
     def measure(site: ShopDatabase) -> Iterator[OrderRates]:
         for workers in options.workers:
             for case in (STOCK_FIRST, CHARGE_FIRST) if popular else (DISTINCT,):
-                yield _compare(site, options, workers, provider_ms, case)
+                yield _compare_variants(site, options, workers, provider_ms, case)
 
     return run_on_databases("orders", databases, options.round_trip_ms, measure, on_result)
 
 
-class _Buyers:
-    """The shop processes for one variant, each with a task worker. ``threads`` gives the buyers per process."""
+class _BuyerProcesses:
+    """The shop processes that place orders for one benchmark variant.
+
+    Each process also runs a task worker. ``threads`` gives the number of buyer threads in each process.
+    """
 
     def __init__(self, stack: ExitStack, site: ShopDatabase, kind: str, threads: Sequence[int]) -> None:
         self._site = site
-        self._shops = {stack.enter_context(site.process(kind)): count for count in threads}
+        self._shops = {stack.enter_context(site.start_process(kind)): count for count in threads}
         self.placed = self.failed = self.refunds = 0
         nodes = [] if kind == PLAIN else list(node_pids(site.cluster.local).values())
         clients = [shop.pid for shop in self._shops]
@@ -91,19 +94,21 @@ class _Buyers:
         while sum(shop.call("started") for shop in self._shops) < self.placed:
             if perf_counter() > ended_s + STALL_TIMEOUT_S + seconds:
                 raise Unavailable("the tasks do not keep up with the orders; measure with fewer --workers")
-            self._site.pause(0.02)
+            self._site.sleep(0.02)
         ran_s = max(ended_s, perf_counter() - _TASK_GRACE_S) - began_s
         return RoundResult(took_ms, ran_s, cpu_time_between(cpu_before_s, self._meter.read()))
 
 
-def _compare(site: ShopDatabase, options: BenchOptions, workers: int, provider_ms: float, case: str) -> OrderRates:
+def _compare_variants(
+    site: ShopDatabase, options: BenchOptions, workers: int, provider_ms: float, case: str
+) -> OrderRates:
     processes = min(workers, options.processes or os.cpu_count() or 1)
     threads = [workers // processes + (number < workers % processes) for number in range(processes)]
     rounds = max(1, round(options.seconds / max(1.0, provider_ms / 50)))  # fit 20 sequential calls into a round
     execute(site.session, "DELETE FROM orders", "UPDATE items SET sold = 0 WHERE sold > 0")
     with ExitStack() as stack:
-        plain, ours = (_Buyers(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))
-        turns: dict[_Buyers, list[RoundResult]] = {plain: [], ours: []}
+        plain, ours = (_BuyerProcesses(stack, site, kind, threads) for kind in (PLAIN, COORDINATED))
+        turns: dict[_BuyerProcesses, list[RoundResult]] = {plain: [], ours: []}
         for buyers in turns:
             buyers.run_round(min(WARM_UP_S, options.seconds), 0, DISTINCT)
         for number in range(rounds):

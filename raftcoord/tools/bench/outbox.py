@@ -48,7 +48,10 @@ _SERVERS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class RelayRate:
-    """Median throughput of the relay and of the hand-written batching loop. ``ratio`` is relay divided by loop."""
+    """Median throughput of the outbox relay and of a hand-written batching loop.
+
+    ``ratio`` is the relay's rate divided by the loop's rate.
+    """
 
     broker: str
     messages: int
@@ -67,9 +70,10 @@ def bench_outbox(
     pairs: int = 3,
     on_result: Callable[[RelayRate], None] = lambda rate: None,
 ) -> BenchReport:
-    """Compare the relay with a hand-written loop for each broker URL in ``targets`` and backlog size in ``messages``.
+    """Compare the outbox relay with a hand-written loop.
 
-    Without ``targets``, start temporary Redis and NATS servers, if installed. Raises ConfigError or Unavailable.
+    Each broker URL in ``targets`` is measured with each backlog size in ``messages``. If ``targets`` is empty,
+    temporary Redis and NATS servers are used, where installed. Raises ConfigError or Unavailable.
     """
     if not all(1 <= count <= MESSAGES_MAX for count in messages):
         raise ConfigError(f"--messages must be from 1 to {MESSAGES_MAX}")
@@ -86,10 +90,10 @@ def bench_outbox(
             raise ConfigError(str(error)) from None
         stack.callback(server.stop)
         server.start()
-        backlog = _Backlog(server.url(), stack.enter_context(closing(drivers.connect(server.url()))))
+        backlog = _OutboxBacklog(server.url(), stack.enter_context(closing(drivers.connect(server.url()))))
         for target in targets or [stack.enter_context(_temporary_broker(scheme)) for scheme in installed]:
             for count in messages:
-                results.append(_compare(backlog, target, count, min(keys, count), pairs))
+                results.append(_compare_relay_with_baseline(backlog, target, count, min(keys, count), pairs))
                 on_result(results[-1])
     return BenchReport("outbox", 0, results)
 
@@ -112,7 +116,9 @@ def _check_broker_url(target: str) -> None:
     broker_for(target).close()  # checks that the client is installed
 
 
-def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: int) -> RelayRate:
+def _compare_relay_with_baseline(
+    backlog: _OutboxBacklog, target: str, messages: int, keys: int, pairs: int
+) -> RelayRate:
     broker, plain_sender = SENDERS_BY_SCHEME[target.partition(":")[0]]
     relay, batched = list[float](), list[float]()
     for pair in range(pairs):
@@ -136,7 +142,7 @@ def _compare(backlog: _Backlog, target: str, messages: int, keys: int, pairs: in
     return RelayRate(broker, messages, keys, median(relay), median(batched), median(ratios), min(ratios), max(ratios))
 
 
-class _Backlog:
+class _OutboxBacklog:
     """Fills and drains an outbox table. Each drain sends a warm-up message first, to exclude connection time."""
 
     def __init__(self, url: str, session: DriverSession) -> None:

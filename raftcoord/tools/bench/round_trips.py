@@ -24,8 +24,8 @@ _PROBES: Final = 31
 class CountingProxy:
     """A TCP proxy for a local server that counts round trips and adds ``delay_ms`` to each.
 
-    The whole delay is applied to requests. A client cannot distinguish this from a symmetric delay, and one timer
-    overshoots less than two.
+    Only requests are delayed. To the client, this is the same as half the delay in each direction. It is more accurate,
+    because every timer fires slightly late.
     """
 
     def __init__(self, url: str, delay_ms: float = 0.0) -> None:
@@ -35,7 +35,7 @@ class CountingProxy:
         self._listener = socket.create_server(("127.0.0.1", 0))
         self.port: int = self._listener.getsockname()[1]
         self.url = url.replace(f":{self._upstream}/", f":{self.port}/")
-        threading.Thread(target=self._accept, daemon=True).start()
+        threading.Thread(target=self._accept_connections, daemon=True).start()
 
     def close(self) -> None:
         """Stop accepting connections. Existing connections stay open until their clients close them."""
@@ -43,12 +43,12 @@ class CountingProxy:
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
 
-    def _accept(self) -> None:
+    def _accept_connections(self) -> None:
         with suppress(OSError):
             while True:
-                threading.Thread(target=self._forward, args=self._listener.accept()[:1], daemon=True).start()
+                threading.Thread(target=self._forward_traffic, args=self._listener.accept()[:1], daemon=True).start()
 
-    def _forward(self, client: socket.socket) -> None:
+    def _forward_traffic(self, client: socket.socket) -> None:
         with suppress(OSError), client, socket.create_connection(("127.0.0.1", self._upstream)) as server:
             for each in (client, server):
                 each.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)

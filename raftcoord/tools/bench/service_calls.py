@@ -74,7 +74,7 @@ def _measure_calls(config: Config, url: str, seconds: float) -> tuple[Measuremen
 
 
 def _measure_repeatedly(what: str, work: Callable[[], float], seconds: float) -> Measurement:
-    """Call ``work`` repeatedly and summarize the durations, in seconds, that it returns."""
+    """Call ``work`` repeatedly and return latency statistics. ``work`` returns a latency in seconds."""
     for _ in range(50):
         work()
     began_s, took_ms = perf_counter(), list[float]()

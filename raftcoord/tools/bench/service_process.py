@@ -47,11 +47,11 @@ def _create_application(plan: ServicePlan) -> Any:
         LOGGING_CONFIG=None,  # Django's own configuration would hide the errors
     )
     application = get_wsgi_application()
-    urlpatterns.extend(_routes(plan))
+    urlpatterns.extend(_build_url_patterns(plan))
     return application
 
 
-def _routes(plan: ServicePlan) -> list[Any]:
+def _build_url_patterns(plan: ServicePlan) -> list[Any]:
     import requests
     from django.db import models, transaction
     from django.http import JsonResponse
@@ -95,7 +95,7 @@ def _routes(plan: ServicePlan) -> list[Any]:
     return [path(kind, view, {"kind": kind}) for kind, view in views.items()]
 
 
-def _serve(plan: ServicePlan) -> None:
+def _run_gunicorn(plan: ServicePlan) -> None:
     from gunicorn.app.base import BaseApplication  # type: ignore[import-untyped]
 
     class Server(BaseApplication):  # type: ignore[misc]
@@ -115,4 +115,4 @@ def _serve(plan: ServicePlan) -> None:
 
 
 if __name__ == "__main__":
-    _serve(ServicePlan(*json.loads(sys.argv[1])))
+    _run_gunicorn(ServicePlan(*json.loads(sys.argv[1])))

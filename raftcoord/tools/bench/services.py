@@ -36,7 +36,7 @@ from raftcoord.tools.bench.shops import ITEMS
 from raftcoord.tools.bench.usage import DATABASES, NODES, CpuMeter, cpu_time_between, node_pids
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.runner import in_thread
+from raftcoord.tools.drills.runner import run_in_stoppable_thread
 
 DISTINCT, HOT = "distinct rows", "one hot row"
 SERVICES: Final = "services"
@@ -46,7 +46,10 @@ _WARM_UP_S: Final = 2.0
 
 @dataclass(frozen=True, slots=True)
 class CheckoutRates:
-    """Checkout throughput with separate and joined commits. The joined rate excludes the ``failed`` checkouts."""
+    """Checkout throughput with one commit per service (``separate``) and with one atomic commit (``joined``).
+
+    ``failed`` counts the joined checkouts that failed. They are excluded from the rate.
+    """
 
     case: str
     workers: int
@@ -68,20 +71,20 @@ def bench_services(
     def compare_all(cluster: DrillCluster, stop: threading.Event) -> BenchReport:
         results = []
         with ExitStack() as stack:
-            shop = _Shop(stack, cluster, max(options.workers), stop)
+            shop = _CheckoutServices(stack, cluster, max(options.workers), stop)
             shop.warm_up(max(options.workers), min(_WARM_UP_S, options.seconds))
             for workers in options.workers:
                 for case in (DISTINCT, HOT) if workers > 1 else (DISTINCT,):
-                    results.append(_compare(shop, case, workers, options.seconds))
+                    results.append(_compare_variants(shop, case, workers, options.seconds))
                     shop.audit()
                     on_result(results[-1])
         return BenchReport(SERVICES, options.nodes, results)
 
     plan = ClusterPlan(options.nodes, seed=1, clients=0)
-    return run_benchmark(plan, lambda cluster: in_thread(lambda stop: compare_all(cluster, stop)))
+    return run_benchmark(plan, lambda cluster: run_in_stoppable_thread(lambda stop: compare_all(cluster, stop)))
 
 
-def _compare(shop: _Shop, case: str, workers: int, seconds: float) -> CheckoutRates:
+def _compare_variants(shop: _CheckoutServices, case: str, workers: int, seconds: float) -> CheckoutRates:
     turns: dict[str, list[RoundResult]] = {SEPARATE: [], JOINED: []}
     rounds, failed_before = max(1, round(seconds)), len(shop.failed)
     for number in range(rounds):
@@ -93,7 +96,7 @@ def _compare(shop: _Shop, case: str, workers: int, seconds: float) -> CheckoutRa
     return CheckoutRates(case, workers, separate, joined, *ratios, len(shop.failed) - failed_before)
 
 
-class _Shop:
+class _CheckoutServices:
     """Runs the three services, their shared database server and the buyers. ``stack`` cleans them up."""
 
     def __init__(self, stack: ExitStack, cluster: DrillCluster, buyers: int, stop: threading.Event) -> None:
@@ -120,7 +123,9 @@ class _Shop:
             # at the other services.
             threads = max(2, buyers) if name == ORDERS else 1
             with listener:
-                pids.append(self._start(ServicePlan(name, listener.fileno(), self._ports, threads, nodes, database)))
+                pids.append(
+                    self._start_service(ServicePlan(name, listener.fileno(), self._ports, threads, nodes, database))
+                )
         self._meter = CpuMeter(
             {SERVICES: pids, DATABASES: [server.pid], NODES: list(node_pids(cluster.local).values())},
             forking=(SERVICES, DATABASES),
@@ -134,7 +139,7 @@ class _Shop:
         execute(session, f"INSERT INTO items SELECT generate_series(0, {ITEMS - 1}), 0")
         return session
 
-    def _start(self, plan: ServicePlan) -> int:
+    def _start_service(self, plan: ServicePlan) -> int:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("RAFTCOORD_")}
         process = subprocess.Popen(
             python(service_process.__name__, json.dumps(plan)),
@@ -156,7 +161,7 @@ class _Shop:
     def warm_up(self, buyers: int, seconds: float) -> None:
         """Wait until a joined checkout succeeds, then run each variant for ``seconds`` to open the connections."""
         if not wait(lambda: bool(self.run_round(JOINED, DISTINCT, buyers, 0).took_ms), _START_TIMEOUT_S):
-            raise self._error("the services did not start")
+            raise self._make_error_with_log_tail("the services did not start")
         for kind in (SEPARATE, JOINED):
             self.run_round(kind, DISTINCT, buyers, seconds)
 
@@ -165,7 +170,9 @@ class _Shop:
         cpu_before_s, began_s = self._meter.read(), perf_counter()
         with ThreadPoolExecutor(buyers) as pool:
             took_ms = list(
-                itertools.chain(*pool.map(lambda _: self._buy(kind, case, began_s + seconds), range(buyers)))
+                itertools.chain(
+                    *pool.map(lambda _: self._run_checkouts_until(kind, case, began_s + seconds), range(buyers))
+                )
             )
         ran_s, used_s = perf_counter() - began_s, cpu_time_between(cpu_before_s, self._meter.read())
         if self._stop.is_set():
@@ -174,7 +181,7 @@ class _Shop:
             used_s.pop(NODES, None)
         return RoundResult(took_ms, ran_s, used_s)
 
-    def _buy(self, kind: str, case: str, until_s: float) -> list[float]:
+    def _run_checkouts_until(self, kind: str, case: str, until_s: float) -> list[float]:
         took_ms, ended_s = [], -math.inf
         with closing(http.client.HTTPConnection("127.0.0.1", self._ports[ORDERS], timeout=_START_TIMEOUT_S)) as link:
             while ended_s < until_s:
@@ -193,13 +200,13 @@ class _Shop:
                 elif kind == JOINED:
                     self.failed[str(number)] = status
                 else:  # it may have committed in part, so no audit is possible
-                    raise self._error("a checkout with separate commits failed")
+                    raise self._make_error_with_log_tail("a checkout with separate commits failed")
         return took_ms
 
     def audit(self) -> None:
-        """Raise RaftcoordError unless all databases hold exactly the placed orders and no branch stays prepared.
+        """Check that every database holds exactly the placed orders, and that no branch stays prepared.
 
-        A checkout that ended in doubt may be in all of the databases or in none.
+        A checkout that ended in doubt may be in all of the databases or in none. Raises RaftcoordError on a mismatch.
         """
 
         def column(name: str, query: str) -> list[object]:
@@ -219,7 +226,7 @@ class _Shop:
                 "bug in raftcoord; please report it"
             )
 
-    def _error(self, what: str) -> RaftcoordError:
+    def _make_error_with_log_tail(self, what: str) -> RaftcoordError:
         self._log.seek(0)
         lines = self._log.read().decode(errors="replace").strip().splitlines()
         return RaftcoordError(f"{what}; the log ends with: {' | '.join(lines[-3:])}" if lines else what)

@@ -119,7 +119,7 @@ class Shop(abc.ABC):
             self._first_at = self._first_at or self._starts[name]
             self._started += 1
 
-    def _connection(self) -> Any:
+    def _get_thread_connection(self) -> Any:
         """Return this thread's connection, opening it on first use."""
         if not hasattr(self._local, "connection"):
             driver, statements = self._database.synchronous_driver(), self._database.statements
@@ -134,12 +134,12 @@ class Shop(abc.ABC):
     def _execute(self, cursor: Any, sql: str, *values: object) -> None:
         cursor.execute(sql if self._database.server is None else sql.replace("?", "%s"), values)
 
-    def _buy(self, cursor: Any, key: str, item: int, case: str, pay: Callable[[], str]) -> None:
+    def _charge_and_store_order(self, cursor: Any, key: str, item: int, case: str, pay: Callable[[], str]) -> None:
         paid = pay() if case == CHARGE_FIRST else ""
         self._execute(cursor, "UPDATE items SET sold = sold + 1 WHERE id = ?", item)
         self._execute(cursor, "INSERT INTO orders VALUES (?, ?)", key, paid or pay())
 
-    def _add_rows(self, into: str, waiting: str, backlog: int, row: Callable[[], str]) -> None:
+    def _insert_backlog_rows(self, into: str, waiting: str, backlog: int, row: Callable[[], str]) -> None:
         with closing(drivers.connect(self._url)) as session:
             session.answer_s = _TIMEOUT_S
             ((found,),) = execute(session, f"SELECT count(*) FROM {waiting}", reads=True).rows
@@ -193,16 +193,18 @@ class CoordinatedShop(Shop):
         model = store.tasks.select(f"{waiting} LIMIT 1")[0].row(is_step=False)
         same = {name: table.literal(value) for name, value in model.items() if name not in ("id", "due_ms")}
         into, rest = f"{table.name} (id, due_ms, {', '.join(same)})", ", ".join(same.values())
-        self._add_rows(
+        self._insert_backlog_rows(
             into, f"{table.name} WHERE {waiting}", backlog, lambda: f"('{TxId.new()}', {store.now_ms()}, {rest})"
         )
 
     def _place_order(self, key: str, item: int, provider_s: float, case: str) -> None:
         def buy(tx: Attempt) -> str:
-            if self._database.server and drivers.session(self._connection(), BRANCH).is_closed():  # after a timeout
+            if (
+                self._database.server and drivers.session(self._get_thread_connection(), BRANCH).is_closed()
+            ):  # after a timeout
                 del self._local.connection
-            cursor = tx.enlist(self._connection(), BRANCH).cursor()
-            self._buy(cursor, key, item, case, lambda: tx.step(self._charge, provider_s))
+            cursor = tx.enlist(self._get_thread_connection(), BRANCH).cursor()
+            self._charge_and_store_order(cursor, key, item, case, lambda: tx.step(self._charge, provider_s))
             tx.after_commit(self._confirm, "")
             return key
 
@@ -212,21 +214,22 @@ class CoordinatedShop(Shop):
 class PlainShop(Shop):
     """The hand-written baseline, without recovery or history.
 
-    It commits an intent before the charge, then commits the key, order and task together.
+    Before the charge, it commits a row that records the intent to charge. A second transaction then stores the request
+    key, the order and the task.
     """
 
     def start_worker(self) -> None:
         for _ in range(_THREADS):
-            threading.Thread(target=self._work, args=(1,), daemon=True).start()
+            threading.Thread(target=self._run_worker_loop, args=(1,), daemon=True).start()
 
     def open(self) -> None:
-        threading.Thread(target=self._work, args=(_BATCH_SIZE,), daemon=True).start()
+        threading.Thread(target=self._run_worker_loop, args=(_BATCH_SIZE,), daemon=True).start()
 
     def fill(self, backlog: int) -> None:
-        self._add_rows("jobs", "jobs", backlog, lambda: f"('{TxId.new()}', 'order')")
+        self._insert_backlog_rows("jobs", "jobs", backlog, lambda: f"('{TxId.new()}', 'order')")
 
-    def _work(self, count: int) -> None:
-        cursor = self._connection().cursor()
+    def _run_worker_loop(self, count: int) -> None:
+        cursor = self._get_thread_connection().cursor()
         first = f"SELECT id FROM jobs ORDER BY id LIMIT {count}"
         first += " FOR UPDATE SKIP LOCKED" if self._database.server else ""
         while True:
@@ -240,30 +243,30 @@ class PlainShop(Shop):
                 rows = cursor.fetchall()
             for _ in rows:
                 self._record_task_start()
-            self._connection().commit()
+            self._get_thread_connection().commit()
             if len(rows) < count:
                 sleep(_IDLE_DELAY_S)
 
     def _place_order(self, key: str, item: int, provider_s: float, case: str) -> None:
-        cursor = (connection := self._connection()).cursor()
+        cursor = (connection := self._get_thread_connection()).cursor()
         self._execute(cursor, "INSERT INTO intents VALUES (?, ?)", key, str(provider_s))
         connection.commit()
         self._execute(cursor, "INSERT INTO results VALUES (?, NULL)", key)
-        self._buy(cursor, key, item, case, lambda: _pay(key, provider_s))
+        self._charge_and_store_order(cursor, key, item, case, lambda: _pay(key, provider_s))
         self._execute(cursor, "DELETE FROM intents WHERE id = ?", key)
         self._execute(cursor, "INSERT INTO jobs VALUES (?, ?)", str(TxId.new()), key)
         self._execute(cursor, "UPDATE results SET body = ? WHERE id = ?", key, key)
         connection.commit()
 
 
-def _fail(error: BaseException | None) -> NoReturn:
+def _exit_with_error(error: BaseException | None) -> NoReturn:
     sys.stderr.write(f"{type(error).__name__}: {' '.join(str(error).split())}\n")
     os._exit(1)
 
 
 def main(kind: str, config: str, url: str) -> None:
     """Serve requests until stdin is closed."""
-    threading.excepthook = lambda raised: _fail(raised.exc_value)
+    threading.excepthook = lambda raised: _exit_with_error(raised.exc_value)
     try:
         shop = PlainShop(url) if kind == PLAIN else CoordinatedShop(url, config)
         for line in sys.stdin:
@@ -271,7 +274,7 @@ def main(kind: str, config: str, url: str) -> None:
             sys.stdout.write(json.dumps(getattr(shop, name)(*arguments)) + "\n")
             sys.stdout.flush()
     except Exception as error:  # includes driver errors; the parent process reports them
-        _fail(error)
+        _exit_with_error(error)
 
 
 if __name__ == "__main__":

@@ -26,7 +26,7 @@ from raftcoord.tools.bench.measurement import BenchReport, run_benchmark
 from raftcoord.tools.bench.round_trips import delayed_config, delayed_url, measure_round_trip_ms
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.runner import in_thread
+from raftcoord.tools.drills.runner import run_in_stoppable_thread
 from raftcoord.types import Branch
 
 BRANCH: Final = Branch("orders")
@@ -53,8 +53,8 @@ class ShopProcess:
         """Read the next response. Raises RaftcoordError if the process failed or the benchmark was interrupted."""
         assert self._process.stdout is not None
         while not select.select([self._process.stdout], [], [], _POLL_S)[0]:
-            self._site.pause(0)
-        self._site.pause(0)
+            self._site.sleep(0)
+        self._site.sleep(0)
         if line := self._process.stdout.readline():
             return json.loads(line)
         self._log.seek(0)
@@ -104,13 +104,13 @@ class ShopDatabase:
         self._client_url = delayed_url(stack, self.url, delay_ms)
         self.round_trip_ms = measure_round_trip_ms(self._client_url) if database.server else math.nan
 
-    def pause(self, seconds: float) -> None:
+    def sleep(self, seconds: float) -> None:
         """Sleep for ``seconds``. Raises RaftcoordError if the benchmark is interrupted."""
         if self._stop.wait(seconds):
             raise RaftcoordError("the benchmark was interrupted")
 
     @contextmanager
-    def process(self, kind: str) -> Iterator[ShopProcess]:
+    def start_process(self, kind: str) -> Iterator[ShopProcess]:
         """Start a shop process, and kill it when the block exits."""
         command = python(f"{__package__}.shop_process", kind, str(self._client_config), self._client_url)
         pipe = subprocess.PIPE
@@ -131,7 +131,10 @@ def run_on_databases(
     measure: Callable[[ShopDatabase], Iterable[_T]],
     on_result: Callable[[_T], None],
 ) -> BenchReport:
-    """Run ``measure`` on each named database. One node suffices, because single-database commits bypass it."""
+    """Run ``measure`` on each named database.
+
+    The cluster has only one node, because single-database commits do not go through the cluster.
+    """
     for database in map(registry.named, names):
         if delay_ms and database.server is None:
             raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")
@@ -146,4 +149,4 @@ def run_on_databases(
         return BenchReport(benchmark, 1, results)
 
     plan = ClusterPlan(1, seed=1, clients=0)
-    return run_benchmark(plan, lambda cluster: in_thread(lambda stop: measure_all(cluster, stop)))
+    return run_benchmark(plan, lambda cluster: run_in_stoppable_thread(lambda stop: measure_all(cluster, stop)))

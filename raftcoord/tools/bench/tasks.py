@@ -32,8 +32,10 @@ class StartLatency:
 class TaskRates:
     """Median task throughput of raftcoord's worker and of the hand-written baseline, for one backlog size.
 
-    ``resident_bytes`` is the worker's largest end-of-round memory use, if known. ``same_process`` and ``other_process``
-    are the start latencies for an in-process and a separate worker, measured once per database.
+    Attributes:
+        resident_bytes: The worker's largest memory use at the end of a round, if known.
+        same_process: The start latency with a worker in the committing process, measured once per database.
+        other_process: The same latency with a worker in a separate process.
     """
 
     database: str
@@ -62,8 +64,8 @@ def bench_tasks(
         raise ConfigError(f"--backlog must be from {BACKLOG_MIN} to {BACKLOG_MAX}")
 
     def measure(site: ShopDatabase) -> Iterator[TaskRates]:
-        with site.process(COORDINATED) as producer:
-            with site.process(COORDINATED) as worker:
+        with site.start_process(COORDINATED) as producer:
+            with site.start_process(COORDINATED) as worker:
                 worker.call("start_worker")
                 same, other = (
                     _measure_start_latency(site, each, worker, options.seconds) for each in (worker, producer)
@@ -72,7 +74,7 @@ def bench_tasks(
                 turns: dict[str, list[tuple[float, int | None]]] = {PLAIN: [], COORDINATED: []}
                 for pair in range(pairs):
                     for kind in reversed(turns) if pair % 2 else turns:
-                        with site.process(kind) as worker:
+                        with site.start_process(kind) as worker:
                             (worker if kind == PLAIN else producer).call("fill", backlog)
                             turns[kind].append(worker.call("drain", backlog, options.seconds))
                 ours, plain = ([rate for rate, _ in turns[kind]] for kind in (COORDINATED, PLAIN))
@@ -93,7 +95,7 @@ def _measure_start_latency(
     worker.call("wait_for_tasks", first)
     commits = {}
     for number in range(first, first + max(1, round(seconds / _COMMIT_INTERVAL_S))):
-        site.pause(random.uniform(0.5, 1.5) * _COMMIT_INTERVAL_S)
+        site.sleep(random.uniform(0.5, 1.5) * _COMMIT_INTERVAL_S)
         commits[str(number)] = producer.call("schedule", str(number))
     starts = worker.call("wait_for_tasks", first + len(commits))
     took_ms = [max(0.0, starts[name] - at) * 1000 for name, at in commits.items()]

@@ -22,14 +22,14 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.databases.database import Driver
 from raftcoord.tools.bench import transferrers
-from raftcoord.tools.bench.transferrers import AsyncTransferrer, SessionTransferrer, Transfer, Transferrer
+from raftcoord.tools.bench.transferrers import AsyncTransferRunner, SessionTransferRunner, SyncTransferRunner, Transfer
 from raftcoord.types import TxId
 
 PLAIN, COORDINATED = "plain", "coordinated"
 ACCOUNTS: Final = 1_000
 
 
-async def _measure(worker: object, rng: random.Random, line: str) -> list[float]:
+async def _measure_transfer_latencies(worker: object, rng: random.Random, line: str) -> list[float]:
     kind, seconds = line.split()
     make, took = getattr(worker, kind), []
     end_s = perf_counter() + float(seconds)
@@ -46,9 +46,11 @@ def _print_latencies(measured: Iterable[list[float]]) -> None:
 
 async def _serve_async(config: str, count: int, rng: random.Random, driver: Driver, urls: Sequence[str]) -> None:
     async with AsyncClient.from_config(config) as client:
-        workers = [AsyncTransferrer(client, driver, [await driver.connect(url) for url in urls]) for _ in range(count)]
+        workers = [
+            AsyncTransferRunner(client, driver, [await driver.connect(url) for url in urls]) for _ in range(count)
+        ]
         while line := await asyncio.to_thread(sys.stdin.readline):
-            _print_latencies(await asyncio.gather(*(_measure(each, rng, line) for each in workers)))
+            _print_latencies(await asyncio.gather(*(_measure_transfer_latencies(each, rng, line) for each in workers)))
 
 
 def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
@@ -58,11 +60,11 @@ def main(config: str, count: str, seed: str, driver: str, *urls: str) -> None:
     if drivers[0].asynchronous:
         loops.run(_serve_async(config, int(count), rng, drivers[0], urls))
         return
-    kind = SessionTransferrer if driver == transferrers.SQLALCHEMY else Transferrer
+    kind = SessionTransferRunner if driver == transferrers.SQLALCHEMY else SyncTransferRunner
     with Client.from_config(config) as client, ThreadPoolExecutor(int(count)) as pool:
         workers = [kind(client, drivers, urls) for _ in range(int(count))]
         for line in sys.stdin:
-            _print_latencies(pool.map(run_now, [_measure(each, rng, line) for each in workers]))
+            _print_latencies(pool.map(run_now, [_measure_transfer_latencies(each, rng, line) for each in workers]))
 
 
 if __name__ == "__main__":

@@ -106,7 +106,7 @@ class _BranchConnection:
             self.connection.autocommit = False
 
 
-class Transferrer:
+class SyncTransferRunner:
     """Runs transfers through synchronous drivers."""
 
     def __init__(self, client: Client, drivers: Sequence[Driver], urls: Sequence[str]) -> None:
@@ -129,8 +129,11 @@ class Transferrer:
                 side.pay(transfer)
 
 
-class SessionTransferrer:
-    """Runs plain transfers through SQLAlchemy's two-phase Session, and coordinated ones through raftcoord's."""
+class SessionTransferRunner:
+    """Runs transfers through SQLAlchemy sessions.
+
+    Plain transfers use SQLAlchemy's two-phase Session. Coordinated transfers use raftcoord's Session.
+    """
 
     def __init__(self, client: Client, drivers: Sequence[Driver], urls: Sequence[str]) -> None:
         from sqlalchemy import create_engine, make_url, orm
@@ -145,12 +148,12 @@ class SessionTransferrer:
         self._coordinated = sessions, list(map(attach, map(engine, drivers, urls), BRANCHES))
 
     async def plain(self, transfer: Transfer) -> None:
-        self._pay(*self._plain, transfer)
+        self._run_transfer(*self._plain, transfer)
 
     async def coordinated(self, transfer: Transfer) -> None:
-        self._pay(*self._coordinated, transfer)
+        self._run_transfer(*self._coordinated, transfer)
 
-    def _pay(self, sessions: Any, engines: list[Any], transfer: Transfer) -> None:
+    def _run_transfer(self, sessions: Any, engines: list[Any], transfer: Transfer) -> None:
         with sessions.begin() as session:
             for branch, engine in zip(BRANCHES, engines, strict=True):
                 connection = session.connection(bind_arguments={"bind": engine})
@@ -158,7 +161,7 @@ class SessionTransferrer:
                     connection.exec_driver_sql(*statement)
 
 
-class AsyncTransferrer:
+class AsyncTransferRunner:
     """Runs transfers through two connections from the same asynchronous driver."""
 
     def __init__(self, client: AsyncClient, driver: Driver, connections: Sequence[Any]) -> None:

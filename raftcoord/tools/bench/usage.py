@@ -80,7 +80,10 @@ def per_operation_us(used_s: Mapping[str, float], operations: int) -> dict[str, 
 
 
 def node_pids(cluster: LocalCluster) -> dict[str, int | None]:
-    """Return PIDs keyed by node name, with None if a node is not running locally or its PID file is unreadable."""
+    """Return the nodes' PIDs, keyed by node name.
+
+    The PID is None if the node is not running locally or its PID file is unreadable.
+    """
     pids: dict[str, int | None] = {}
     for node in cluster.config.nodes:
         pids[node.name] = None
@@ -119,8 +122,8 @@ def _process_cpu_s(pid: int) -> float:
 def _process_tree_cpu_s(pid: int) -> float:
     """Return the CPU time of a process and its children, including children that have exited.
 
-    An exiting child's time moves to its parent, so it could be missed or counted twice. The reading is retried if a
-    child exits during it.
+    When a child is reaped, the kernel adds its CPU time to the parent's totals. If that happens during a reading, the
+    time could be missed or counted twice, so the reading is retried.
     """
     for _ in range(_READ_ATTEMPTS_MAX):
         ended_s = _reaped_children_cpu_s(pid)

@@ -107,14 +107,14 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
     in_flight = options.in_flight or IN_FLIGHT
 
     async def demo(trial: Trial) -> DrillReport:
-        trial.event(
+        trial.emit_event(
             "start", f"{options.nodes} nodes, {len(opening)} banks, {len(orders)} orders, {in_flight} at a time"
         )
         half = len(orders) // 2
         async with trial.report_progress():
-            unpaid = await _pay(trial, orders[:half], in_flight, kill_leader, _LEADER_DOWNTIME_S)
+            unpaid = await _pay_orders_with_fault(trial, orders[:half], in_flight, kill_leader, _LEADER_DOWNTIME_S)
             kill_home_bank = partial(kill, name=HOME_BANK)
-            unpaid += await _pay(trial, orders[half:], in_flight, kill_home_bank, _BANK_DOWNTIME_S)
+            unpaid += await _pay_orders_with_fault(trial, orders[half:], in_flight, kill_home_bank, _BANK_DOWNTIME_S)
 
         def summarize(figures: Mapping[str, int | float]) -> Sequence[str]:
             return (
@@ -142,7 +142,9 @@ def load_orders(options: DemoOptions, count: int) -> tuple[Order, ...]:
     return tuple(islice(OrderGenerator(options.seed, banks=_BANKS).orders(), options.count or count))
 
 
-async def _pay(trial: Trial, orders: Sequence[Order], in_flight: int, act: FaultAction, hold_s: float) -> list[Order]:
+async def _pay_orders_with_fault(
+    trial: Trial, orders: Sequence[Order], in_flight: int, act: FaultAction, hold_s: float
+) -> list[Order]:
     """Pay ``orders`` while injecting one fault, and return the orders that remain unpaid."""
     load = trial.load
     strike_at = load.paid + FAULT_AT_FRACTION * len(orders)
@@ -260,7 +262,7 @@ def run_databases_demo(options: DemoOptions, on_event: OnEvent = lambda event: N
     nodes, count = options.nodes, options.in_flight or PROGRAMS
 
     async def demo(trial: Trial) -> DrillReport:
-        trial.event(
+        trial.emit_event(
             "start",
             f"{nodes} nodes, a resolver, PostgreSQL with the home bank, MariaDB with {len(opening) - 1} others; "
             f"{count} programs pay {len(orders)} orders",

@@ -37,14 +37,14 @@ _EMPTY_ACCOUNT_INTERVAL: Final = 20
 _CLIENTS: Final = 2
 
 
-class InteractiveDemo(NamedTuple):
+class DemoConnectionInfo(NamedTuple):
     """The address of the dashboard, and the cluster.yaml for commands in another terminal."""
 
     dashboard: str
     config: str
 
 
-OnReady = Callable[[InteractiveDemo], None]
+OnReady = Callable[[DemoConnectionInfo], None]
 
 
 def run_interactive_demo(
@@ -76,15 +76,15 @@ def run_interactive_demo(
     )
 
     async def hold(trial: Trial) -> DrillReport:
-        load, controls, config = trial.load, Controls(trial), trial.cluster.config
+        load, controls, config = trial.load, FaultControls(trial), trial.cluster.config
         nodes = load_cluster_nodes(config, keyring_for(config.tls))
-        serve: Callable[[ClusterNodes, Controls], AbstractAsyncContextManager[str]] = serve_dashboard
+        serve: Callable[[ClusterNodes, FaultControls], AbstractAsyncContextManager[str]] = serve_dashboard
         with trial.interruptible():
             async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.report_progress():
                 paying = group.create_task(
                     load.run_at_rate(islice(orders.orders(), ORDERS_MAX), RATE_PER_S, IN_FLIGHT_MAX)
                 )
-                on_ready(InteractiveDemo(address, str(trial.cluster.config_path)))
+                on_ready(DemoConnectionInfo(address, str(trial.cluster.config_path)))
                 await trial.sleep(math.inf)
                 load.stop()
                 await controls.repair()
@@ -105,7 +105,7 @@ _REPAIRS: Final = {"restart": "kill", "resume": "pause", "reconnect": "cut off"}
 """Maps each repair action to the fault that it undoes."""
 
 
-class Controls:
+class FaultControls:
     """Runs the dashboard's fault and repair actions one at a time, in the trial's event loop."""
 
     def __init__(self, trial: Trial) -> None:
@@ -148,7 +148,7 @@ class Controls:
                 return
             if "pause" in self._broken[name]:
                 await self._heal(name, "pause")
-            act = {"kill": kill, "pause": pause, "cut off": self._cut_off}[what]
+            act = {"kill": kill, "pause": pause, "cut off": self._isolate_node}[what]
             self._broken[name][what] = await self._trial.inject(partial(act, name=name))
 
     async def repair(self) -> None:
@@ -161,7 +161,7 @@ class Controls:
     async def _heal(self, name: str, what: str) -> None:
         await self._trial.heal(self._broken[name].pop(what))
 
-    async def _cut_off(self, cluster: DrillCluster, name: str) -> FaultSteps:
+    async def _isolate_node(self, cluster: DrillCluster, name: str) -> FaultSteps:
         """Isolate a node. On healing, links to other isolated nodes stay cut."""
         cluster.network.partition([name], [other for other in cluster.nodes if other != name])
         yield FaultStep(f"{name} cut off from the other nodes")

@@ -25,7 +25,7 @@ from raftcoord.node.http.as_json import build_request, response_to_json
 from raftcoord.node.http.cluster import CLUSTER, CLUSTER_OPERATIONS, ClusterHandlers, ClusterNodes
 from raftcoord.node.http.port import bounded_server
 from raftcoord.tls.principals import Role
-from raftcoord.tools.demos.interactive import Controls
+from raftcoord.tools.demos.interactive import FaultControls
 
 
 class ActionRequest(NamedTuple):
@@ -45,7 +45,7 @@ _OPERATIONS_BY_NAME: Final[Mapping[str, Operation[Any, Any]]] = {
 class _DashboardHandler:
     """Handles dashboard requests on the web server's event loop, and runs ``controls`` actions on ``loop``."""
 
-    def __init__(self, nodes: ClusterNodes, controls: Controls, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, nodes: ClusterNodes, controls: FaultControls, loop: asyncio.AbstractEventLoop) -> None:
         self._nodes = nodes
         self._controls = controls
         self._loop = loop
@@ -77,7 +77,7 @@ class _DashboardHandler:
 
 
 @contextlib.asynccontextmanager
-async def serve_dashboard(nodes: ClusterNodes, controls: Controls) -> AsyncIterator[str]:
+async def serve_dashboard(nodes: ClusterNodes, controls: FaultControls) -> AsyncIterator[str]:
     """Serve the dashboard for the duration of the block, and yield its URL."""
     handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
     routes = [*dashboard.routes(), Route("/v1/{name}", handler.handle_request, methods=["GET", "POST"])]

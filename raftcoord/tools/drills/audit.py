@@ -122,18 +122,18 @@ def audit(
     case = _Auditor(attempts, list(told), ledgers, opening, books)
     case.collect_outcomes()
     violations = (
-        *case.check_nodes(),
+        *case.check_ledgers_agree(),
         *case.check_history(),
         *case.check_responses(),
         *case.check_banks(),
-        *case.check_unsubmitted(),
+        *case.check_only_submitted_applied(),
         *case.check_payments(),
         *case.check_double_payments(),
         *case.check_balances(),
         *case.check_total_balance(),
         *case.check_log_positions(),
     )
-    return AuditResult(not violations, violations, case.figures())
+    return AuditResult(not violations, violations, case.compute_figures())
 
 
 @dataclass(slots=True)
@@ -151,14 +151,14 @@ class _Auditor:
     def collect_outcomes(self) -> None:
         """Record each transaction's outcome, and which transactions were reported as not attempted.
 
-        The outcome is taken from the first node that has one. ``check_nodes`` reports differences between nodes.
+        The outcome comes from the first node that has one. ``check_ledgers_agree`` reports differences between nodes.
         """
         for txid in self.attempts:
             states = (rows.get(txid, UNDECIDED).state for rows in self.ledgers.values())
             self.outcome[txid] = next((state for state in states if state in _FINAL_STATES), None)
         self.unattempted = {told.txid for told in self.told if told.certainty == "not attempted"}
 
-    def check_nodes(self) -> Iterator[AuditViolation]:
+    def check_ledgers_agree(self) -> Iterator[AuditViolation]:
         """Check that every attempted transaction is complete and has the same outcome on all nodes."""
         for txid, outcome in self.outcome.items():
             if outcome is None:
@@ -192,7 +192,10 @@ class _Auditor:
             yield AuditViolation(violation.kind, violation.txid, violation.what)
 
     def check_responses(self) -> Iterator[AuditViolation]:
-        """Check the clients' responses against the ledgers, reporting each node that lost or changed an outcome."""
+        """Check that every node has the outcomes that the clients received.
+
+        Also check that no transaction reported as "not attempted" has committed.
+        """
         for told in self.told:
             txid, state = told.txid, told.state
             if told.certainty == "not attempted" and self.outcome[txid] is State.COMMITTED:
@@ -246,7 +249,7 @@ class _Auditor:
             for txid in book.prepared:
                 yield AuditViolation("left prepared", txid, f"it is still prepared at {bank}")
 
-    def check_unsubmitted(self) -> Iterator[AuditViolation]:
+    def check_only_submitted_applied(self) -> Iterator[AuditViolation]:
         """Check that banks applied only transactions that were submitted to them."""
         for bank, book in self.books.items():
             for txid, state in book.finished.items():
@@ -257,7 +260,10 @@ class _Auditor:
                     )
 
     def check_payments(self) -> Iterator[AuditViolation]:
-        """Check that each payment matches its order. Other checks find missing payments and those without an order."""
+        """Check that each payment has the account and amount of its order.
+
+        Missing payments and payments without an order are left to other checks.
+        """
         for bank, book in self.books.items():
             written: dict[TxId, list[tuple[str, str, int]]] = defaultdict(list)
             for txid, account, cents in book.payments:
@@ -306,7 +312,7 @@ class _Auditor:
 
     def check_total_balance(self) -> Iterator[AuditViolation]:
         """Check that the total balance of all banks is unchanged."""
-        before, after = self._opening_cents(), self._closing_cents()
+        before, after = self._total_opening_cents(), self._total_closing_cents()
         if before != after:
             word = "created" if after > before else "lost"
             yield AuditViolation(
@@ -315,7 +321,7 @@ class _Auditor:
                 f"{format_cents(abs(after - before))} was {word}: {format_cents(before)} became {format_cents(after)}",
             )
 
-    def figures(self) -> dict[str, int | float]:
+    def compute_figures(self) -> dict[str, int | float]:
         known = {told.txid for told in self.told if told.certainty == "known"}
         doubted = {told.txid for told in self.told if told.certainty == "unknown"}
         home_before = sum(self.opening[HOME_BANK].values())
@@ -334,8 +340,8 @@ class _Auditor:
             "accounts": sum(len(accounts) for accounts in self.opening.values()),
             "committed_orders_cents": sum(self.attempts[txid].cents for txid in self._committed_txids()),
             "moved_cents": home_before - sum(self.books[HOME_BANK].balances.values()),
-            "opening_cents": self._opening_cents(),
-            "closing_cents": self._closing_cents(),
+            "opening_cents": self._total_opening_cents(),
+            "closing_cents": self._total_closing_cents(),
         }
 
     def _committed_txids(self) -> Iterator[TxId]:
@@ -344,10 +350,10 @@ class _Auditor:
     def _outcome_at_bank(self, bank: str, txid: TxId) -> State | None:
         return self.books[bank].finished.get(txid)
 
-    def _opening_cents(self) -> int:
+    def _total_opening_cents(self) -> int:
         return sum(sum(accounts.values()) for accounts in self.opening.values())
 
-    def _closing_cents(self) -> int:
+    def _total_closing_cents(self) -> int:
         return sum(sum(book.balances.values()) for book in self.books.values())
 
 

@@ -48,7 +48,7 @@ def open_banks(directory: Path, opening: OpeningBalances) -> dict[Branch, Path]:
 def read_books(path: Path) -> Books:
     """Read a bank's books from a single snapshot. Raises CorruptionError if the database is unreadable."""
     try:
-        with closing(_connect(path)) as db:
+        with closing(_connect_read_only(path)) as db:
             db.execute("BEGIN")
             balances = dict(db.execute("SELECT key, amount FROM accounts"))
             finished = {
@@ -66,12 +66,12 @@ def list_prepared_txids(paths: Mapping[Branch, Path]) -> list[TxId]:
     """Return the txids of all prepared branches in the given SQLite databases."""
     found = []
     for path in paths.values():
-        with closing(_connect(path)) as db:
+        with closing(_connect_read_only(path)) as db:
             found += [TxId(txid) for (txid,) in db.execute("SELECT txid FROM prepared")]
     return found
 
 
-def _connect(path: Path) -> sqlite3.Connection:
+def _connect_read_only(path: Path) -> sqlite3.Connection:
     return sqlite3.connect(f"{path.absolute().as_uri()}?mode=ro", uri=True, isolation_level=None, timeout=5.0)
 
 
@@ -96,14 +96,14 @@ def main(arguments: list[str] | None = None) -> int:
             if not (name and equals and path):
                 raise ConfigError(f"{text!r} is not a bank; write BANK=DB, such as bank-aa=bank-aa.db")
             banks[name] = Path(path)
-        loops.run(_serve(Config.load(options.config), options.name, banks))
+        loops.run(_serve_banks(Config.load(options.config), options.name, banks))
     except RaftcoordError as error:
         print(f"raftcoord participant {options.name}: {error}", file=sys.stderr)
         return 1
     return 0
 
 
-async def _serve(config: Config, name: str, banks: Mapping[str, Path]) -> None:
+async def _serve_banks(config: Config, name: str, banks: Mapping[str, Path]) -> None:
     """Run one worker per bank until all are stopped. If a worker fails, raise its error."""
     addresses = [node.client for node in config.nodes]
     with contextlib.ExitStack() as stack:

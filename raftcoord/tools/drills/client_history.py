@@ -81,7 +81,8 @@ class Told(NamedTuple):
 def to_recorded_calls(attempts: Iterable[TxId], told: Iterable[Told]) -> list[RecordedCall]:
     """Return all submit and resolve calls in the history checker's format.
 
-    A submit that never returned is treated as still open, and as having started before all other calls.
+    A submit that never returned is recorded as still open. Its start time is unknown, so it is placed before all other
+    calls.
     """
     recorded = [answer.to_recorded_call() for answer in told]
     returned = {operation.txid for operation in recorded if operation.kind is CallKind.SUBMIT}
@@ -252,14 +253,17 @@ def build_timeline(
         _max_per_step(in_doubt, step_s, count),
         _leader_change_times(commits),
         faults,
-        _longest_pause(commits),
+        _find_longest_commit_gap(commits),
         _latency_by_phase(commits, faults),
         _count_abort_causes(submits),
     )
 
 
 def normalize_abort_reason(reason: str) -> str:
-    """Remove parenthesized text from an abort reason and mask quoted names and numbers, to group similar aborts."""
+    """Normalize an abort reason so that similar reasons can be grouped.
+
+    Text in parentheses is removed. Quoted names and numbers are replaced with an ellipsis.
+    """
     return (
         _NAME_OR_NUMBER_PATTERN.sub("…", _PARENTHESES_PATTERN.sub("", reason)).strip()[:CAUSE_LENGTH_MAX]
         or "no reason was given"
@@ -318,7 +322,7 @@ def _peak_in_flight(submits: Iterable[Told], step_s: float, count: int) -> list[
     return most
 
 
-def _longest_pause(commits: Sequence[Told]) -> Interval | None:
+def _find_longest_commit_gap(commits: Sequence[Told]) -> Interval | None:
     pauses = (Interval(one.returned_s, other.returned_s) for one, other in itertools.pairwise(commits))
     return max(pauses, key=lambda pause: pause.end_s - pause.start_s, default=None)
 

@@ -98,7 +98,10 @@ class ClusterPlan:
 
 
 def spread_banks(opening: OpeningBalances, processes: int) -> dict[str, tuple[Branch, ...]]:
-    """Give the home bank (the first) its own process, and spread the other banks over up to ``processes`` more."""
+    """Assign banks to processes, and return the banks keyed by process name.
+
+    The first bank is the home bank, which gets its own process. The others share at most ``processes`` processes.
+    """
     home, *others = opening
     groups: dict[str, tuple[Branch, ...]] = {str(home): (home,)}
     for number in range(min(processes, len(others))):
@@ -142,7 +145,7 @@ class DrillCluster:
                 prepare(config, plan.opening)
             if plan.breakable_links or plan.delay_s:
                 self._network = BreakableNetwork(config, random.Random(plan.seed))
-            self._processes = self._local_cluster(config)
+            self._processes = self._make_local_cluster(config)
         self.nodes: Sequence[str] = tuple(node.name for node in self.config.nodes)
         self.links = create_links(self.config, plan.seed)
         self.participants = {name: self._make_bank_process(name, banks) for name, banks in plan.participants.items()}
@@ -171,7 +174,7 @@ class DrillCluster:
         assert self._network is not None
         return self._network
 
-    def _local_cluster(self, config: Config) -> LocalCluster:
+    def _make_local_cluster(self, config: Config) -> LocalCluster:
         files: dict[str, Path] = {}
         if self._network is not None:
             for node in config.nodes:
@@ -201,7 +204,10 @@ class DrillCluster:
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Self]:
-        """Start all processes and connect the clients. On exit, disconnect and stop the database servers."""
+        """Start all processes and connect the clients.
+
+        On exit, the clients are disconnected and the database servers are stopped.
+        """
         async with contextlib.AsyncExitStack() as stack:
             if self.plan.databases:
                 # Use the loop's thread pool, because a server dies with the thread that started it.
@@ -233,7 +239,7 @@ class DrillCluster:
         config = Config.load(path)
         if config.tls is not None:
             prepare(config)
-        self._processes = self._local_cluster(config)
+        self._processes = self._make_local_cluster(config)
 
     async def _wait_until_connected(self) -> None:
         banks = set(self.plan.opening)
@@ -250,7 +256,10 @@ class DrillCluster:
             )
 
     def shut_down(self) -> None:
-        """Kill all remaining processes. A user's nodes are restored to their earlier state instead."""
+        """Kill all remaining processes that the drill started.
+
+        If the drill ran on a user's cluster, restart or resume the nodes that it took down.
+        """
         for path in self._certificates:
             path.unlink(missing_ok=True)
         with contextlib.ExitStack() as stack:
@@ -427,7 +436,7 @@ class DrillCluster:
         return next(iter(await wait_until(find_refusing_peers, REFUSED_TIMEOUT_S)), "")
 
     async def can_decide(self, name: str) -> bool:
-        """Return whether the node acknowledges a new COMMIT without branches within DECIDE_TIMEOUT_S."""
+        """Check whether the node can commit an empty test transaction within DECIDE_TIMEOUT_S."""
         params = [TxId.new(), int(Verdict.COMMIT), [], "", round(1000 * DECIDE_TIMEOUT_S)]
         try:
             await self.links[NodeName(name)].request("decide", params, timeout_s=2 * DECIDE_TIMEOUT_S)
@@ -468,9 +477,10 @@ class DrillCluster:
             return None
 
     async def wait_until_unlocked(self, txids: Iterable[TxId], since_s: float) -> float:
-        """Wait until no database has any of ``txids`` prepared, and return the seconds since loop time ``since_s``.
+        """Wait until none of ``txids`` is prepared in any database.
 
-        The result is also appended to ``locks_held_s``. Raises RaftcoordError after LOCKS_TIMEOUT_S.
+        Return the seconds elapsed since ``since_s``, which is an event loop time. The result is also appended to
+        ``locks_held_s``. Raises RaftcoordError after LOCKS_TIMEOUT_S.
         """
         waiting = set(txids)
 
@@ -507,7 +517,7 @@ class DrillCluster:
             banks = set(self.plan.opening)
             for node, link in self.links.items():
                 with contextlib.suppress(Unavailable):
-                    if any(not banks.isdisjoint(row["outstanding"]) for row in await link.open_rows()):
+                    if any(not banks.isdisjoint(row["outstanding"]) for row in await link.fetch_open_decisions()):
                         left.append(f"open transactions at node {node}")
         else:
             for name, status in statuses.items():

@@ -49,7 +49,7 @@ from raftcoord.tools.drills.database_banks import AccountProbe, PlannedDatabase
 from raftcoord.tools.drills.options import PROGRAM, SERVER, DrillOptions
 from raftcoord.tools.drills.programs import HeldAtPoint, JournalReader, Point
 from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, round_for_json
-from raftcoord.tools.drills.runner import in_thread
+from raftcoord.tools.drills.runner import run_in_stoppable_thread
 from raftcoord.tools.drills.trial import run_and_report
 from raftcoord.types import Branch, State, TxId
 
@@ -148,7 +148,7 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
         on_event(Event(time.monotonic() - began_s, "progress", text))
 
     async def run_matrix(cluster: DrillCluster) -> DrillReport:
-        results, left = await in_thread(
+        results, left = await run_in_stoppable_thread(
             lambda stop: _MatrixRunner(cluster, picked, on_progress, stop).run(options, lanes)
         )
         report = build_report(results, not_tested, left, options)
@@ -210,13 +210,16 @@ def _bank_name(lane: int) -> str:
 
 
 def _database_names(kind: str, lane: int) -> tuple[Branch, Branch]:
-    """Return the names of the two databases of ``kind`` used by the concurrent worker with index ``lane``."""
+    """Return the names of the two databases of ``kind`` that worker number ``lane`` uses."""
     head = kind if named(kind).server else f"{kind}-{lane + 1}"
     return Branch(f"{head}-a"), Branch(f"{head}-b")
 
 
 def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Iterator[CrashCase]:
-    """Yield the cases that kill a program, which can run in parallel, and then those that kill a shared server."""
+    """Yield the crash cases to run.
+
+    Cases that kill a program come first, and can run in parallel. Cases that kill a shared database server follow.
+    """
     victims = options.victims or (PROGRAM, SERVER)
     if PROGRAM in victims:
         yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
@@ -229,8 +232,11 @@ def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Itera
             yield from (CrashCase(pair, point, kind) for kind in on_servers[pair] for point in Point)
 
 
-class _Lane(NamedTuple):
-    """The accounts of one concurrent worker (lane): two per database kind, so that workers do not block each other."""
+class _WorkerAccounts(NamedTuple):
+    """The accounts reserved for one concurrent worker.
+
+    Each worker has two accounts per database kind, so workers do not block each other.
+    """
 
     bank: str
     accounts: dict[str, tuple[AccountProbe, AccountProbe]]
@@ -289,12 +295,12 @@ class _MatrixRunner:
         with contextlib.ExitStack() as stack:
             self._client = stack.enter_context(Client.from_config(self._cluster.config))
             self._cluster_id = self._client.cluster_id(timeout=BOOTSTRAP_TIMEOUT_S)
-            all_lanes = [self._open_lane(number, stack) for number in range(lanes)]
+            all_lanes = [self._open_worker_accounts(number, stack) for number in range(lanes)]
             results = self._run_all_cases(list(_generate_cases(self._pairs, options)), all_lanes)
             accounts = [account for lane in all_lanes for two in lane.accounts.values() for account in two]
-            return results, self._find_leftovers(accounts)
+            return results, self._find_unfinished_work(accounts)
 
-    def _open_lane(self, number: int, stack: contextlib.ExitStack) -> _Lane:
+    def _open_worker_accounts(self, number: int, stack: contextlib.ExitStack) -> _WorkerAccounts:
         accounts = {}
         for kind in _database_kinds(self._pairs):
             first, second = (
@@ -302,25 +308,25 @@ class _MatrixRunner:
                 for name in _database_names(kind, number)
             )
             accounts[kind] = (first, second)
-        lane = _Lane(_bank_name(number), accounts)
+        lane = _WorkerAccounts(_bank_name(number), accounts)
         stack.callback(lane.close)
         return lane
 
-    def _run_all_cases(self, cases: list[CrashCase], lanes: list[_Lane]) -> list[CaseResult]:
+    def _run_all_cases(self, cases: list[CrashCase], lanes: list[_WorkerAccounts]) -> list[CaseResult]:
         results: list[CaseResult] = []
         waiting: queue.SimpleQueue[CrashCase] = queue.SimpleQueue()
         for case in cases:
             if case.victim == PROGRAM:
                 waiting.put(case)
 
-        def run(case: CrashCase, lane: _Lane) -> None:
-            result = self._run(case, lane)
+        def run(case: CrashCase, lane: _WorkerAccounts) -> None:
+            result = self._run_case(case, lane)
             results.append(result)
             self._on_progress(
                 f"{len(results)} of {len(cases)}: {case}: {result.outcome}, free after {result.free_s:.2f} s"
             )
 
-        def serve(lane: _Lane) -> None:
+        def serve(lane: _WorkerAccounts) -> None:
             with contextlib.closing(lane), contextlib.suppress(queue.Empty):
                 while not self._stop.is_set():
                     run(waiting.get_nowait(), lane)
@@ -337,7 +343,7 @@ class _MatrixRunner:
                 run(case, lanes[0])
         return sorted(results, key=lambda result: cases.index(result.case))
 
-    def _run(self, case: CrashCase, lane: _Lane) -> CaseResult:
+    def _run_case(self, case: CrashCase, lane: _WorkerAccounts) -> CaseResult:
         """Run one case: kill the victim at the crash point, wait until both accounts are unlocked, and check them."""
         drivers = case.drivers
         accounts = lane.accounts[drivers.first.kind][0], lane.accounts[drivers.second.kind][1]
@@ -376,7 +382,7 @@ class _MatrixRunner:
         wrong = tuple(f"{txid}: {what}" for what in _find_contradictions(case, state, told, moved))
         return CaseResult(case, str(state), told, free_s, wrong)
 
-    def _find_leftovers(self, accounts: list[AccountProbe]) -> list[str]:
+    def _find_unfinished_work(self, accounts: list[AccountProbe]) -> list[str]:
         """Wait for the resolver, then describe any remaining open decisions, prepared branches and damage."""
         deadline = time.monotonic() + UNLOCK_TIMEOUT_S
         while True:

@@ -145,7 +145,10 @@ class DatabaseBanks:
 
 
 def make_banks(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
-    """Create an empty database for resource ``name`` on ``server``, or an SQLite file if ``server`` is None."""
+    """Create an empty database for resource ``name`` on ``server``.
+
+    If ``server`` is None, create an SQLite file in ``directory``.
+    """
     if server is None:
         assert directory is not None
         path = directory / f"{name}.db"
@@ -156,7 +159,10 @@ def make_banks(server: DatabaseServer | None, name: str, directory: Path | None 
 
 
 class PlannedDatabase(NamedTuple):
-    """A database to create, with its opening balances, if any. Databases of the same ``kind`` share a server."""
+    """The specification of a database to create.
+
+    Databases of the same ``kind`` share a server. ``opening`` holds the opening balances, and may be empty.
+    """
 
     kind: str
     opening: OpeningBalances
@@ -219,7 +225,10 @@ class DrillDatabases:
         return [txid for name in chosen for txid in self.banks[name].prepared()]
 
     def books(self) -> dict[str, Books]:
-        """Read every bank's books. Rows in the wrong database are reported under a separate bank name."""
+        """Read every bank's books, keyed by bank name.
+
+        If a bank has rows in the wrong database, those rows appear under the key "BANK in DATABASE".
+        """
         return {
             bank if bank in self._planned[Branch(name)].opening else f"{bank} in {name}": books
             for name, banks in self.banks.items()
@@ -285,10 +294,12 @@ def pay(order: Order, txid: TxId, home: Any, other: Any, mark: str = "%s") -> No
     databases. ``mark`` is the driver's parameter placeholder.
     """
     for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
-        pay_side(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents, mark)
+        post_to_account(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents, mark)
 
 
-def pay_side(connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int, mark: str = "%s") -> None:
+def post_to_account(
+    connection: Any, order_id: int, txid: TxId, bank: str, account: str, cents: int, mark: str = "%s"
+) -> None:
     """Add ``cents`` to one account and insert the payment row.
 
     Raises OrderRefused if the account does not exist or would be overdrawn.

@@ -33,7 +33,10 @@ class NodePoint(enum.StrEnum):
 
     @property
     def outcome(self) -> State:
-        """The required outcome after a crash at this point, given that only the coordinator can propose COMMIT."""
+        """The outcome that a transaction must have if its coordinator crashes at this point.
+
+        Only the coordinator can propose COMMIT, so a crash before the proposal must lead to an abort.
+        """
         return State.ABORTED if self in (NodePoint.SUBMITTED, NodePoint.VOTED) else State.COMMITTED
 
 
@@ -77,7 +80,10 @@ def _config_path(directory: Path, name: str) -> Path:
 
 
 def try_claim(directory: Path, hit: PointHit) -> bool:
-    """Try to create the claim file. Return True if this node reached the crash point first and must die."""
+    """Try to claim the crash point by creating the claim file.
+
+    Return False if another node has already claimed it. A node that gets True must kill itself.
+    """
     try:
         file = os.open(directory / _CLAIM_FILE, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except FileExistsError:

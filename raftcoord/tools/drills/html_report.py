@@ -66,9 +66,10 @@ def render_document(title: str, results: Mapping[str, Any], *content: Markup, st
 
 
 def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
-    """Render a table of all drills and notes on skipped drills, given the output of SeriesReport.to_json.
+    """Render a table of all drills, followed by notes on skipped drills.
 
-    Results merged from several files get a file column. Otherwise, each drill name links to its section.
+    ``results`` is the output of SeriesReport.to_json. Results merged from several files get a file column. Otherwise,
+    each drill name links to its section.
     """
     lines = []
     for run, row in zip(results["drills"], summary_rows(results), strict=True):
@@ -76,7 +77,7 @@ def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
         if "file" in run:
             lines.append([run["file"], *cells])
         else:
-            lines.append([element("a", row.drill, href=f"#{_anchor(row.drill)}"), *cells[1:]])
+            lines.append([element("a", row.drill, href=f"#{_section_id(row.drill)}"), *cells[1:]])
     heads = ("file", *_COLUMNS) if any("file" in run for run in results["drills"]) else _COLUMNS
     yield render_summary(report_text.summarize_series(results), render_table(heads, lines, numbers_from=len(heads) - 4))
     for each in results["left_out"]:
@@ -91,7 +92,7 @@ def render_summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
     return element("div", render_table(("", ""), rows), *more, class_="summary")
 
 
-def _anchor(name: str) -> str:
+def _section_id(name: str) -> str:
     return f"drill-{name}"
 
 
@@ -101,7 +102,7 @@ def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
     report = run.report
     if report is None:
         why = element("p", element("span", run.verdict, class_="word"), f": {run.why}", class_="verdict")
-        return element("section", *title, why, id=_anchor(run.name))
+        return element("section", *title, why, id=_section_id(run.name))
     return element(
         "section",
         *title,
@@ -115,8 +116,8 @@ def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
         *_render_violations(report),
         *_render_actions(report),
         *(_render_timeline(report.timeline) if report.timeline is not None else []),
-        *_render_cases(report),
-        id=_anchor(run.name),
+        *_render_crash_cases(report),
+        id=_section_id(run.name),
     )
 
 
@@ -196,7 +197,7 @@ def _format_phase_row(phase: PhaseLatency) -> Sequence[str]:
     return (phase.phase, f"{phase.commits:,}", *latencies)
 
 
-def _render_cases(report: DrillReport) -> Iterable[Markup]:
+def _render_crash_cases(report: DrillReport) -> Iterable[Markup]:
     """Render the crash matrix table, if the report has one."""
     if rows := report.more.get("rows"):
         names = ("pair", "killed", "point", "outcome", "told", "locks_free_s")

@@ -87,8 +87,8 @@ class Load:
     async def pay_all(self, orders: Iterable[Order], in_flight: int, give_up_s: float) -> list[Order]:
         """Pay every order, ``in_flight`` at a time, retrying after aborts.
 
-        Return the orders that are not known to be paid, because ``give_up_s`` seconds passed since their first attempt
-        or because ``stop`` was called.
+        An order is abandoned ``give_up_s`` seconds after its first attempt, or when ``stop`` is called. Return the
+        abandoned orders, some of which may be in doubt.
         """
         waiting = iter(orders)
         unpaid: list[Order] = []
@@ -96,7 +96,7 @@ class Load:
 
         async def payer() -> None:
             for order in waiting:
-                if not await self._pay(order, give_up_s):
+                if not await self._pay_with_retries(order, give_up_s):
                     unpaid.append(order)
 
         async with asyncio.TaskGroup() as payers:
@@ -105,7 +105,7 @@ class Load:
         self.exhausted = True
         return unpaid
 
-    async def _pay(self, order: Order, give_up_s: float) -> bool:
+    async def _pay_with_retries(self, order: Order, give_up_s: float) -> bool:
         loop = asyncio.get_running_loop()
         give_up_at = loop.time() + give_up_s
         failures = 0
@@ -113,18 +113,18 @@ class Load:
             pause_s = backoff(failures, RETRY_S_MIN, RETRY_S_MAX)
             response = await self.attempt(order)
             while response.certainty == "unknown" and loop.time() < give_up_at:
-                await asyncio.sleep(self._jitter(pause_s))
+                await asyncio.sleep(self._add_jitter(pause_s))
                 response = await self._resolve(response.txid, response.client)
             if response.state is State.COMMITTED:
                 self.paid += 1
                 return True
             if response.certainty == "unknown" or loop.time() >= give_up_at:
                 return False
-            await asyncio.sleep(self._jitter(pause_s))
+            await asyncio.sleep(self._add_jitter(pause_s))
             failures += 1
         return False
 
-    def _jitter(self, pause_s: float) -> float:
+    def _add_jitter(self, pause_s: float) -> float:
         return pause_s * self._rng.uniform(0.5, 1.5)
 
     async def _wait_for_stop(self, seconds: float) -> bool:
@@ -168,7 +168,7 @@ class Load:
             response = response._replace(
                 state=outcome.state, reason=outcome.reason, term=outcome.term, index=outcome.index
             )
-        return self._record(response._replace(returned_s=now_s()))
+        return self._record_response(response._replace(returned_s=now_s()))
 
     async def _resolve(self, txid: TxId, client: int) -> Told:
         now_s = asyncio.get_running_loop().time
@@ -180,9 +180,9 @@ class Load:
             response = response._replace(reason=str(error))
         else:
             response = response.with_outcome(answer)
-        return self._record(response._replace(returned_s=now_s()))
+        return self._record_response(response._replace(returned_s=now_s()))
 
-    def _record(self, response: Told) -> Told:
+    def _record_response(self, response: Told) -> Told:
         self.history.add(response)
         return response
 

@@ -16,7 +16,7 @@ LOCKS: Final = tuple(f"counter-{number}" for number in range(1, 21))
 FENCED, UNFENCED = "fenced", "unfenced"
 
 
-class LockingJob(NamedTuple):
+class LockingProgramArgs(NamedTuple):
     """Arguments of the locking program. ``database`` is the SQLite file with the counter and fence tables."""
 
     config: str
@@ -31,13 +31,15 @@ class _HeldLock(NamedTuple):
     token: int
 
 
-def count_under_locks(job: LockingJob) -> None:
+def increment_counters_until_killed(job: LockingProgramArgs) -> None:
     """Increment lock-protected counters until the process is killed.
 
     Each lock guards a fenced and an unfenced counter. The program acquires a lock, reads both counters, sleeps briefly,
-    and writes each back with a row that records the increment. It calls ``tx.fence`` before reading, so that earlier
-    lock holders can no longer write the fenced counter. The program never checks whether it has lost the lock and
-    always uses its original token, like a program that was paused just after such a check.
+    and writes the new values. Each increment is also logged in a separate row.
+
+    The program calls ``tx.fence`` before reading, so earlier lock holders can no longer write the fenced counter. It
+    always uses its original token, and never checks whether it still holds the lock. This simulates a program that is
+    paused right after such a check.
     """
     with Client.from_config(job.config, name=job.name) as client:
         while True:
@@ -46,7 +48,7 @@ def count_under_locks(job: LockingJob) -> None:
                 _increment_counters(client, job, _HeldLock(lock.names, lock.token))
 
 
-def _increment_counters(client: Client, job: LockingJob, held: Any) -> None:
+def _increment_counters(client: Client, job: LockingProgramArgs, held: Any) -> None:
     (lock,) = held.names
     with closing(sqlite3.connect(job.database, timeout=5)) as connection:
         with client.transaction() as tx:
@@ -55,13 +57,13 @@ def _increment_counters(client: Client, job: LockingJob, held: Any) -> None:
         read = dict(connection.execute("SELECT kind, amount FROM counters WHERE lock = ?", (lock,)).fetchall())
         time.sleep(random.random() * 0.02)
         with connection:
-            _write(connection, (lock, UNFENCED), read[UNFENCED] + 1, job.name)
+            _write_counter(connection, (lock, UNFENCED), read[UNFENCED] + 1, job.name)
         with client.transaction() as tx:
             branch = tx.enlist(connection, "counters")
             tx.fence("counters", held)
-            _write(branch, (lock, FENCED), read[FENCED] + 1, job.name)
+            _write_counter(branch, (lock, FENCED), read[FENCED] + 1, job.name)
 
 
-def _write(connection: Any, counter: tuple[str, str], amount: int, program: str) -> None:
+def _write_counter(connection: Any, counter: tuple[str, str], amount: int, program: str) -> None:
     connection.execute("UPDATE counters SET amount = ? WHERE lock = ? AND kind = ?", (amount, *counter))
     connection.execute("INSERT INTO counts (lock, kind, program) VALUES (?, ?, ?)", (*counter, program))

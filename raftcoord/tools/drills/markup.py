@@ -43,7 +43,10 @@ def _attribute_name(key: str) -> str:
 
 
 def _escape(text: str) -> str:
-    """Escape ``text`` and replace unprintable characters, which may occur in abort reasons and can break XML."""
+    """Escape ``text`` for HTML, and replace unprintable characters.
+
+    Abort reasons may contain such characters, which can make the XML invalid.
+    """
     return html.escape(
         "".join(each if each.isprintable() or each in "\n\t" else "\N{REPLACEMENT CHARACTER}" for each in text)
     )
@@ -90,10 +93,12 @@ def plot_timeline(timeline: Timeline) -> Markup:
     in_flight = [PlotLine("", "main", timeline.in_flight)]
     in_doubt = [PlotLine("", "high", timeline.in_doubt)]
     return join_markup(
-        _plot(timeline, "Commits per second", f"counted per {step}", commits, linear_scale, pause=True),
-        _plot(timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic_scale),
-        _plot(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear_scale),
-        _plot(
+        _plot_time_series(timeline, "Commits per second", f"counted per {step}", commits, linear_scale, pause=True),
+        _plot_time_series(
+            timeline, "Latency of a commit", f"p50 and p99 per {step}, logarithmic", latency, logarithmic_scale
+        ),
+        _plot_time_series(timeline, "Transactions in flight", f"the most per {step}", in_flight, linear_scale),
+        _plot_time_series(
             timeline, "Branches in doubt", "prepared, and the outcome is not known there yet", in_doubt, linear_scale
         ),
     )
@@ -102,7 +107,7 @@ def plot_timeline(timeline: Timeline) -> Markup:
 def linear_scale(values: Iterable[float]) -> Scale:
     """Return a linear scale from 0 to a round number that covers all values."""
     most = max((value for value in values if not math.isnan(value)), default=0.0)
-    top = _round_up(max(most, 1.0))
+    top = _round_up_to_tick(max(most, 1.0))
     return Scale(lambda value: value / top, [(value, f"{value:,g}") for value in (0.0, top / 2, top)])
 
 
@@ -119,12 +124,12 @@ def _format_ms(value: float) -> str:
     return f"{value:g} ms" if value < 1000 else f"{value / 1000:g} s"
 
 
-def _round_up(value: float) -> float:
+def _round_up_to_tick(value: float) -> float:
     power = 10.0 ** math.floor(math.log10(value))
     return next(step * power for step in (1, 2, 4, 6, 8, 10) if step * power >= value * 0.999)
 
 
-def _plot(
+def _plot_time_series(
     timeline: Timeline,
     title: str,
     unit: str,
@@ -144,7 +149,7 @@ def _plot(
         marks=[_draw_leader_change(at_s / width_s) for at_s in timeline.leaders if at_s <= width_s],
         texts=[
             *_label_faults(timeline.faults, width_s),
-            *([_mark_longest_pause(timeline.longest_pause, width_s)] if pause and timeline.longest_pause else []),
+            *([_mark_longest_commit_gap(timeline.longest_pause, width_s)] if pause and timeline.longest_pause else []),
         ],
         label=f"{title} over {width_s:.0f} seconds, with {len(timeline.faults)} faults",
     )
@@ -227,7 +232,7 @@ def _place_label(kind: str, text: str, **place: float) -> Markup:
 
 
 def _time_ticks(width_s: float) -> list[float]:
-    step = _round_up(width_s / _TIME_LABELS_MAX)
+    step = _round_up_to_tick(width_s / _TIME_LABELS_MAX)
     return [number * step for number in range(math.floor(width_s / step) + 1)]
 
 
@@ -255,7 +260,7 @@ def _label_lines(lines: Sequence[PlotLine], scale: Scale, gap: float) -> Iterabl
         yield _place_label(f"name {line.kind}", line.name, bottom=placed)
 
 
-def _mark_longest_pause(pause: Interval, width_s: float) -> Markup:
+def _mark_longest_commit_gap(pause: Interval, width_s: float) -> Markup:
     """Mark the longest commit gap with a labelled bar on the time axis."""
     left, right = pause.start_s / width_s, pause.end_s / width_s
     side = "starts" if left < 0.5 else "ends"

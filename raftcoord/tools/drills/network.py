@@ -44,7 +44,7 @@ class OneWayLink:
         self.is_cut = False
         self.delay_s = 0.0
         self.is_flaky = False
-        self.flows: dict[Flow, None] = {}
+        self.flows: dict[OneWayForwarder, None] = {}
         self._rng = rng
 
     def heal(self) -> None:
@@ -62,7 +62,7 @@ class OneWayLink:
         return self.is_flaky and self._rng.random() < RESET_RATE
 
 
-class Flow:
+class OneWayForwarder:
     """Forwards one direction of a connection from ``source`` to ``target``, subject to the link's faults."""
 
     def __init__(self, line: OneWayLink, source: asyncio.Transport, target: asyncio.Transport) -> None:
@@ -120,17 +120,17 @@ class ProxyConnection(asyncio.Protocol):
 
     def __init__(self, ends: set[ProxyConnection]) -> None:
         self.transport: asyncio.Transport
-        self.inbound: Flow | None = None
+        self.inbound: OneWayForwarder | None = None
         self.joining: asyncio.Task[None] | None = None
         self._ends = ends
-        self._flow: Flow | None = None
+        self._flow: OneWayForwarder | None = None
         self._early: list[bytes] = []
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast("asyncio.Transport", transport)  # uvloop's transport is not a subclass
         self._ends.add(self)
 
-    def join(self, flow: Flow, inbound: Flow) -> None:
+    def join(self, flow: OneWayForwarder, inbound: OneWayForwarder) -> None:
         """Start forwarding this node's data to ``flow``, including any data already received."""
         self._flow, self.inbound = flow, inbound
         for chunk in self._early:
@@ -236,7 +236,10 @@ class BreakableNetwork:
         return near
 
     async def _connect_upstream(self, near: ProxyConnection, pair: NodePair) -> None:
-        """Wait until neither direction of the link is cut, then connect ``near`` to its target and forward data."""
+        """Connect to the target node, and forward data between it and the accepted connection ``near``.
+
+        If the link is cut in either direction, first wait until it is healed.
+        """
         there, back = self.lines[pair], self.lines[pair[1], pair[0]]
         await wait_until(lambda: not (there.is_cut or back.is_cut), math.inf)
         await asyncio.sleep(there.next_delay_s() + back.next_delay_s())
@@ -248,6 +251,9 @@ class BreakableNetwork:
         except OSError:
             near.transport.abort()
             return
-        going, coming = Flow(there, near.transport, far.transport), Flow(back, far.transport, near.transport)
+        going, coming = (
+            OneWayForwarder(there, near.transport, far.transport),
+            OneWayForwarder(back, far.transport, near.transport),
+        )
         near.join(going, coming)
         far.join(coming, going)

@@ -37,7 +37,10 @@ _RETRY_DELAY_S: Final = 0.02
 
 
 class NodeLink:
-    """Keeps a client connection to ``node`` open between ``start`` and ``stop``. With TLS, ``keyring`` is required."""
+    """A client connection to a single node, which reconnects automatically.
+
+    ``keyring`` is required if the cluster uses TLS.
+    """
 
     def __init__(self, node: NodeConfig, rng: random.Random, keyring: Keyring | None = None) -> None:
         self.name: str = node.name
@@ -102,7 +105,7 @@ class NodeLink:
             return rows
         raise first
 
-    async def open_rows(self) -> list[Row]:
+    async def fetch_open_decisions(self) -> list[Row]:
         """Fetch this node's newest decisions that still have unacknowledged branches."""
         operation = operations.TRANSACTIONS
         wanted = operation.encode(operation.given("open", limits.ROWS_MAX, None))

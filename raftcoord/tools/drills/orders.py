@@ -156,7 +156,10 @@ def _read_header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]
 
 
 def _cells_by_column(names: list[str], cells: list[str]) -> dict[str, str]:
-    """Map column names to cells, tolerating the trailing empty cells that editors and spreadsheets add or drop."""
+    """Map column names to the cells of one row.
+
+    Empty trailing cells may be missing or surplus, because editors and spreadsheets drop and add them.
+    """
     cells = [cell.strip() for cell in cells]
     if any(cells[len(names) :]):
         raise ValueError(f"the line has {len(cells)} columns, but the header has {len(names)}")
@@ -232,7 +235,7 @@ class OrderGenerator:
     def orders(self) -> Iterator[Order]:
         """Yield orders indefinitely."""
         rng = random.Random(self.seed)
-        banks = self._banks()
+        banks = self._bank_names()
         order_id = 0
         while True:
             order_id += 1
@@ -248,14 +251,14 @@ class OrderGenerator:
     def opening(self, cents: int = 10**9) -> OpeningBalances:
         """Return the opening balances of all accounts. Each non-empty paying account starts with ``cents``."""
         opening: dict[Branch, Mapping[str, int]] = {
-            HOME_BANK: {str(n): 0 if self._is_empty(n) else cents for n in range(1, self.accounts + 1)}
+            HOME_BANK: {str(n): 0 if self._is_empty_account(n) else cents for n in range(1, self.accounts + 1)}
         }
-        for bank in self._banks():
+        for bank in self._bank_names():
             opening[bank] = {str(n): 0 for n in range(1, self.accounts + 1)}
         return opening
 
-    def _is_empty(self, account: int) -> bool:
+    def _is_empty_account(self, account: int) -> bool:
         return self.empty_every > 0 and account % self.empty_every == 0
 
-    def _banks(self) -> tuple[Branch, ...]:
+    def _bank_names(self) -> tuple[Branch, ...]:
         return tuple(bank_name(chr(ord("A") + n) * 2) for n in range(self.banks))

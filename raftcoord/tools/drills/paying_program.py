@@ -87,7 +87,10 @@ class PayingJob(NamedTuple):
 
 
 class Payer:
-    """Pays orders and journals each attempt. ``banks`` holds the home bank's database, then the other database."""
+    """Pays orders and records each attempt in the journal.
+
+    ``banks`` is a pair of databases. The first stores the home bank, and the second stores all other banks.
+    """
 
     def __init__(self, job: PayingJob, node: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
         self._job = job
@@ -96,14 +99,17 @@ class Payer:
         self._banks = banks
         self._connections: tuple[Any, ...] = ()
         self._leaves_commit = False
-        node.events.attach(PointReporter(self._on_point), holds=True)
+        node.events.attach(PointReporter(self._on_crash_point), holds=True)
 
     def pay(self, order: Order, begun: TxId | None) -> None:
-        """Retry ``order`` until it commits. ``begun`` is an in-doubt earlier attempt to resolve first."""
+        """Retry ``order`` until it commits.
+
+        If an earlier attempt is still in doubt, pass its txid as ``begun``. That attempt is resolved first.
+        """
         failures = 0
         doubtful = begun
         while True:
-            response = self._attempt(order) if doubtful is None else self._resolve(doubtful)
+            response = self._attempt_payment(order) if doubtful is None else self._resolve(doubtful)
             if response is not None:
                 self._journal.write(response)
                 if response.state is State.COMMITTED:
@@ -112,7 +118,7 @@ class Payer:
             time.sleep(backoff(failures, RETRY_S_MIN, RETRY_S_MAX) * random.uniform(0.5, 1.5))
             failures += 1
 
-    def _attempt(self, order: Order) -> Told | None:
+    def _attempt_payment(self, order: Order) -> Told | None:
         """Try once to pay ``order``. Return None without starting a transaction if a database is down."""
         if not self._ensure_connected():
             return None
@@ -146,7 +152,7 @@ class Payer:
             self._disconnect()
         return response._replace(returned_s=time.monotonic())
 
-    def _on_point(self, point: Point, txid: TxId) -> None:
+    def _on_crash_point(self, point: Point, txid: TxId) -> None:
         if point is not Point.AFTER_DECISION:
             return
         if self._job.file("stop").exists():
@@ -189,7 +195,7 @@ class Payer:
 
 
 def recover_from_journal(journal: Path) -> tuple[set[int], dict[int, TxId]]:
-    """Return the paid order IDs in a journal, and its in-doubt txids keyed by order ID."""
+    """Read a journal and return (IDs of paid orders, in-doubt txids keyed by order ID)."""
     order_of: dict[TxId, int] = {}
     paid: set[int] = set()
     doubtful: dict[int, TxId] = {}

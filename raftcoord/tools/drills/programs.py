@@ -66,7 +66,7 @@ class HeldAtPoint(NamedTuple):
 
 
 class LeftToResolver(NamedTuple):
-    """Journal entry written when the program leaves the branches of committed ``txid`` to the resolver."""
+    """Journal entry written when the program lets the resolver commit the branches of ``txid``."""
 
     txid: TxId
 

@@ -57,8 +57,8 @@ class ReportFile:
 def render_junit(results: Mapping[str, Any]) -> str:
     """Render the output of SeriesReport.to_json as JUnit XML, with one test case per drill.
 
-    A violation is a failure, a drill that could not run is an error, and an omitted drill is skipped. A drill may have
-    a ``file`` key that names its source report.
+    A drill with a violation is reported as a failure. A drill that could not run is reported as an error. Omitted
+    drills are marked as skipped. A drill's optional ``file`` key names its source report.
     """
     runs = results["drills"]
     skipped = [(each["drill"], each["why"]) for each in results["left_out"]]
@@ -114,7 +114,7 @@ def merge_reports(paths: Iterable[Path]) -> dict[str, Any]:
     """
     found: dict[str, list[Any]] = {"drills": [], "left_out": [], "not_begun": []}
     for path in paths:
-        results = _read(path)
+        results = _read_report(path)
         found["drills"] += [{**run, "file": str(path)} for run in results["drills"]]
         found["left_out"] += [{**each, "file": str(path)} for each in results["left_out"]]
         found["not_begun"] += results["not_begun"]
@@ -143,13 +143,13 @@ def _render_failure(run: Mapping[str, Any]) -> Markup:
     return element("section", element("h2", f"{run['drill']} in {run['file']}"), verdict, *repeat)
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read_report(path: Path) -> dict[str, Any]:
     try:
         with path.open("rb") as file:
             text = decode_text(file.read(FILE_BYTES_MAX), path)
         if text.lstrip().startswith("<"):
             text = html.unescape(text.partition(RESULTS_TAG)[2].partition("<")[0])
-        return _validate_results(json.loads(text), path)
+        return _normalize_results(json.loads(text), path)
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     except (ValueError, RecursionError, KeyError, TypeError, AttributeError):
@@ -159,7 +159,7 @@ def _read(path: Path) -> dict[str, Any]:
         ) from None
 
 
-def _validate_results(read: Any, path: Path) -> dict[str, Any]:
+def _normalize_results(read: Any, path: Path) -> dict[str, Any]:
     """Normalize parsed JSON to the format of SeriesReport.to_json. The caller handles errors from malformed input."""
     if "error" in read:  # the drill could not be run
         details = f"NOT RUN: {read['error']['message']}"

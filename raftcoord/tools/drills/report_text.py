@@ -35,7 +35,7 @@ def summarize_drill(report: DrillReport) -> list[tuple[str, str]]:
         ("Time", ", ".join(filter(None, (details.began, took)))),
         ("Load", report.setting),
         ("Failures caused", summarize_faults(report)),
-        ("Longest interruption", _format_pause(report.figures.get("longest_pause_s"))),
+        ("Longest interruption", _format_commit_gap(report.figures.get("longest_pause_s"))),
         ("Aborted transactions", f"{aborted:,}. They changed nothing." if aborted else ""),
         ("Next step", next_step),
     ]
@@ -54,13 +54,16 @@ def summarize_series(results: Mapping[str, Any]) -> list[tuple[str, str]]:
         ("Clusters", ", ".join(clusters)),
         ("Duration", f"{sum(each.get('wall_s') or 0 for each in figures) / 60:.1f} minutes, all drills together"),
         ("Failures caused", f"{caused:,}" if caused else ""),
-        ("Longest interruption", _format_pause(max((each.get("longest_pause_s") or 0 for each in figures), default=0))),
+        (
+            "Longest interruption",
+            _format_commit_gap(max((each.get("longest_pause_s") or 0 for each in figures), default=0)),
+        ),
         ("Next step", f"Read the sections about {', '.join(dict.fromkeys(failed))}." if failed else "None."),
     ]
     return [row for row in rows if row[1]]
 
 
-def _format_pause(pause_s: float | None) -> str:
+def _format_commit_gap(pause_s: float | None) -> str:
     return f"{pause_s:.2f} s without a commit" if pause_s and not math.isnan(pause_s) else ""
 
 

@@ -32,8 +32,8 @@ def run_on_cluster(
 ) -> T:
     """Start the cluster described by ``plan``, run ``work`` on it, and return the result.
 
-    Termination signals raise KeyboardInterrupt. The cluster's directory is kept if ``keep(result)`` is true, or after
-    any error other than KeyboardInterrupt; its path is then added to the error as a note. See ``run`` for ``fast``.
+    Termination signals raise KeyboardInterrupt. The cluster's directory is kept if ``keep(result)`` is true. It is also
+    kept after any error except KeyboardInterrupt, and a note on the error gives its path. See ``run`` for ``fast``.
     """
 
     async def on_cluster() -> T:
@@ -70,7 +70,10 @@ def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
 
 @contextlib.contextmanager
 def catch_first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
-    """Make the first Ctrl-C in the block call ``notice`` instead of interrupting. A second Ctrl-C interrupts."""
+    """Call ``notice`` on the first Ctrl-C in the block, instead of raising KeyboardInterrupt.
+
+    A second Ctrl-C is handled normally.
+    """
     loop, before = asyncio.get_running_loop(), signal.getsignal(signal.SIGINT)
 
     def restore() -> None:
@@ -89,7 +92,7 @@ def catch_first_interrupt(notice: Callable[[], None]) -> Iterator[None]:
         restore()
 
 
-async def in_thread(work: Callable[[threading.Event], T]) -> T:
+async def run_in_stoppable_thread(work: Callable[[threading.Event], T]) -> T:
     """Run ``work(stop_event)`` in a thread.
 
     On cancellation, set the event and wait for the thread, because it may own subprocesses.

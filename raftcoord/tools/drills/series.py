@@ -31,7 +31,7 @@ class SkippedDrill(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class SeriesPlan:
-    """The drills to run, in order and each with its own options, and the drills to skip."""
+    """The drills to run and the drills to skip. ``drills`` holds (drill, options) pairs in run order."""
 
     drills: tuple[tuple[Drill, DrillOptions], ...]
     left_out: tuple[SkippedDrill, ...] = ()
@@ -152,9 +152,10 @@ def _summary_row(name: str, verdict: str, figures: Mapping[str, Any]) -> SeriesR
 
 
 def plan_series(names: Iterable[str], options: DrillOptions, own: Iterable[Drill] = ()) -> SeriesPlan:
-    """Plan the named built-in drills, expanding "all", followed by the user's drills in ``own``.
+    """Plan a run of the built-in drills in ``names``, followed by the user's drills in ``own``.
 
-    Raises ConfigError for an unknown name, an option that no drill accepts, or a value that some drill rejects.
+    The name "all" is expanded. Raises ConfigError for an unknown name, an option that no drill accepts, or a value that
+    some drill rejects.
     """
     wanted = list(names)
     left_out: list[SkippedDrill] = []

@@ -82,7 +82,7 @@ def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None
     if name == POSTGRESQL_DRILL_NAME and (lack := describe_missing_postgresql()):
         raise ConfigError(lack)
     kind = "postgresql" if name == POSTGRESQL_DRILL_NAME else "sqlite"
-    opening = shop_program.shop_orders(options.seed).opening(_OPENING_CENTS)
+    opening = shop_program.make_order_generator(options.seed).opening(_OPENING_CENTS)
     databases = {resource: each._replace(kind=kind) for resource, each in plan_two_databases(opening).items()}
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=1, node_module=options.node_module)
     return run_trial(plan, on_event, lambda trial: _ShopTrial(trial, options).run(name))
@@ -98,7 +98,8 @@ def describe_missing_postgresql() -> str:
 def release_crashed_jobs(homes: Homes) -> list[JobRow]:
     """Release and return the jobs that were put on hold because their workers kept dying.
 
-    The shop's undo and task do not fail by themselves, so a job with fewer failures is held for another reason.
+    These are the held jobs with at least JOB_DEATHS_MAX failures. A job with fewer failures was held for another
+    reason, and is left alone.
     """
     held = homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.HELD])
     return [
@@ -110,7 +111,7 @@ def release_crashed_jobs(homes: Homes) -> list[JobRow]:
 
 
 def give_up_declined(homes: Homes) -> int:
-    """Give up the failing undo jobs of orders whose card was declined, and return their number.
+    """Give up the failing undo jobs of declined orders, and return how many there were.
 
     If a program is killed before it records that a charge was refused, a worker repeats the charge. A second refusal
     does not prove that the first call was refused, so the job stays listed for an operator. The audit still finds any
@@ -155,17 +156,17 @@ class _ShopTrial:
     async def run(self, name: str) -> DrillReport:
         trial = self._trial
         setting = f"{_PROGRAMS} programs, {_WORKERS} workers, {self._options.nodes} nodes, a resolver"
-        trial.event("start", f"orders with a key, a charge and a mail: {setting}")
+        trial.emit_event("start", f"orders with a key, a charge and a mail: {setting}")
         with trial.interruptible():
             await asyncio.to_thread(self._create_tables)
             await asyncio.gather(*(asyncio.to_thread(worker.start) for worker in self._workers))
             async with self._programs.running(), trial.report_progress(), self._release_in_background():
                 began_s = trial.now_s()
                 await self._check_progress("after the start")
-                await self._run_kills()
+                await self._kill_processes_in_rotation()
                 await self._check_progress("after the last kill")
                 load_s = trial.now_s() - began_s
-            report = await trial.finish(name, keep=self._options.keep, own_audit=self._audit)
+            report = await trial.finish(name, keep=self._options.keep, own_audit=self._audit_provider)
         found = report.figures
         return replace(
             report.with_figures({"load_s": load_s, "orders_per_s": found["orders"] / load_s}),
@@ -192,7 +193,10 @@ class _ShopTrial:
                 self._trial.add_violation("program fell", f"{each.name} has ended by itself: {each.last_log_line()}")
 
     async def _check_progress(self, when: str) -> None:
-        """Check that every program commits another order, since a stuck request key blocks only one of them."""
+        """Check that every program commits at least one more order.
+
+        Each program is checked separately, because a stuck request key blocks only the program that uses it.
+        """
         responses = self._trial.history.responses
         before = len(responses)
 
@@ -202,10 +206,11 @@ class _ShopTrial:
         if not await wait_until(lambda: self._should_stop() or all_have_committed(), SETTLE_TIMEOUT_S):
             self._trial.add_violation("stalled", f"a program committed no order for {SETTLE_TIMEOUT_S:g} s {when}")
 
-    async def _run_kills(self) -> None:
-        """Kill one kind of process after another until the requested rounds or duration are used up.
+    async def _kill_processes_in_rotation(self) -> None:
+        """Kill processes until the requested number of rounds or the duration is reached.
 
-        Without ``rounds``, the duration is extended to kill every kind once. Ctrl-C or a violation stops the kills.
+        The kinds of process are killed in rotation. Unless ``rounds`` is set, the loop continues until every kind has
+        been killed once. Ctrl-C or a violation stops it early.
         """
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[FaultAction]] = {
@@ -229,28 +234,31 @@ class _ShopTrial:
                 return
 
     def _cycle_kill_faults(self, processes: list[PayingProgram], first: str, *others: str) -> Iterator[FaultAction]:
-        """Yield kill faults that cycle through the crash points, starting with ``first`` so every run covers it."""
+        """Yield kill faults indefinitely, cycling through the given crash points.
+
+        The cycle starts with ``first``, so even a short run covers that point. The other points are shuffled.
+        """
         for point in itertools.cycle((first, *self._rng.sample(others, len(others)))):
             yield partial(kill_at, point, processes) if point else partial(kill_program, self._rng.choice(processes))
 
-    async def _audit(self) -> dict[str, int | float]:
-        await self._finish_jobs()
+    async def _audit_provider(self) -> dict[str, int | float]:
+        await self._wait_for_jobs()
         calls = await asyncio.to_thread(self._provider.calls)
         rows = await asyncio.to_thread(self._home.rows, "SELECT txid, charge, order_id, cents FROM sales")
-        self._trial.event("audit", f"{len(calls)} calls in the provider's books, {len(rows)} orders")
+        self._trial.emit_event("audit", f"{len(calls)} calls in the provider's books, {len(rows)} orders")
         found = audit_provider(calls, [Sale(TxId.parse(txid), *rest) for txid, *rest in rows])
         self._trial.broken += found.violations
         return {**found.figures, "held_jobs_released": self._released, "declined_given_up": self._given_up}
 
-    async def _finish_jobs(self) -> None:
+    async def _wait_for_jobs(self) -> None:
         trial = self._trial
         lease_s, until_s = limits.JOB_LEASE_MS / 1000, trial.now_s() + SETTLE_TIMEOUT_S
-        trial.event(
+        trial.emit_event(
             "settle", f"waiting for undos and tasks; those of a killed process are repeated after {lease_s:g} s"
         )
         while True:
             try:
-                await self._release()
+                await self._release_held_jobs()
                 left = await asyncio.to_thread(self._unfinished_jobs)
             except Unavailable as error:
                 trial.add_violation("unreachable", f"the jobs could not be listed: {error}")
@@ -270,14 +278,14 @@ class _ShopTrial:
             self._given_up += give_up_declined(homes)
             return homes.unfinished(limits.JOB_PAGE_ROWS)
 
-    async def _release(self) -> None:
+    async def _release_held_jobs(self) -> None:
         def release() -> list[JobRow]:
             with open_homes(self._trial.cluster.config) as homes:
                 return release_crashed_jobs(homes)
 
         for job in await asyncio.to_thread(release):
             self._released += 1
-            self._trial.event("heal", f"released the held {job.kind} {job.name} ({job.id}) of {job.key}")
+            self._trial.emit_event("heal", f"released the held {job.kind} {job.name} ({job.id}) of {job.key}")
 
     @contextlib.asynccontextmanager
     async def _release_in_background(self) -> AsyncIterator[None]:
@@ -287,7 +295,7 @@ class _ShopTrial:
         async def watch() -> None:
             while not await wait_until(over.is_set, _RELEASE_EVERY_S):
                 with contextlib.suppress(Unavailable, ConfigError):  # the database is locked or killed
-                    await self._release()
+                    await self._release_held_jobs()
 
         async with asyncio.TaskGroup() as group:
             group.create_task(watch())

@@ -68,7 +68,7 @@ class CustomerScenario(enum.Enum):
         return cls(order_id % len(cls))
 
 
-def shop_orders(seed: int) -> OrderGenerator:
+def make_order_generator(seed: int) -> OrderGenerator:
     return OrderGenerator(seed, banks=1, accounts=50)
 
 
@@ -106,12 +106,15 @@ class Shop:
         self._charge, self._mail = charge, mail
 
     def serve(self, client: Client, order: Order) -> None:
-        """Send the request for ``order``, twice in parallel for CLICKS_TWICE, and journal each distinct commit."""
+        """Send the request for ``order``, and record each committed transaction in the journal.
+
+        In the CLICKS_TWICE scenario, the request is sent twice in parallel.
+        """
         self._attempts.clear()
         called_s = time.monotonic()
         clicks = 2 if CustomerScenario.for_order(order.order_id) is CustomerScenario.CLICKS_TWICE else 1
         with ThreadPoolExecutor(clicks) as pool:
-            responses = set(pool.map(self._request, [client] * clicks, [order] * clicks))
+            responses = set(pool.map(self._place_order_with_retries, [client] * clicks, [order] * clicks))
         for txid in filter(None, responses):
             # A result that was stored before the last kill counts as a resolve.
             response = Told(txid, self._job.client, "resolve", called_s, time.monotonic(), "known", State.COMMITTED)
@@ -119,7 +122,7 @@ class Shop:
                 response = response._replace(op="submit", term=outcome.term, index=outcome.index)
             self._journal.write(response)
 
-    def _request(self, client: Client, order: Order) -> TxId | None:
+    def _place_order_with_retries(self, client: Client, order: Order) -> TxId | None:
         """Retry the request until it completes. Return the committed txid, or None if the order is refused."""
         failures, connections = 0, contextlib.ExitStack()
 
@@ -170,7 +173,9 @@ def sell(job: PayingJob) -> None:
         shop = Shop(job)
         client.events.attach(PointReporter(lambda point, txid: shop.crash_if_armed(point)), holds=True)
         job.report_ready()
-        for order in itertools.islice(shop_orders(job.seed).orders(), job.client % job.programs, None, job.programs):
+        for order in itertools.islice(
+            make_order_generator(job.seed).orders(), job.client % job.programs, None, job.programs
+        ):
             if order.order_id >= first:
                 shop.serve(client, order)
                 time.sleep(job.every_s)

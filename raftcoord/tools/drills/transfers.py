@@ -78,7 +78,10 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
 
 
 def load_orders(options: DrillOptions) -> tuple[Order, ...]:
-    """Load or generate the orders, renumbered from 1 so that repeats of a file get distinct IDs."""
+    """Load or generate the orders.
+
+    An order file is repeated as often as needed. The orders are renumbered from 1 to keep their IDs unique.
+    """
     count = options.transfers or DEFAULT_TRANSFERS
     if options.transfers is None and options.duration_s is not None:
         count = min(ORDERS_MAX, math.ceil(options.duration_s * _ORDERS_PER_S_MAX))
@@ -108,12 +111,12 @@ class _TransferTrial:
         trial, options, programs = self._trial, self._options, self._programs
         setting = f"{len(programs.all)} programs, {options.nodes} nodes, a resolver"
         work = f"{len(self._orders)} orders" if options.duration_s is None else f"orders for {options.duration_s:g} s"
-        trial.event("start", f"{work}, {setting}")
+        trial.emit_event("start", f"{work}, {setting}")
         with trial.interruptible():
             async with contextlib.nullcontext() if options.mysql else self._restart_mariadb_on_damage():
                 async with programs.running(), trial.report_progress(), asyncio.TaskGroup() as group:
                     victims = [each for each in _ORDERS_PER_KILL if each != "mysql" or options.mysql]
-                    kills = [group.create_task(self._keep_killing(victim)) for victim in victims]
+                    kills = [group.create_task(self._kill_repeatedly(victim)) for victim in victims]
                     began_s = trial.now_s()
                     await self._wait_for_all_orders()
                     load_s = trial.now_s() - began_s
@@ -167,7 +170,7 @@ class _TransferTrial:
             if load.paid == paid and loop.time() < until_s:
                 trial.add_violation("stalled", f"no order was paid for {STALL_TIMEOUT_S:g} s")
 
-    async def _keep_killing(self, victim: str) -> None:
+    async def _kill_repeatedly(self, victim: str) -> None:
         """Repeatedly kill one process of kind ``victim``. Processes of other kinds may be down at the same time."""
         trial, rng = self._trial, random.Random(f"{self._options.seed}-{victim}")
         await self._wait_until_paid(rng.randint(1, _ORDERS_PER_KILL[victim][0]))
@@ -204,7 +207,7 @@ class _TransferTrial:
                     if found.total > self._damages:
                         self._damages = found.total
                         what = found.shown[0].what
-                        self._trial.event("fault", f"damage is recorded: {what}; MariaDB is started again")
+                        self._trial.emit_event("fault", f"damage is recorded: {what}; MariaDB is started again")
                         await self._cluster.kill("mariadb")
                         await self._cluster.start("mariadb")
                         self._killed["mariadb"] += 1

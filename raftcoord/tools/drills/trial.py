@@ -92,7 +92,7 @@ class Trial:
         """Return the seconds since the trial started."""
         return self._loop.time() - self._began_s
 
-    def event(self, kind: EventKind, text: str) -> None:
+    def emit_event(self, kind: EventKind, text: str) -> None:
         """Emit an event with the current progress counters."""
         load, history = self.load, self.history
         figures = {"committed": history.committed, "in_flight": load.in_flight, "faults": len(self.faults)}
@@ -103,12 +103,15 @@ class Trial:
 
     @contextlib.asynccontextmanager
     async def report_progress(self) -> AsyncIterator[None]:
-        """Emit progress events twice a second during the block, and sample the in-doubt branches for the plots."""
+        """Emit a progress event twice a second while the block runs.
+
+        The number of in-doubt branches is also sampled for the plots.
+        """
 
         async def show() -> None:
             while True:
                 await asyncio.sleep(_PROGRESS_INTERVAL_S)
-                self.event("progress", f"{self.history.committed} committed, {self.load.in_flight} in flight")
+                self.emit_event("progress", f"{self.history.committed} committed, {self.load.in_flight} in flight")
 
         async def count() -> None:
             while True:
@@ -132,7 +135,7 @@ class Trial:
 
         def interrupt() -> None:
             self.interrupted = True
-            self.event(
+            self.emit_event(
                 "step", "Ctrl-C: no more faults; the audit follows (Ctrl-C again ends it at once, without a verdict)"
             )
 
@@ -174,7 +177,7 @@ class Trial:
         injected = await anext(steps)
         record = FaultRecord(injected.what, began_s - self._began_s)
         self.faults.append(record)
-        self.event("fault", injected.what)
+        self.emit_event("fault", injected.what)
         return ActiveFault(steps, record, injected.deposed, began_s, answers_before)
 
     async def heal(self, fault: ActiveFault) -> bool:
@@ -185,7 +188,7 @@ class Trial:
             self.record_error(error)
             return False
         fault.record.healed_at_s = self.now_s()
-        self.event("heal", fault.record.healed)
+        self.emit_event("heal", fault.record.healed)
         return True
 
     def record_error(self, error: RaftcoordError) -> None:
@@ -204,10 +207,10 @@ class Trial:
             self.add_violation("stalled", f"no commit for {self.recovery_timeout_s:g} s {when}")
 
     async def _measure_failover_s(self, deposed: Leader, fault: ActiveFault) -> float | None:
-        """Wait for the first commit in a term after ``deposed.term``, and return the seconds since the fault.
+        """Return the seconds from the fault until the first commit under a new leader.
 
-        Return None on timeout or if the orders run out. The term matters because the old leader's decisions may still
-        arrive after the fault.
+        Return None on timeout or if the orders run out. Only commits in a term after ``deposed.term`` count, because
+        the old leader's decisions may still arrive after the fault.
         """
 
         def first_commit_s() -> float | None:
@@ -227,7 +230,7 @@ class Trial:
         Files are kept if there is a violation or ``keep`` is set. ``own_audit`` records drill-specific violations and
         returns additional figures.
         """
-        await self._settle()
+        await self._wait_until_settled()
         figures = await own_audit() if own_audit else {}
         figures |= await self._audit()
         if not self.history.committed and not self.interrupted:
@@ -237,9 +240,9 @@ class Trial:
         directory = None
         if self.broken or keep:
             directory = self.cluster.directory
-            await self._explain()
+            await self._attach_transaction_histories()
             self.history.write(directory / "history.jsonl")
-            self.event("kept", f"files, logs and history.jsonl are kept in {directory}")
+            self.emit_event("kept", f"files, logs and history.jsonl are kept in {directory}")
         faults = [Interval(each.at_s, each.healed_at_s or math.inf) for each in self.faults]
         return DrillReport(
             name,
@@ -252,9 +255,11 @@ class Trial:
             timeline=build_timeline(self.history.responses, faults, self._began_s, self._in_doubt),
         )
 
-    async def _settle(self) -> None:
+    async def _wait_until_settled(self) -> None:
         began_s = self._loop.time()
-        self.event("settle", f"no more orders; {len(self.history.in_doubt_txids())} outcomes in doubt are asked for")
+        self.emit_event(
+            "settle", f"no more orders; {len(self.history.in_doubt_txids())} outcomes in doubt are asked for"
+        )
         await self.load.resolve_in_doubt(began_s + self.settle_timeout_s)
         if left := await self.cluster.wait_until_settled(began_s + self.settle_timeout_s - self._loop.time()):
             self.add_violation("unsettled", f"after {self.settle_timeout_s:g} s there is still: {left}")
@@ -262,7 +267,7 @@ class Trial:
 
     async def _audit(self) -> dict[str, int | float]:
         attempts = self.history.attempts
-        self.event("audit", f"{len(attempts)} transactions: answers to clients, every node, every bank")
+        self.emit_event("audit", f"{len(attempts)} transactions: answers to clients, every node, every bank")
         try:
             ledgers = await self.cluster.ledgers(attempts)
         except Unavailable as error:
@@ -272,7 +277,7 @@ class Trial:
         self.broken += found.violations
         return dict(found.figures)
 
-    async def _explain(self) -> None:
+    async def _attach_transaction_histories(self) -> None:
         """Attach transaction histories from the nodes to the first few violations."""
         found: dict[TxId, Why] = {}
         for txid in list(dict.fromkeys(each.txid for each in self.broken if each.txid is not None))[:EXPLANATIONS_MAX]:

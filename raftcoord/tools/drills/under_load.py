@@ -52,7 +52,7 @@ def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: N
     async def run_under_load(trial: Trial) -> DrillReport:
         setting = f"{len(trial.cluster.nodes)} nodes, {_BANKS + 1} test banks"
         what = f"{len(drill.steps)} steps" if drill.steps else drill.summary
-        trial.event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
+        trial.emit_event("start", f"{what}: {setting}, {rate_per_s:g} orders/s")
         with trial.interruptible():
             async with asyncio.TaskGroup() as group, trial.report_progress():
                 load = group.create_task(trial.load.run_at_rate(orders.orders(), rate_per_s, IN_FLIGHT_MAX))
@@ -110,7 +110,7 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
     for step in steps:
         if trial.interrupted or trial.broken:
             break
-        trial.event("step", str(step))
+        trial.emit_event("step", str(step))
         match step.kind:
             case "load":
                 trial.load.rate_per_s = step.number
@@ -132,10 +132,10 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
 
 
 async def _is_expectation_met(trial: Trial, name: str, seconds: float) -> bool:
-    """Evaluate the ``expect`` step ``name`` with a limit of ``seconds``, and return whether it is met.
+    """Return whether the expectation ``name`` is met, with ``seconds`` as its limit.
 
-    The two commit expectations count only requests sent after this call, because earlier responses may have been in
-    transit when the fault was injected.
+    ``commit_within_s`` and ``no_commit_for_s`` count only requests sent after this call. Responses to earlier requests
+    may have been in transit when the fault was injected.
     """
     since_s, answers = asyncio.get_running_loop().time(), len(trial.history.responses)
 

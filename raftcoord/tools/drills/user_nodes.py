@@ -111,9 +111,10 @@ def _expand_command(config: Config, command: str, action: str, name: str) -> lis
 
 
 class UserNodes:
-    """Controls a user's running nodes through hooks, with the subset of LocalCluster's interface that drills need.
+    """Controls a user's running nodes through hook commands.
 
-    ``names`` lists the drill's participants. All methods block. Call ``restore`` after the participants have exited.
+    The class implements the LocalCluster methods that drills need. All methods block. ``names`` lists the drill's
+    participants. Call ``restore`` after the participants have exited.
     """
 
     def __init__(self, config: Config, hooks: Mapping[str, str], names: Sequence[str]) -> None:
@@ -169,7 +170,7 @@ class UserNodes:
             return False
         self._down.add(name)
         self._paused.discard(name)
-        self._run(action, name)
+        self._run_hook(action, name)
         if not wait(lambda: not self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise HookFailed(
                 f"the command to {action} {name} has returned, but {name} is still listening after "
@@ -179,7 +180,7 @@ class UserNodes:
 
     def start(self, name: str, *, wait_ready: bool = True) -> None:
         """Run the start hook, and wait until the node is listening if ``wait_ready`` is set."""
-        self._run(START, name)
+        self._run_hook(START, name)
         if wait_ready and not wait(lambda: self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise RaftcoordError(
                 f"the command to start {name} has returned, but {name} is not listening after "
@@ -189,11 +190,11 @@ class UserNodes:
 
     def pause(self, name: str) -> bool:
         self._paused.add(name)
-        self._run(PAUSE, name)
+        self._run_hook(PAUSE, name)
         return True
 
     def resume(self, name: str) -> bool:
-        self._run(RESUME, name)
+        self._run_hook(RESUME, name)
         self._paused.discard(name)
         return True
 
@@ -217,11 +218,14 @@ class UserNodes:
             raise RaftcoordError(f"the cluster was not restored to its state before the drill: {'; '.join(left)}")
 
     def _start_if_stopped(self, name: str) -> None:
-        """Start the node unless it is already listening, as it may be after a failed kill or stop hook."""
+        """Start the node unless it is already listening.
+
+        The node may still be running if its kill or stop hook failed.
+        """
         if not self._is_listening(name):
             self.start(name)
 
-    def _run(self, action: str, name: str) -> None:
+    def _run_hook(self, action: str, name: str) -> None:
         """Run the user's ``action`` hook for node ``name``. Raises HookFailed if it fails or times out.
 
         The hook runs in a new session, so that Ctrl-C does not interrupt a command that is repairing a node.
@@ -258,9 +262,9 @@ class UserNodes:
 
 
 def _forget_participants(config: Config, names: set[str]) -> list[str]:
-    """Unregister the participants, and complete any transactions that an interrupted drill left waiting for them.
+    """Unregister the drill's participants, and return an error message for each failure.
 
-    Return an error message for each participant that could not be unregistered.
+    An interrupted drill may leave transactions waiting for these participants. Their branches are marked as complete.
     """
     with Client.from_config(config, name="drill", prefer=ANY) as client:
         # Querying an unknown txid forces the node to catch up first. The client keeps using that node.

@@ -19,7 +19,14 @@ from raftcoord.tools.drills import programs
 from raftcoord.tools.drills.banks import list_prepared_txids
 from raftcoord.tools.drills.faults.nodes import kill_follower, kill_leader, pause_follower, pause_leader
 from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
-from raftcoord.tools.drills.locking_program import FENCED, LOCKS, TTL_S, UNFENCED, LockingJob, count_under_locks
+from raftcoord.tools.drills.locking_program import (
+    FENCED,
+    LOCKS,
+    TTL_S,
+    UNFENCED,
+    LockingProgramArgs,
+    increment_counters_until_killed,
+)
 from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.programs import Begun, Journal, JournalReader
 from raftcoord.types import TxId
@@ -42,7 +49,7 @@ _ORDER_IDS_PER_CLIENT: Final = 10**9
 """Size of each client's range of order IDs. Disjoint ranges prevent two clients from paying the same order."""
 
 
-class BusyJob(NamedTuple):
+class BusyClientArgs(NamedTuple):
     """Arguments of a busy client.
 
     ``number`` identifies the client, starting at 1. ``banks`` and ``accounts`` are passed to ``OrderGenerator``.
@@ -61,12 +68,12 @@ class BusyJob(NamedTuple):
             yield replace(order, order_id=self.number * _ORDER_IDS_PER_CLIENT + order.order_id)
 
 
-def submit_all(job: BusyJob) -> None:
+def submit_until_killed(job: BusyClientArgs) -> None:
     """Keep ``job.in_flight`` transactions open until the process is killed."""
-    asyncio.run(_submit_all(job))
+    asyncio.run(_submit_until_killed(job))
 
 
-async def _submit_all(job: BusyJob) -> None:
+async def _submit_until_killed(job: BusyClientArgs) -> None:
     journal, orders = Journal(Path(job.journal)), job.orders()
     async with AsyncClient.from_config(job.config) as client, asyncio.TaskGroup() as group:
 
@@ -93,8 +100,8 @@ class BusyClient:
         name = f"client-{number}"
         self.journal = cluster.directory / f"{name}.jsonl"
         banks, accounts = len(opening) - 1, len(opening[HOME_BANK])
-        self.job = BusyJob(str(cluster.config_path), str(self.journal), number, banks, accounts, in_flight)
-        self.process = cluster.add_program(name, programs.build_command(submit_all, self.job))
+        self.job = BusyClientArgs(str(cluster.config_path), str(self.journal), number, banks, accounts, in_flight)
+        self.process = cluster.add_program(name, programs.build_command(submit_until_killed, self.job))
 
     async def start(self) -> None:
         """Start the process and wait until it has created its journal."""
@@ -156,15 +163,15 @@ _PAUSE_S: Final = 2 * TTL_S
 """How long a lock holder is paused. It exceeds the lock's TTL."""
 
 
-async def disturb_lock_holders(cluster: DrillCluster) -> FaultSteps:
+async def pause_and_kill_lock_holders(cluster: DrillCluster) -> FaultSteps:
     """Pause and kill lock holders and nodes, then check that no fenced counter lost an increment."""
     number = len(cluster.programs)
     database = cluster.directory / f"counters-{number}.db"
     await asyncio.to_thread(_create_counters, database)
     counting = [f"program-{number + each}" for each in range(1, LOCK_HOLDER_COUNT + 1)]
     for name in counting:
-        job = LockingJob(str(cluster.config_path), str(database), name)
-        cluster.add_program(name, programs.build_command(count_under_locks, job))
+        job = LockingProgramArgs(str(cluster.config_path), str(database), name)
+        cluster.add_program(name, programs.build_command(increment_counters_until_killed, job))
     await asyncio.gather(*(cluster.start(name, wait_ready=False) for name in counting))
     try:
         for act in _NODE_FAULTS:

@@ -72,8 +72,8 @@ _POLL_INTERVAL_S: Final = 0.02
 class PayingProgram:
     """A restartable subprocess that pays orders.
 
-    ``held_in`` is the transaction in which the program is waiting to be killed. ``is_up`` is True from a start until a
-    fault kills the program.
+    ``held_in`` is the transaction in which the program has halted, if any. ``is_up`` is True while the program is
+    expected to be running.
     """
 
     def __init__(
@@ -194,7 +194,7 @@ class PayingPrograms:
         return [order for order in self._orders if order.order_id not in self._paid]
 
     def failures(self) -> list[str]:
-        """Describe each program that exited on its own with orders still unpaid, including its last log line."""
+        """Return an error message for each program that exited unexpectedly with unpaid orders."""
         ended = [program for program in self.all if program.is_up and program.process.pid is None]
         if ended:
             self._read_journals()  # pick up payments made just before the exit
@@ -210,7 +210,10 @@ class PayingPrograms:
             await asyncio.sleep(_POLL_INTERVAL_S)
 
     def _read_journals(self) -> None:
-        """Copy new journal entries into the history in order of response time, and update the counters in ``load``."""
+        """Copy new journal entries into the history, and update the counters in ``load``.
+
+        Responses are added in the order in which the programs received them.
+        """
         history, responses = self.load.history, list[Told]()
         for program in self.all:
             for entry in program.journal.read_new():
@@ -246,7 +249,10 @@ async def kill_program(program: PayingProgram, cluster: DrillCluster) -> FaultSt
 
 
 async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: DrillCluster) -> FaultSteps:
-    """Make the first candidate that reaches ``point`` kill itself, then restart it."""
+    """Crash one of the ``candidates`` at ``point``, then restart it.
+
+    The first program to reach the point kills itself.
+    """
     candidates[0].job.point_file(point).touch()
     ended = await wait_until(lambda: [each for each in candidates if each.process.pid is None], POINT_TIMEOUT_S)
     if not ended:

@@ -67,7 +67,10 @@ partition_halves: Final = _make_partition_fault(
 
 
 async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
-    """Block all peer messages to the leader, and check that it cannot decide while the other nodes still can."""
+    """Block all peer messages to the leader.
+
+    Check that the leader can no longer commit, and that the other nodes still can.
+    """
     leader = await cluster.leader()
     others = [name for name in cluster.nodes if name != leader.name]
     with _heal_on_exit(cluster) as network:
@@ -79,7 +82,10 @@ async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
 
 
 async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
-    """Block all peer messages to a follower, and check that its vote requests do not depose the leader (hazard H12)."""
+    """Block all peer messages to a follower.
+
+    Check that the follower's vote requests do not depose the leader (hazard H12).
+    """
     before = await cluster.leader()
     name = cluster.choose([name for name in cluster.nodes if name != before.name])
     with _heal_on_exit(cluster) as network:

@@ -81,7 +81,10 @@ async def kill_majority(cluster: DrillCluster) -> FaultSteps:
 
 
 async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
-    """Keep killing random nodes, often during startup, and restart each immediately, as a supervisor would."""
+    """Kill random nodes until the fault is healed.
+
+    Each node is restarted immediately, as a supervisor would do. Nodes are often killed while they are still starting.
+    """
     over, crashes = asyncio.Event(), 0
 
     async def storm() -> None:
@@ -109,7 +112,10 @@ async def crash_repeatedly(cluster: DrillCluster) -> FaultSteps:
 
 
 async def pause_leader(cluster: DrillCluster) -> FaultSteps:
-    """Suspend the leader with SIGSTOP. If another node is elected before the heal, it resumes as a stale leader."""
+    """Suspend the leader with SIGSTOP, and later resume it.
+
+    If another node was elected in the meantime, the suspended node resumes as a stale leader.
+    """
     leader = await cluster.leader()
     await cluster.pause(leader.name)
     yield FaultStep(f"{leader.name}, the leader of term {leader.term}, paused", leader)
@@ -130,7 +136,10 @@ async def pause_follower(cluster: DrillCluster) -> FaultSteps:
 
 
 async def check_leader_unchanged(cluster: DrillCluster, before: Leader, after: str) -> None:
-    """Raise ``PromiseBroken`` if leader ``before`` was deposed. ``after`` describes the fault, for the message."""
+    """Raise ``PromiseBroken`` if the leader or its term differs from ``before``.
+
+    ``after`` describes the fault in the error message.
+    """
     leader = await cluster.leader()
     if leader != before:
         raise PromiseBroken(
@@ -144,21 +153,24 @@ async def check_leader_unchanged(cluster: DrillCluster, before: Leader, after: s
 
 
 async def rolling_restart(cluster: DrillCluster) -> FaultSteps:
-    """Gracefully restart each node, leader last, waiting for each to rejoin before stopping the next."""
+    """Gracefully restart the nodes one at a time, with the leader last.
+
+    Each node must rejoin the cluster before the next is stopped.
+    """
     leader = await cluster.leader()
     names = sorted(cluster.up, key=lambda name: name == leader.name)
-    await _stop(cluster, names[0])
+    await _stop_within_timeout(cluster, names[0])
     yield FaultStep(f"SIGTERM of {names[0]}, and then of each other node in turn, the leader last")
     await cluster.start(names[0])
     for name, before in zip(names[1:], names, strict=False):
         await _check_rejoined(cluster, before, "restarted")
-        await _stop(cluster, name)
+        await _stop_within_timeout(cluster, name)
         await cluster.start(name)
     await _check_rejoined(cluster, names[-1], "restarted")
     yield FaultStep(f"all {len(names)} nodes were restarted, and take part")
 
 
-async def _stop(cluster: DrillCluster, name: str) -> None:
+async def _stop_within_timeout(cluster: DrillCluster, name: str) -> None:
     took_s = await cluster.stop(name)
     if took_s > STOP_TIMEOUT_S:
         raise PromiseBroken(
@@ -197,7 +209,10 @@ async def _check_refused(cluster: DrillCluster, name: str) -> str:
 
 
 async def replace_wiped_node(cluster: DrillCluster, name: str) -> str:
-    """Check that a peer refuses the wiped node ``name``, replace the node, and return that peer's name."""
+    """Replace the wiped node ``name``, after checking that a peer refuses it.
+
+    Return the name of the refusing peer.
+    """
     refusing = await _check_refused(cluster, name)
     await cluster.change_members("replace", name)
     await _check_rejoined(cluster, name, "replaced")
@@ -207,9 +222,9 @@ async def replace_wiped_node(cluster: DrillCluster, name: str) -> str:
 async def change_members(cluster: DrillCluster) -> FaultSteps:
     """Remove a follower and add it back, killing another node during each change."""
     name = await find_follower(cluster)
-    killed = await _change_with_kill(cluster, "remove", name)
+    killed = await _change_members_during_crash(cluster, "remove", name)
     yield FaultStep(f"{name} removed from the cluster, during a kill -9 of {killed}")
-    killed = await _change_with_kill(cluster, "add", name)
+    killed = await _change_members_during_crash(cluster, "add", name)
     await _check_rejoined(cluster, name, "added again")
     yield FaultStep(f"{name} added again, during a kill -9 of {killed}; it takes part")
 
@@ -220,12 +235,12 @@ async def replace_member(cluster: DrillCluster) -> FaultSteps:
     await _start_without_data(cluster, name)
     yield FaultStep(f"{name}, a follower, has lost its data")
     await _check_refused(cluster, name)
-    killed = await _change_with_kill(cluster, "replace", name)
+    killed = await _change_members_during_crash(cluster, "replace", name)
     await _check_rejoined(cluster, name, "replaced")
     yield FaultStep(f"{name} replaced, during a kill -9 of {killed}; it takes part")
 
 
-async def _change_with_kill(cluster: DrillCluster, step: str, name: str) -> str:
+async def _change_members_during_crash(cluster: DrillCluster, step: str, name: str) -> str:
     """Change the membership of ``name`` while killing and restarting another node. Return the killed node's name.
 
     The request is idempotent, so it is retried until a leader confirms it. Raises PromiseBroken on timeout.

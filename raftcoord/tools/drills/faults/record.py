@@ -33,7 +33,8 @@ class HookFailed(RaftcoordError):
 class FaultStep(NamedTuple):
     """Describes the injection or healing of a fault.
 
-    ``deposed`` is the former leader, if the step separated it from a majority that can elect a new one.
+    ``deposed`` is the leader that the step killed, paused or isolated. It is set only if the other nodes are expected
+    to elect a new leader.
     """
 
     what: str

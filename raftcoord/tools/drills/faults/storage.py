@@ -55,9 +55,10 @@ async def fill_disk(cluster: DrillCluster) -> FaultSteps:
 
 
 def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> FaultAction:
-    """Return a fault that corrupts a follower's data, checks that it refuses to start, and replaces it.
+    """Return a fault that corrupts a follower's data.
 
-    ``harm`` corrupts the given data directory and returns a description of the damage.
+    The fault checks that the follower refuses to start, and then replaces the follower. ``harm`` corrupts the given
+    data directory and returns a description of the damage.
     """
 
     async def damage(cluster: DrillCluster) -> FaultSteps:
@@ -107,24 +108,27 @@ def _lose_batches(directory: Path, rng: random.Random) -> str:
 def _find_newest_journal(directory: Path) -> tuple[Path, list[int]]:
     """Return the newest non-empty journal segment and the indexes of its written sectors.
 
-    A kill can leave an empty segment after it.
+    The very last segment may be empty if the node was killed.
     """
     paths = [path for path in directory.glob("journal-*") if path.read_bytes().strip(b"\0")]
     path = max(paths, key=lambda path: int(path.name.removeprefix("journal-")))
     return path, [number for number, marker in enumerate(path.read_bytes()[SECTOR - 1 :: SECTOR]) if marker]
 
 
-cut_journal: Final = _make_corruption_fault(_cut_journal)
+truncate_journal: Final = _make_corruption_fault(_cut_journal)
 """A fault that truncates the journal in the middle of an acknowledged record (a torn tail)."""
 
-lose_batches: Final = _make_corruption_fault(_lose_batches)
+discard_last_batches: Final = _make_corruption_fault(_lose_batches)
 """A fault that discards fsynced writes while leaving the journal well-formed."""
 
 flip_bit: Final = _make_corruption_fault(_flip_bit)
 
 
 async def swap_data(cluster: DrillCluster) -> FaultSteps:
-    """Swap two nodes' data directories and check that both refuse to start, since they could otherwise vote twice."""
+    """Swap two nodes' data directories, and check that both nodes refuse to start.
+
+    A node that ran with another node's data could vote twice in one term.
+    """
     one, other = sorted(cluster.rng.sample(list(cluster.up), 2))
     for name in (one, other):
         await cluster.kill(name)

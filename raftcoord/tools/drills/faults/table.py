@@ -87,7 +87,7 @@ _ALL_FAULTS: Final = (
     DrillFault(
         "lock-holders",
         "8 programs increment counters under 20 locks while programs and nodes are paused and killed",
-        clients.disturb_lock_holders,
+        clients.pause_and_kill_lock_holders,
         alone=True,
     ),
     *(
@@ -123,12 +123,16 @@ _ALL_FAULTS: Final = (
     DrillFault(
         "lost-sync",
         "a follower's disk loses writes that it had acknowledged",
-        storage.lose_batches,
+        storage.discard_last_batches,
         needs_peers=True,
         alone=True,
     ),
     DrillFault(
-        "torn-journal", "a follower loses the end of its journal", storage.cut_journal, needs_peers=True, alone=True
+        "torn-journal",
+        "a follower loses the end of its journal",
+        storage.truncate_journal,
+        needs_peers=True,
+        alone=True,
     ),
     DrillFault("bit-flip", "one bit of a follower's journal is wrong", storage.flip_bit, needs_peers=True, alone=True),
     DrillFault(
