@@ -151,7 +151,7 @@ __all__ = [
     "txid_for",
 ]
 
-_LAZY: Final = {
+_LAZY_EXPORTS: Final = {
     "Admin": "raftcoord.client.admin",
     "AsyncAdmin": "raftcoord.client.admin",
     "AsyncAttempt": "raftcoord.client.txn.retry",
@@ -191,10 +191,10 @@ def __getattr__(name: str) -> Any:
             value: Any = version("raftcoord")
         except PackageNotFoundError:  # run from a source tree that is not installed
             value = "0+source"
-    elif name in _LAZY:
+    elif name in _LAZY_EXPORTS:
         from importlib import import_module
 
-        value = getattr(import_module(_LAZY[name]), name)
+        value = getattr(import_module(_LAZY_EXPORTS[name]), name)
     else:
         raise AttributeError(f"module 'raftcoord' has no attribute {name!r}")
     globals()[name] = value

@@ -33,13 +33,13 @@ HOUR_MS: Final = 3600 * 1000
 CLIENT_PORT: Final = 7501
 """The default port for hosts in a cluster URL."""
 
-_LABEL: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
+_DNS_LABEL_PATTERN: Final = r"[a-z0-9_](?:[a-z0-9_-]{0,61}[a-z0-9_])?"
 _MISTYPED_IP: Final = re.compile(r"[0-9]+\.[0-9]+\.[0-9]+\.[0-9][^.]*|[0-9.]+", re.ASCII)
-_HOST: Final = re.compile(rf"{_LABEL}(?:\.{_LABEL})*\.?", re.ASCII | re.IGNORECASE)
+_HOST_PATTERN: Final = re.compile(rf"{_DNS_LABEL_PATTERN}(?:\.{_DNS_LABEL_PATTERN})*\.?", re.ASCII | re.IGNORECASE)
 _HOST_LENGTH_MAX: Final = 253
 """Characters in a host name (RFC 1035 section 2.3.4: 255 octets on the wire)."""
 
-_EXAMPLES: Final = {
+_EXAMPLES_BY_KEY: Final = {
     "cluster": "'cluster: demo'",
     "data_dir": "'data_dir: data'",
     "nodes": "'nodes:' followed by one '- {name: n1, peer: 127.0.0.1:7401, client: 127.0.0.1:7501}' for each node",
@@ -140,7 +140,7 @@ def _is_host(text: str) -> bool:
     try:
         ipaddress.ip_address(text)
     except ValueError:
-        is_name = len(text) <= _HOST_LENGTH_MAX and _HOST.fullmatch(text) is not None
+        is_name = len(text) <= _HOST_LENGTH_MAX and _HOST_PATTERN.fullmatch(text) is not None
         return is_name and _MISTYPED_IP.fullmatch(text) is None
     return text.isascii() and text.isprintable()  # an IPv6 zone after "%" can contain any character
 
@@ -293,7 +293,7 @@ class Config:
         """
         path = Path(source)
         places: ValuesByPath = {}
-        top = strict_yaml.read(text, str(source), _EXAMPLES, environ)
+        top = strict_yaml.read(text, str(source), _EXAMPLES_BY_KEY, environ)
         try:
             return _parse_config(top, path, places)
         except _Fault as fault:
@@ -395,7 +395,10 @@ def load_clusters(files: str | Path | Config | Iterable[str | Path | Config]) ->
         raise ConfigError("no cluster was specified; pass at least one cluster.yaml")
     seen: dict[str | tuple[str, int], Config] = {}
     for config in clusters:
-        own: list[str | tuple[str, int]] = [config.cluster, *(_endpoint(node.client) for node in config.nodes)]
+        own: list[str | tuple[str, int]] = [
+            config.cluster,
+            *(_normalize_endpoint(node.client) for node in config.nodes),
+        ]
         if known := [key for key in own if key in seen]:
             files_shown = f"{seen[known[0]].path or 'one file'} and {config.path or 'another'}"
             if known == [config.cluster]:
@@ -468,7 +471,7 @@ def _iter_addresses(nodes: tuple[NodeConfig, ...]) -> Iterator[tuple[int, str, A
             yield index, "http", node.http
 
 
-def _endpoint(address: Address) -> tuple[str, int]:
+def _normalize_endpoint(address: Address) -> tuple[str, int]:
     """Return (host, port) for comparison, with localhost normalised to 127.0.0.1."""
     return "127.0.0.1" if address.host == "localhost" else address.host, address.port
 
@@ -478,7 +481,9 @@ def _check_addresses(nodes: tuple[NodeConfig, ...], allow_remote: bool, has_tls:
     for index, kind, address in _iter_addresses(nodes):
         place = ("nodes", index, kind)
         here = f"{kind} of node {nodes[index].name!r}"
-        other = seen.setdefault(_endpoint(address), here) if address.port else here  # 0: the system chooses one
+        other = (
+            seen.setdefault(_normalize_endpoint(address), here) if address.port else here
+        )  # 0: the system chooses one
         if other != here:
             raise _Fault(f"{address} is already used as the {other}; choose a different port", *place)
         if kind == "http" and not address.loopback and not has_tls:

@@ -121,18 +121,18 @@ class AbortCause(enum.StrEnum):
         return self not in (AbortCause.VOTED_NO, AbortCause.REFUSED)
 
 
-_CAUSES: Final = {cause.value: cause for cause in AbortCause}
+_CAUSES_BY_VALUE: Final = {cause.value: cause for cause in AbortCause}
 
 
 def parse_abort_cause(value: object) -> AbortCause:
     """Convert a stored or received value to an AbortCause. Causes added by later releases become OTHER."""
-    return _CAUSES.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
+    return _CAUSES_BY_VALUE.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
 
 
 CODE_LENGTH_MAX: Final = 40
 CODE_PATTERN: Final = f"[A-Za-z0-9][A-Za-z0-9._-]{{0,{CODE_LENGTH_MAX - 1}}}"
-_CODE: Final = re.compile(CODE_PATTERN)
-_CODE_PREFIX: Final = re.compile(rf"\[({_CODE.pattern})\] ")
+_CODE_REGEX: Final = re.compile(CODE_PATTERN)
+_CODE_PREFIX: Final = re.compile(rf"\[({_CODE_REGEX.pattern})\] ")
 
 
 def with_code(reason: str, code: str | None) -> str:
@@ -150,7 +150,7 @@ def with_code(reason: str, code: str | None) -> str:
 
 def is_code(value: object) -> TypeGuard[str]:
     """Return whether ``value`` has the form of a participant's code."""
-    return isinstance(value, str) and _CODE.fullmatch(value) is not None
+    return isinstance(value, str) and _CODE_REGEX.fullmatch(value) is not None
 
 
 def code_of(reason: str) -> str | None:

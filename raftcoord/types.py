@@ -47,17 +47,17 @@ NodeName = NewType("NodeName", str)
 Branch = NewType("Branch", str)
 """The name of a database or service in a transaction. It consists of 1 to 32 lowercase letters, digits and hyphens."""
 
-_NAME: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?", re.ASCII)
+_NAME_PATTERN: Final = re.compile(r"[a-z0-9](?:[a-z0-9-]*[a-z0-9])?", re.ASCII)
 _HEX32: Final = re.compile(r"[0-9a-fA-F]{32}", re.ASCII)
-_CLUSTER: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
-_IDENTITY: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
+_CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
+_IDENTITY_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 def checked_name(value: object, what: str) -> str:
     """Return ``value`` if it is a valid name, or raise a LocalProtocolError that explains the format."""
-    if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME.fullmatch(value) is None:
+    if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME_PATTERN.fullmatch(value) is None:
         raise LocalProtocolError(
-            f"{what} {_abbrev(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
+            f"{what} {_short_repr(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
             "'-', starting and ending with a letter or digit"
         )
     return value
@@ -70,17 +70,17 @@ def checked_branch(value: object) -> Branch:
 
 def checked_cluster_id(value: object) -> str:
     """Validate and return a cluster id (16 hex digits). Raises LocalProtocolError."""
-    if not isinstance(value, str) or _CLUSTER.fullmatch(value) is None:
-        raise LocalProtocolError(f"{_abbrev(value)} is not a cluster id: expected 16 lower-case hex digits")
+    if not isinstance(value, str) or _CLUSTER_ID_PATTERN.fullmatch(value) is None:
+        raise LocalProtocolError(f"{_short_repr(value)} is not a cluster id: expected 16 lower-case hex digits")
     return value
 
 
 def is_identity(value: object) -> TypeGuard[str]:
     """Return whether ``value`` is a well-formed node or participant identity (32 hex digits)."""
-    return type(value) is str and _IDENTITY.fullmatch(value) is not None
+    return type(value) is str and _IDENTITY_PATTERN.fullmatch(value) is not None
 
 
-def _abbrev(value: object) -> str:
+def _short_repr(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 60 else text[:57] + "..."
 
@@ -94,8 +94,8 @@ class TxId(bytes):
         """Raise LocalProtocolError unless ``raw`` is 16 bytes with the version and variant bits of a UUIDv7."""
         if not isinstance(raw, bytes) or len(raw) != 16 or raw[6] >> 4 != 7 or raw[8] >> 6 != 2:
             raise LocalProtocolError(
-                f"{_abbrev(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, written "
-                "as 32 hex digits"
+                f"{_short_repr(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, "
+                "written as 32 hex digits"
             )
         return super().__new__(cls, raw)
 
@@ -133,7 +133,7 @@ class TxId(bytes):
             kept = kept.decode("ascii", "replace")
         digits = kept.replace("-", "") if isinstance(kept, str) else ""
         if _HEX32.fullmatch(digits) is None:
-            raise LocalProtocolError(f"{_abbrev(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
+            raise LocalProtocolError(f"{_short_repr(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
         return cls(bytes.fromhex(digits))
 
     @property
@@ -152,14 +152,17 @@ _new_bytes: Final = bytes.__new__
 
 
 def received_txid(raw: object) -> TxId:
-    """Convert network bytes to a TxId in two thirds of the time of ``TxId(raw)``. This is a hot path."""
+    """Validate bytes from the network, and return them as a TxId.
+
+    This is a hot path. It takes two thirds of the time of ``TxId(raw)``.
+    """
     if type(raw) is bytes and len(raw) == 16 and raw[6] >> 4 == 7 and raw[8] >> 6 == 2:
         return _new_bytes(TxId, raw)
     return TxId(raw)  # type: ignore[arg-type]  # raises an error that says what is wrong
 
 
-_VERSIONS: Final = bytes(range(0x70, 0x80))
-_VARIANTS: Final = bytes(range(0x80, 0xC0))
+_UUID7_VERSION_BYTES: Final = bytes(range(0x70, 0x80))
+_UUID7_VARIANT_BYTES: Final = bytes(range(0x80, 0xC0))
 """Valid values of a UUIDv7's version byte (6) and variant byte (8)."""
 
 
@@ -168,7 +171,7 @@ def decode_txids(raw: Sequence[object]) -> list[TxId] | None:
     if set(map(type, raw)) != {bytes} or set(map(len, values := cast("Sequence[bytes]", raw))) != {16}:
         return None
     joined = b"".join(values)
-    if joined[6::16].translate(None, _VERSIONS) or joined[8::16].translate(None, _VARIANTS):
+    if joined[6::16].translate(None, _UUID7_VERSION_BYTES) or joined[8::16].translate(None, _UUID7_VARIANT_BYTES):
         return None
     return list(map(_new_bytes, repeat(TxId), values))
 
@@ -191,7 +194,7 @@ BranchesByTxid = tuple[tuple[TxId, tuple[str, ...]], ...]
 
 
 def first_txid_of(ms: int) -> bytes:
-    """Return the 16 bytes that sort at or before every txid of the millisecond ``ms`` and after every earlier one."""
+    """Return a 16-byte lower bound for the txids created at or after ``ms``. All earlier txids sort before it."""
     return (ms << 80).to_bytes(16, "big")
 
 
@@ -447,7 +450,7 @@ class TicketState(enum.IntEnum):
 
 
 class Cause(enum.Enum):
-    """Label values of the raftcoord_aborts_total metric that a node exports from startup. Programs use AbortCause."""
+    """The label values that a node initializes for the raftcoord_aborts_total metric. Programs use AbortCause."""
 
     VOTED_NO = "voted_no"
     NO_VOTE = VOTED_NO

@@ -23,7 +23,10 @@ from raftcoord.steps.context import job_context
 from raftcoord.steps.home import Home
 
 IS_FLUSHING: Final = ContextVar("raftcoord_is_flushing", default=False)
-"""True during our ``flush`` command. Django sends ``post_migrate`` only once the flush is confirmed and done."""
+"""True while raftcoord's ``flush`` command runs.
+
+The ``post_migrate`` handler reads it, because Django sends that signal only after a confirmed flush has finished.
+"""
 
 
 class RaftcoordConfig(AppConfig):  # type: ignore[misc]
@@ -89,7 +92,10 @@ def _active_language() -> str | None:
 
 
 def _active_time_zone() -> str | int | None:
-    """Return the activated time zone's name, its UTC offset in minutes if it is unnamed, or None if none is active."""
+    """Return the name of the activated time zone, or None if none is activated.
+
+    For a zone without a name, return its UTC offset in minutes.
+    """
     zone = private.activated_time_zone()
     if zone is None:
         return None

@@ -40,9 +40,9 @@ def rewind(request: Any) -> None:
     elif hasattr(raw, "_raftcoord_body"):
         raw._raftcoord_body.seek(0)
         private.mark_unread(raw)
-    private.rewind_own_stream(request)
+    private.rewind_drf_stream(request)
     parsed = private.parsed_files(request)
-    for _, file in _fields(parsed) if isinstance(parsed, dict) else ():
+    for _, file in _list_form_fields(parsed) if isinstance(parsed, dict) else ():
         file.seek(0)
 
 
@@ -52,11 +52,11 @@ def legacy_body(request: Any) -> object:
         if isinstance(request, HttpRequest):
             if request.method != "POST" or getattr(request, "content_type", "") not in fingerprints.FORM_CONTENT_TYPES:
                 return fingerprints.legacy_body(request.body)
-            fields = _fields(request.POST) + _fields(request.FILES)
+            fields = _list_form_fields(request.POST) + _list_form_fields(request.FILES)
         elif not _can_parse(request):
             return None
         elif hasattr(request.data, "lists"):
-            fields = _fields(request.data)
+            fields = _list_form_fields(request.data)
         else:
             return json.dumps(request.data, sort_keys=True, default=str)
     except (RequestDataTooBig, RawPostDataException):
@@ -70,9 +70,9 @@ def canonical_hash(request: Any) -> str:
     # A middleware may have consumed a multipart body, and a large one is too expensive to parse twice.
     if getattr(raw, "content_type", "") == fingerprints.MULTIPART:
         if hasattr(parsed, "lists"):
-            return _hash_form(_fields(parsed))
+            return _hash_form(_list_form_fields(parsed))
         if raw is request and raw.method == "POST":
-            return _hash_form(_fields(raw.POST) + _fields(raw.FILES))
+            return _hash_form(_list_form_fields(raw.POST) + _list_form_fields(raw.FILES))
     try:
         body = raw._raftcoord_body if hasattr(raw, "_raftcoord_body") and not private.has_cached_body(raw) else raw.body
     except RawPostDataException:
@@ -80,7 +80,7 @@ def canonical_hash(request: Any) -> str:
             raise
         # A permission class has read request.data.
         if hasattr(request.data, "lists"):
-            return _hash_form(_fields(request.data))
+            return _hash_form(_list_form_fields(request.data))
         body = json.dumps(request.data, default=lambda value: _hash_form([("", value)])).encode()
     return fingerprints.hash_body(raw.headers, body.encode() if isinstance(body, str) else body or b"", [_CSRF_FIELD])
 
@@ -101,7 +101,7 @@ def _can_parse(request: Any) -> bool:
     return True
 
 
-def _fields(data: Any) -> list[tuple[str, Any]]:
+def _list_form_fields(data: Any) -> list[tuple[str, Any]]:
     return (
         [(name, each) for name, values in data.lists() for each in values]
         if hasattr(data, "lists")

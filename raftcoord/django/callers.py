@@ -25,11 +25,11 @@ def identify_caller(place: ViewCall, scope: object, *, has_scope: bool, check_ho
         not getattr(user, "is_authenticated", True) and principal_id(user) is None
     ):  # a Mock, in django-ninja's TestClient
         user_id = None
-    who = user if user_id is not None else principal(request)
+    who = user if user_id is not None else get_principal(request)
     # A token can be renewed between retries, so prefer the authenticated object's id to its credentials.
     known = [] if getattr(who, "pk", None) is not None else credentials(place)
     return idempotency.Caller(
-        host=_host(request.META) if check_host else "",
+        host=_get_request_host(request.META) if check_host else "",
         scope=scope,
         user_id=None if has_scope and scope is None else user_id,
         user_class="" if who is None else principal_type(who),
@@ -39,7 +39,10 @@ def identify_caller(place: ViewCall, scope: object, *, has_scope: bool, check_ho
 
 
 def is_ambiguous_in_legacy_keys(place: ViewCall, found: idempotency.Caller) -> bool:
-    """Return whether the caller is identified by something that release 0.3.0 does not store with a key."""
+    """Return whether a key stored by release 0.3.0 could confuse this caller with another.
+
+    That release stores neither the tenant nor custom credentials, such as API keys.
+    """
     if found.scope is not None:
         return False
     if found.tenant:
@@ -52,7 +55,7 @@ def has_legacy_credentials(request: Any) -> bool:
     return bool(request.headers.get("Authorization") or request.COOKIES.get(settings.SESSION_COOKIE_NAME))
 
 
-def principal(request: Any) -> Any:
+def get_principal(request: Any) -> Any:
     """Return ``request.user`` if it is authenticated, otherwise ``request.auth`` or None."""
     user = getattr(request, "user", None)
     is_authenticated = getattr(user, "is_authenticated", getattr(user, "pk", user) is not None)
@@ -79,7 +82,7 @@ def credentials(place: ViewCall) -> list[str | None]:
     return [*idempotency.credentials(request.headers), request.COOKIES.get(settings.SESSION_COOKIE_NAME), *keys]
 
 
-def _host(meta: dict[str, str]) -> str:
+def _get_request_host(meta: dict[str, str]) -> str:
     """Return the host like ``request.get_host``, but without validating it against ALLOWED_HOSTS."""
     forwarded = meta.get("HTTP_X_FORWARDED_HOST") if settings.USE_X_FORWARDED_HOST else None
     return forwarded or meta.get("HTTP_HOST", "")

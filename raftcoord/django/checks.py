@@ -95,7 +95,10 @@ def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
 
 
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
-    """Warn about read-only databases and, with several databases, about servers that cannot prepare transactions."""
+    """Warn about read-only databases, and about servers that cannot prepare transactions.
+
+    The second warning applies only if several databases are configured.
+    """
     try:
         aliases = conf.load().resources
     except RaftcoordError:  # check_settings reports it

@@ -90,10 +90,11 @@ class BlockConnection:
                 raise as_unavailable(error) from error
             raise
 
-    def take(self, tx: Transaction, calls: CallLog, advice: str) -> None:
-        """Enlist the connection in ``tx``, and enter a new outermost Atomic or take over that of ATOMIC_REQUESTS.
+    def enlist(self, tx: Transaction, calls: CallLog, advice: str) -> None:
+        """Enlist the connection in ``tx``, and enter an outermost Atomic.
 
-        Django's savepoints then also roll back ``calls``. ``advice`` is prepended to errors about an unusable alias.
+        If ATOMIC_REQUESTS has handed over its Atomic, that one is used. Django's savepoint methods are patched so that
+        they also roll back ``calls``. ``advice`` is prepended to errors about an unusable alias.
         """
         wrapper = self.wrapper
         self._atomic, self._operations = handover.claim_block(wrapper), tx._operations
@@ -196,7 +197,7 @@ class BlockConnection:
         wrapper = self.wrapper
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
-        _restore(wrapper, *_PATCHED_METHODS)
+        _unpatch_methods(wrapper, *_PATCHED_METHODS)
         self._forget_savepoints(0)
         wrapper.in_atomic_block = False
         wrapper.needs_rollback = False
@@ -205,12 +206,12 @@ class BlockConnection:
         if self.raw is not None:
             wrapper.connection = self.raw
         if self.is_closed():
-            self._drop()
+            self._close_quietly()
         else:
             try:
                 wrapper.set_autocommit(True)
             except Exception:
-                self._drop()
+                self._close_quietly()
         self.is_free = True
 
     def leave_atomic(self, error: BaseException | None, *, run_hooks: bool) -> None:
@@ -222,20 +223,20 @@ class BlockConnection:
             return
         wrapper = self.wrapper
 
-        def after_end(autocommit: bool) -> None:
+        def unpatch_and_run_hooks(autocommit: bool) -> None:
             # Django runs the hooks at this point of Atomic.__exit__, and django-cacheops depends on that.
-            _restore(wrapper, "commit", "rollback", "set_autocommit")
+            _unpatch_methods(wrapper, "commit", "rollback", "set_autocommit")
             if run_hooks:
                 self.run_hooks()
 
-        with patch_methods(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=after_end):
+        with patch_methods(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=unpatch_and_run_hooks):
             self._atomic.__exit__(None if error is None else type(error), error, None)
 
     def run_hooks(self) -> None:
         """Run the on_commit hooks of the block."""
         run_hooks(self.wrapper, self._hooks)
 
-    def _drop(self) -> None:
+    def _close_quietly(self) -> None:
         """Close the connection. Django opens a new one at the next use."""
         with contextlib.suppress(Exception):
             self.wrapper.close()
@@ -269,10 +270,10 @@ def patch_methods(wrapper: Any, **methods: Callable[..., object]) -> Iterator[No
         vars(wrapper).update(methods)
         yield
     finally:
-        _restore(wrapper, *methods)
+        _unpatch_methods(wrapper, *methods)
 
 
-def _restore(wrapper: Any, *methods: str) -> None:
+def _unpatch_methods(wrapper: Any, *methods: str) -> None:
     for name in methods:
         vars(wrapper).pop(name, None)
 

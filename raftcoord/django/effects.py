@@ -37,13 +37,13 @@ class _BlockEffects:
     has_effect: bool = False
 
 
-def watch(wrapper: Any) -> None:
+def install_tracker(wrapper: Any) -> None:
     """Install an execute wrapper on a Django connection that records whether its atomic blocks do more than read."""
-    if _execute not in wrapper.execute_wrappers:
-        wrapper.execute_wrappers.insert(0, _execute)  # Django's execute_wrapper removes the last one
+    if _execute_and_track_effects not in wrapper.execute_wrappers:
+        wrapper.execute_wrappers.insert(0, _execute_and_track_effects)  # Django's execute_wrapper removes the last one
 
 
-def _execute(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
+def _execute_and_track_effects(execute: Callable[..., Any], sql: object, params: Any, many: bool, context: Any) -> Any:
     wrapper = context["connection"]
     changes = getattr(wrapper.connection, "total_changes", 0) if wrapper.atomic_blocks else 0
     seen = [vars(block).setdefault(_EFFECTS_ATTRIBUTE, _BlockEffects(changes)) for block in wrapper.atomic_blocks]
@@ -80,7 +80,7 @@ def _has_effect(vendor: str, sql: object, cursor: Any) -> bool:
 
 def has_effects(wrapper: Any, block: Any) -> bool:
     """Return whether the open Atomic ``block`` may have done more than read."""
-    if _execute not in wrapper.execute_wrappers:
+    if _execute_and_track_effects not in wrapper.execute_wrappers:
         return True
     seen: _BlockEffects | None = getattr(block, _EFFECTS_ATTRIBUTE, None)
     if seen is None or seen.has_effect:
@@ -92,6 +92,6 @@ def has_effects(wrapper: Any, block: Any) -> bool:
     return bool(getattr(wrapper.connection, "total_changes", 0) != seen.total_changes)
 
 
-def forget(block: Any) -> None:
+def clear_effects(block: Any) -> None:
     """Clear the effects recorded on an Atomic before it is reused for another transaction."""
     vars(block).pop(_EFFECTS_ATTRIBUTE, None)

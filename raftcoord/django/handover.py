@@ -30,15 +30,16 @@ def watch_requests(**_: Any) -> None:
     """Handle ``request_started`` by watching ATOMIC_REQUESTS connections for statements that do more than read."""
     for alias, entry in connections.settings.items():
         if entry["ATOMIC_REQUESTS"]:
-            effects.watch(connections[alias])
+            effects.install_tracker(connections[alias])
 
 
 @contextmanager
 def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterator[bool]:
-    """Hand the request's transactions over to a handler, and yield whether its block continues earlier work.
+    """Hand the request's transactions over to a decorated handler.
 
-    ``blocks`` maps each alias to the request's Atomic. If a transaction cannot be handed over, raises
-    LocalProtocolError unless the handler ``can_be_savepoint``.
+    ``blocks`` maps each alias to the request's Atomic. Yield True if the handler continues a transaction that has
+    already done more than read. If a transaction cannot be handed over, raise LocalProtocolError unless
+    ``can_be_savepoint`` is true.
     """
     used = [alias for alias, block in blocks.items() if _has_work(connections[alias], block)]
     vendors = [each.django for each in registry.DATABASES if each.joins]
@@ -61,7 +62,7 @@ def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool)
                 stack.callback(_roll_back_if_unclaimed, connections[alias])
             else:
                 block.__exit__(None, None, None)
-            stack.callback(effects.forget, block)
+            stack.callback(effects.clear_effects, block)
         yield bool(used)
 
 

@@ -17,7 +17,7 @@ def has_ticket(request: Any) -> bool:
     return _TICKET_META_KEY in private.http_request(request).META
 
 
-def begin(request: Any) -> Join:
+def create_join(request: Any) -> Join:
     """Create the request's Join and remove its ticket header, which Django's error reports would expose."""
     raw = private.http_request(request)
     join = Join(raw.META.pop(_TICKET_META_KEY, None))

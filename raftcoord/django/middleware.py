@@ -107,17 +107,26 @@ class _RequestTransaction:
     def error_to_render(self, error: Exception) -> Exception | None:
         """Return the error to convert to an HTTP response, or None to leave ``error`` to Django.
 
-        Three kinds are converted: Refused, a NOT_COMMITTED error other than InDoubt that has this transaction's txid,
-        and a database error after a lost connection (returned as Unavailable).
+        These errors are converted:
+
+        - Refused.
+        - A NOT_COMMITTED error with this transaction's txid, except InDoubt.
+        - A database error after a lost connection. It is returned as Unavailable.
         """
         if isinstance(error, Refused):
             return error
         is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
         txid = getattr(error, "txid", None) if is_refusal else None
-        return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
+        return (
+            error if txid is not None and txid == self.transaction.txid else self._block.convert_connection_error(error)
+        )
 
     def end(self, error: BaseException | None, status: int) -> None:
-        """Roll back after an exception, or after an error ``status`` with ``needs_rollback`` set. Otherwise commit."""
+        """Commit or roll back the request's transaction.
+
+        It is rolled back after an exception. It is also rolled back if ``status`` is 400 or above and a connection has
+        ``needs_rollback`` set.
+        """
         for wrapper, own in self._settings:
             wrapper.settings_dict = own
         error, self.error = error or self.error, None

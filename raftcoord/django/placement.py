@@ -21,7 +21,7 @@ _OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
 
 
 class ViewCall:
-    """One call of a decorated ``function`` during ``request``, and how that function relates to the resolved view.
+    """Describes how a decorated ``function`` relates to the view that handles ``request``.
 
     ``operation`` is django-ninja's Operation, or None.
     """
@@ -40,7 +40,7 @@ class ViewCall:
 
     @functools.cached_property
     def is_handler(self) -> bool:
-        """Whether the function is the view or its method for this request, and not a function that the view calls."""
+        """Whether the function is the view itself, or the view method that handles this request."""
         function, view, method = self._function, self._view, str(self.request.method).lower()
         if self.operation is not None:
             return self._is_around_ninja or unwrap(self.operation.view_func) is function
@@ -56,14 +56,14 @@ class ViewCall:
         )
         return is_api_view or any(unwrap(each) is function for each in handlers)
 
-    def request_blocks(self, aliases: Iterable[str]) -> dict[str, Any]:
+    def find_request_atomics(self, aliases: Iterable[str]) -> dict[str, Any]:
         """Return the Atomic objects that ATOMIC_REQUESTS opened, keyed by alias, if they can be handed over.
 
         The result is empty unless the function is the request's handler, no other block is open, and no connection
         needs a rollback.
         """
         exempt = private.non_atomic_aliases(self._view)
-        found = {alias: blocks for alias in aliases if (blocks := open_blocks(alias))}
+        found = {alias: blocks for alias in aliases if (blocks := get_open_atomics(alias))}
         are_of_request = all(
             connections.settings[alias]["ATOMIC_REQUESTS"]
             and alias not in exempt
@@ -104,8 +104,11 @@ class ViewCall:
         return None if response is passed else response
 
 
-def open_blocks(alias: str) -> list[Any]:
-    """Return Django's open Atomic objects, except a TestCase's and those offered to raftcoord's next block."""
+def get_open_atomics(alias: str) -> list[Any]:
+    """Return the Atomic objects that are open on ``alias``.
+
+    Blocks opened by a TestCase are excluded, and so are blocks that are being handed over to raftcoord.
+    """
     return [
         block
         for block in connections[alias].atomic_blocks
@@ -114,10 +117,13 @@ def open_blocks(alias: str) -> list[Any]:
 
 
 def is_in_transaction(alias: str) -> bool:
-    """Return whether the alias has one of the ``open_blocks``, or a transaction after ``set_autocommit(False)``."""
+    """Return whether the application has an open transaction on ``alias``.
+
+    This includes a manual transaction started with ``set_autocommit(False)``.
+    """
     wrapper = connections[alias]
     is_manual = wrapper.connection is not None and not wrapper.autocommit and not wrapper.in_atomic_block
-    return is_manual or bool(open_blocks(alias))
+    return is_manual or bool(get_open_atomics(alias))
 
 
 def register_with_ninja(view: Any) -> None:

@@ -115,11 +115,14 @@ def http_request(request: Any) -> Any:
 
 
 def parsed_data(request: Any) -> Any:
-    """Return ``request.data`` without parsing: REST framework's ``Empty`` if unparsed, or None for an HttpRequest."""
+    """Return ``request.data`` without triggering the parser.
+
+    The result is REST framework's ``Empty`` if the body is not parsed yet, and None for a plain HttpRequest.
+    """
     return vars(request).get("_full_data")
 
 
-def rewind_own_stream(request: Any) -> None:
+def rewind_drf_stream(request: Any) -> None:
     """Rewind the copy of the body that REST framework's Request may have."""
     if isinstance(stream := vars(request).get("_stream"), io.BytesIO):
         stream.seek(0)

@@ -49,7 +49,7 @@ STUBS: Final[dict[str, Callable[[Any], Any]]] = {}
 
 
 class RolledBackError(Exception):
-    """Makes Django's Atomic and a savepoint roll back if there is no other exception."""
+    """A placeholder exception that makes an Atomic or savepoint roll back when no real exception was raised."""
 
 
 @dataclass(eq=False)
@@ -115,7 +115,7 @@ class Rehearsal:
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
     @staticmethod
-    def is_on(branches: Mapping[str, str]) -> bool:
+    def is_in_test_case(branches: Mapping[str, str]) -> bool:
         """Return whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
             {
@@ -173,13 +173,13 @@ class Rehearsal:
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         with guard_step(self, self._branches, self._depths):
-            return self._step(step, *args, **kwargs)
+            return self._call_step(step, *args, **kwargs)
 
-    def _step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+    def _call_step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         arguments = dump_step_arguments(step, args, kwargs)
         self._operations.check()
         earlier = self._reuse_or_undo_earlier_call(step, arguments)
-        work = self._add(step, arguments, earlier)
+        work = self._record_job(step, arguments, earlier)
         work.has_failed = True
         try:
             if work.result is UNKNOWN:
@@ -196,14 +196,15 @@ class Rehearsal:
         return copy
 
     def _reuse_or_undo_earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
-        """Return the step's first failed or rolled-back call if the new call can reuse it.
+        """Return an earlier call of ``step`` that the new call can reuse, or None.
 
-        Otherwise undo that call, if any, and all later failed or rolled-back steps, and return None.
+        The only candidate is the step's first failed or rolled-back call. If it cannot be reused, it is undone,
+        together with all later steps that failed or were rolled back.
         """
-        taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._is_kept(work)]
+        taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._will_commit(work)]
         calls = [work for work in taken_back if work.function is step]
         for work in calls[:1]:
-            is_last = not any(map(self._is_kept, self._work[self._work.index(work) :]))
+            is_last = not any(map(self._will_commit, self._work[self._work.index(work) :]))
             if step._is_same_call(work.arguments, arguments) and (work.has_failed or is_last):
                 return work
         self._undo(taken_back[taken_back.index(calls[0]) :] if calls else [])
@@ -224,13 +225,13 @@ class Rehearsal:
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
         self._operations.check()
-        self._add(task, dump_task_arguments(task, args, kwargs))
+        self._record_job(task, dump_task_arguments(task, args, kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """See Transaction.publish. It only checks the message, which a TestCase would roll back."""
         PendingMessage(topic, key, message)
 
-    def _add(
+    def _record_job(
         self, function: Step[..., Any] | Task[...], arguments: str, earlier: _RecordedJob | None = None
     ) -> _RecordedJob:
         work = _RecordedJob(function, str(TxId.new()), arguments, self._operations.current(), context.saved())
@@ -243,10 +244,10 @@ class Rehearsal:
             transaction.on_commit(work, using=alias)
         return work
 
-    def _is_kept(self, work: _RecordedJob) -> bool:
-        return self._is_hook(work) and not work.has_failed and not work.operation.has_failed
+    def _will_commit(self, work: _RecordedJob) -> bool:
+        return self._is_registered_hook(work) and not work.has_failed and not work.operation.has_failed
 
-    def _is_hook(self, work: object) -> bool:
+    def _is_registered_hook(self, work: object) -> bool:
         return all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
 
     def end(self, kind: type[BaseException] | None) -> None:
@@ -260,14 +261,14 @@ class Rehearsal:
                     if connections[alias].needs_rollback:
                         raise self.aborted(NEEDS_ROLLBACK_MESSAGE, name)
                 for service, hook in self._services.items():
-                    if not self._is_hook(hook):
+                    if not self._is_registered_hook(hook):
                         raise self.aborted("its call failed, or a savepoint around it was rolled back", service)
                 self._operations.check_finished(self.aborted)
         finally:
-            self._finish_work()
+            self._undo_steps_and_schedule_tasks()
 
-    def _finish_work(self) -> None:
-        kept = [work for work in self._work if self._is_kept(work)]
+    def _undo_steps_and_schedule_tasks(self) -> None:
+        kept = [work for work in self._work if self._will_commit(work)]
         for alias in self._branches:
             hooks = connections[alias].run_on_commit
             hooks[:] = [each for each in hooks if not isinstance(each[1], _RecordedJob | _PreparedCallMarker)]
@@ -288,9 +289,10 @@ def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> No
 def run_once(
     alias: str, options: KeyOptions, block: contextlib.AbstractContextManager[Any], work: Callable[[], Any]
 ) -> Any:
-    """Emulate an idempotency key in a TestCase: run ``work`` in ``block`` once per key, and return its stored result.
+    """Emulate an idempotency key in a TestCase.
 
-    Raises KeyReused if the key was used with a different fingerprint.
+    The first call with a key runs ``work`` inside ``block``. Later calls return the stored result. Raises KeyReused if
+    the key was used with a different fingerprint.
     """
     of_test = [each for each in connections[alias].atomic_blocks if private.is_from_testcase(each)]
     results = vars(of_test[-1]).setdefault("_raftcoord_results", {})

@@ -27,7 +27,10 @@ def render_response(request: Any, response: Any) -> Any:
 
 @functools.cache
 def skip_repeated_hooks() -> None:
-    """Patch Django so that ``render_response`` can run the middleware's template hooks, and they do not run twice."""
+    """Patch Django to make the middleware's template hooks available to ``render_response``.
+
+    Django then skips those hooks for a response that ``render_response`` has already rendered.
+    """
     private.intercept_template_hooks(
         _skip_if_rendered, lambda request, hooks: setattr(request, _HOOKS_ATTRIBUTE, hooks)
     )

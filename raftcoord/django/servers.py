@@ -98,7 +98,10 @@ def _is_runserver(callers: list[str]) -> bool:
 
 
 def _start_in_gunicorn_workers() -> None:
-    """Patch gunicorn to start the worker after each fork with --preload. A settings hook would be lost on reload."""
+    """Patch gunicorn so that each process forked after --preload starts a raftcoord worker.
+
+    A hook in gunicorn's settings would be lost on reload.
+    """
     worker = sys.modules["gunicorn.workers.base"].Worker
     load = worker.load_wsgi
 

@@ -1,4 +1,4 @@
-"""The Transaction of a block, whose steps, calls and savepoints follow Django's state."""
+"""The Transaction subclass that keeps steps and participant calls consistent with Django's savepoints."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths:
     ``depths`` is the nesting depth of the outermost block, keyed by alias.
     """
 
-    def watch(execute: Callable[..., Any], *statement: Any) -> Any:
+    def warn_and_execute(execute: Callable[..., Any], *statement: Any) -> Any:
         tx._operations.warn_in_step()
         return execute(*statement)
 
@@ -89,6 +89,6 @@ def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths:
             wrapper = connections[alias]
             if wrapper.needs_rollback and len(wrapper.atomic_blocks) == depths[alias]:
                 raise tx.aborted(f"{NEEDS_ROLLBACK_MESSAGE}. The step was not called", branch)
-            wrapper.execute_wrappers.append(watch)
-            stack.callback(wrapper.execute_wrappers.remove, watch)
+            wrapper.execute_wrappers.append(warn_and_execute)
+            stack.callback(wrapper.execute_wrappers.remove, warn_and_execute)
         yield

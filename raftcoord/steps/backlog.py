@@ -1,8 +1,11 @@
 """Finds each function's due jobs, at a cost that is independent of the backlog size.
 
-The index has the order (state, due_ms). A query for one function would therefore read the whole backlog of another.
-Instead, a survey reads the newest page of due rows, and notes the span of times in which each function has some. If
-there are older rows, a sweep reads them one page at a time. A fetch reads only within a span, and moves its start.
+The index is ordered by (state, due_ms), so a query for one function could scan another function's whole backlog. The
+work is therefore split into three operations:
+
+- A survey reads the newest page of due rows. It records each function's range of due times as a Span.
+- A sweep does the same for any older rows, one page at a time.
+- A fetch reads the rows within one Span, and then advances the start of that Span.
 """
 
 from __future__ import annotations
@@ -17,13 +20,13 @@ from raftcoord._internal.env import monotonic
 from raftcoord.steps.jobs import DueRows, Function, Jobs
 from raftcoord.steps.states import Job, JobState, Stage
 
-_SWEEP_ROWS: Final = 2_000
+_SWEEP_PAGE_ROWS: Final = 2_000
 _SWEEP_PAGE_DELAY_S: Final = 0.1
 """The delay between two pages of a sweep (s)."""
 _SWEEP_INTERVAL_S_MIN: Final = 1.0
 """The minimum delay between sweeps (s)."""
 _EXTRA_CANDIDATE_ROWS: Final = 32
-"""The number of extra candidate rows to choose from at random, so that workers rarely try to lease the same row."""
+"""The number of extra rows to read before sampling. Random sampling reduces lease conflicts between workers."""
 
 
 @dataclass
@@ -39,7 +42,7 @@ class Span:
 
 
 @dataclass
-class _Sweep:
+class _SweepProgress:
     began_at: float
     next_at: float
     from_ms: int = 0
@@ -56,22 +59,24 @@ class Backlog:
         self._states = states
         self._can_run = can_run
         self._spans: dict[tuple[JobState, str, Stage], Span] = {}
-        self._sweeps: dict[JobState, _Sweep] = {}
+        self._sweeps: dict[JobState, _SweepProgress] = {}
         self.unserved: dict[Function, str] = {}
-        """SQL conditions that select overdue rows, keyed by each function that this process cannot run."""
+        """Maps each function that this process cannot run to a SQL condition for its overdue rows."""
 
     @property
     def spans(self) -> list[Span]:
         return list(self._spans.values())
 
     @property
-    def is_long(self) -> bool:
-        """Whether the last survey did not cover all due rows."""
+    def needs_sweep(self) -> bool:
+        """Whether the last survey read a full page, so that older due rows may remain."""
         return bool(self._sweeps)
 
-    def probes(self, now_ms: int) -> list[str]:
+    def build_probe_queries(self, now_ms: int) -> list[str]:
         """Return cheap queries, at least one of which returns a row if any job is due."""
-        return [self.jobs.table.first_due(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states]
+        return [
+            self.jobs.table.build_due_probe(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states
+        ]
 
     def survey(self, now_ms: int) -> None:
         """Update the spans from the newest page of due rows, and start a sweep if the page is full."""
@@ -80,7 +85,7 @@ class Backlog:
             if self._update_spans(state, found, now_ms) < limits.JOB_PAGE_ROWS:
                 self._sweeps.pop(state, None)
             elif state not in self._sweeps:
-                self._sweeps[state] = _Sweep(monotonic(), monotonic())
+                self._sweeps[state] = _SweepProgress(monotonic(), monotonic())
 
     def sweep(self, now_ms: int) -> None:
         """Read the next page of a long backlog, unless it is too soon after the last page."""
@@ -88,15 +93,15 @@ class Backlog:
             if monotonic() < sweep.next_at:
                 continue
             sweep.next_at = monotonic() + _SWEEP_PAGE_DELAY_S
-            found = self.jobs.count_due(state, sweep.from_ms, now_ms, _SWEEP_ROWS)
-            if self._update_spans(state, found, now_ms) < _SWEEP_ROWS:
+            found = self.jobs.count_due(state, sweep.from_ms, now_ms, _SWEEP_PAGE_ROWS)
+            if self._update_spans(state, found, now_ms) < _SWEEP_PAGE_ROWS:
                 sweep.began_at = sweep.next_at = monotonic() + max(_SWEEP_INTERVAL_S_MIN, monotonic() - sweep.began_at)
                 sweep.from_ms = 0
             elif (last_ms := max(each.last_ms for each in found)) > sweep.from_ms:
                 sweep.from_ms = last_ms
             else:  # more than a page of rows share one due_ms, as after `raftcoord job retry --all`
                 count = self._update_spans(state, self.jobs.count_due(state, last_ms, last_ms, None), now_ms)
-                sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_DELAY_S * count / _SWEEP_ROWS
+                sweep.from_ms, sweep.next_at = last_ms + 1, monotonic() + _SWEEP_PAGE_DELAY_S * count / _SWEEP_PAGE_ROWS
 
     def _update_spans(self, state: JobState, found: list[DueRows], now_ms: int) -> int:
         """Merge ``found`` into the spans, and return its total row count."""
@@ -118,21 +123,21 @@ class Backlog:
 
         Return whether any task was leased.
         """
-        condition = self._remove(span)
+        condition = self._pop_span_condition(span)
         receive(leased := self.jobs.lease_oldest(condition, count))
-        if len(leased) >= count and (following := self.jobs.oldest(condition, 1)):
+        if len(leased) >= count and (following := self.jobs.select_oldest(condition, 1)):
             self._restore_span(span, following[0].due_ms)
         return bool(leased)
 
     def choose(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
         """Return a random sample of the oldest rows in ``span``, without loading their values or leasing them."""
-        rows = self.jobs.oldest(self._remove(span), count + _EXTRA_CANDIDATE_ROWS)
+        rows = self.jobs.select_oldest(self._pop_span_condition(span), count + _EXTRA_CANDIDATE_ROWS)
         new = [job for job in rows if not is_known(job)]
         if len(new) > count or len(rows) == count + _EXTRA_CANDIDATE_ROWS:
             self._restore_span(span, new[0].due_ms if new else max(rows[-1].due_ms, span.first_ms + 1))
         return random.sample(new, min(count, len(new)))
 
-    def _remove(self, span: Span) -> str:
+    def _pop_span_condition(self, span: Span) -> str:
         """Remove ``span`` and return its SQL condition. If the fetch fails, a later survey finds the rows again."""
         del self._spans[span.state, span.name, span.stage]
         due = self.jobs.where_due_between(span.state, span.first_ms, span.last_ms)

@@ -63,7 +63,10 @@ class DecoratedFunction:
 
 
 class Captures:
-    """The values that a function, its undo and its lookup have captured. Each is read once, because objects change."""
+    """The values captured by a function, its undo and its lookup.
+
+    Each value is read only once, because the captured objects can change later.
+    """
 
     def __init__(self) -> None:
         self._hashes: set[str] = set()
@@ -80,14 +83,14 @@ class Captures:
             name: each if _CREDENTIAL_PATTERN.search(name) else _freeze(each)
             for name, each in _get_captured_values(function).items()
         }
-        self._read(function, role, _get_referents(function), used)
-        if type(inner := _python_function(function)) is FunctionType:
+        self._record_values(function, role, _get_referents(function), used)
+        if type(inner := _get_python_function(function)) is FunctionType:
             assigned = _get_referents(inner)
             for name, cell in zip(inner.__code__.co_freevars, inner.__closure__ or (), strict=True):
                 if name not in assigned:
                     self._unassigned[role, name] = cell, function
 
-    def read_assigned(self) -> bool:
+    def read_late_bound_variables(self) -> bool:
         """Read closure variables that were unbound at decoration time. Return whether any is now bound."""
         has_read = False
         for (role, name), (cell, function) in self._unassigned.copy().items():
@@ -95,13 +98,13 @@ class Captures:
                 roots = {name: cell.cell_contents}
             except ValueError:
                 continue
-            self._read(function, role or "later", roots, roots)
+            self._record_values(function, role or "later", roots, roots)
             self._unassigned.pop((role, name), None)
             has_read = True
         return has_read
 
     def extend_source(self, source: Source) -> Source:
-        captured = _hash(sorted(self._hashes), 8) if self._hashes else ""
+        captured = _short_hash(sorted(self._hashes), 8) if self._hashes else ""
         return source._replace(
             captured=captured, used=self._used.copy() or None, measures=sorted(self._measures) or None
         )
@@ -116,7 +119,9 @@ class Captures:
             map(_get_flask_extras, other._flask_apps)
         )
 
-    def _read(self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]) -> None:
+    def _record_values(
+        self, function: Callable[..., Any], role: str, parts: dict[str, Any], used: dict[str, Any]
+    ) -> None:
         visited: dict[str, Any] = {}
         named = {} if role else dict(_iter_plain_values(used, _get_symbols(function), visited))
         for path, text in _iter_plain_values(used, _get_symbols_with_helpers(function), visited, with_properties=True):
@@ -124,7 +129,7 @@ class Captures:
                 named.setdefault(path, text)
         nearest = list(islice(named.items(), _USED_VALUES_MAX))
         for path, text in nearest:
-            short = _hash(text, 3)
+            short = _short_hash(text, 3)
             name = path if self._used.get(path, short) == short else f"{role}.{path}"
             self._used[name] = short
             if _is_float_or_time(visited[path]):
@@ -136,17 +141,19 @@ class Captures:
         self._flask_configs += configs.values()
         app_class = getattr(sys.modules.get("flask"), "Flask", ())
         self._flask_apps += [each for each in visited.values() if issubclass(type(each), app_class)]
-        self._hashes_without_secret.add(_hash([*(each for each in reachable if each[0] not in secrets), *nearest], 8))
-        # One hash for each variable, so that a new lookup with the step's variables changes nothing.
+        self._hashes_without_secret.add(
+            _short_hash([*(each for each in reachable if each[0] not in secrets), *nearest], 8)
+        )
+        # Hash each variable separately. Adding a lookup that captures the same variables then keeps the identity.
         by_variable: dict[str, set[tuple[str, str]]] = {}
         for path, text in (*reachable, *nearest):
             by_variable.setdefault(path.partition(".")[0], set()).add((path, text))
-        self._hashes.update([_hash(sorted(each), 8) for each in by_variable.values()])
+        self._hashes.update([_short_hash(sorted(each), 8) for each in by_variable.values()])
 
 
 def _get_flask_extras(app: Any) -> list[tuple[str, str]]:
     """Return the plain values in a Flask application's extensions and custom attributes, as (path, text) pairs."""
-    standard, visited = _flask_attributes(), dict[str, Any]()
+    standard, visited = _get_standard_flask_attributes(), dict[str, Any]()
     values = list(
         _iter_plain_values({at: each for at, each in _get_referents(app).items() if at not in standard}, None, visited)
     )
@@ -155,7 +162,7 @@ def _get_flask_extras(app: Any) -> list[tuple[str, str]]:
 
 
 @cache
-def _flask_attributes() -> set[str]:
+def _get_standard_flask_attributes() -> set[str]:
     return set(dir(sys.modules["flask"].Flask(__name__))) - {"extensions"}
 
 
@@ -164,13 +171,15 @@ def _flask_attributes() -> set[str]:
 
 def check_schedulable(function: _Registered) -> None:
     """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
-    function._captures.read_assigned()
+    function._captures.read_late_bound_variables()
     update(function)  # even if another thread has just read the variables
-    read_assigned(function)
+    read_late_bound_variables(function)
     kept = function._definitions.get((function._identity.module, function._identity.captured))
     if kept is None:  # newer definitions have displaced it
         register_definition(function)
-    elif kept is not function and not all(map(_are_interchangeable, function._callables(), kept._callables())):
+    elif kept is not function and not all(
+        map(_are_interchangeable, function._get_user_functions(), kept._get_user_functions())
+    ):
         raise LocalProtocolError(
             f"the {function._KIND} {function.name} at {location(function.function)} was defined again, and the new "
             "definition refers to different objects. A worker cannot distinguish the two definitions, so nothing was "
@@ -195,14 +204,17 @@ def update(function: _Registered) -> None:
 
 
 def build_source(function: _Registered) -> Source:
-    """Return the source for a new job, which records whether the name has other definitions."""
+    """Return the Source to store with a new job.
+
+    It records whether this process has other definitions with the same name.
+    """
     own, others = function._identity, _find_other_definitions(function)
     return own._replace(has_others=bool(others), has_twin=any(each.used == own.used for each in others))
 
 
-def read_assigned(function: _Registered) -> None:
+def read_late_bound_variables(function: _Registered) -> None:
     for each in function._definitions.copy().values():
-        if each._captures.read_assigned():
+        if each._captures.read_late_bound_variables():
             update(each)
 
 
@@ -216,16 +228,20 @@ def register_definition(new: _Registered) -> None:
         definitions.pop(oldest, None)
 
 
-def choose(name: str, job: Source | None, newest: _F) -> _F | str:
-    """Return the definition that can run ``job``, which is stored under ``name``, or the reason why there is none."""
-    read_assigned(newest)
+def choose_definition(name: str, job: Source | None, newest: _F) -> _F | str:
+    """Return the definition that can run a job, or an error message if none can.
+
+    ``name`` and ``job`` are the function name and Source in the job's row. ``newest`` is the latest definition of the
+    candidate function.
+    """
+    read_late_bound_variables(newest)
     definitions = {each._identity.captured: each for each in newest._definitions.copy().values()}
     if job and job.captured in definitions:
         return definitions[job.captured]
     is_sole = not _find_other_definitions(newest)
     if is_sole and job is None:
         return newest
-    changed = job.changed_in(newest._identity) if job else []
+    changed = job.find_changed_values(newest._identity) if job else []
     advice = ""
     if is_sole and job and not job.has_others:
         # With name=f"pay_{account}" and former_names="pay", the values still decide whose job it is.
@@ -237,7 +253,7 @@ def choose(name: str, job: Source | None, newest: _F) -> _F | str:
         if newest.name == name:
             advice = f". If these values are only settings, add name={name!r} to @{newest._KIND} to run all such jobs"
     if job and not job.has_twin:
-        unchanged = [each for each in definitions.values() if not job.changed_in(each._identity)]
+        unchanged = [each for each in definitions.values() if not job.find_changed_values(each._identity)]
         if len(unchanged) == 1:
             return unchanged[0]
     if not is_sole:
@@ -254,7 +270,7 @@ def choose(name: str, job: Source | None, newest: _F) -> _F | str:
 
 
 def _find_other_definitions(function: _Registered) -> list[Source]:
-    """Return the other definitions of the name that may belong to another account."""
+    """Return the Sources of other definitions with this name, which may use a different provider account."""
     own = function._identity
     return [
         each._identity
@@ -292,15 +308,15 @@ def location(function: Callable[..., Any]) -> str:
 
 def code_hash(function: Callable[..., Any]) -> str:
     """Return a hash of the names and constants in the code of ``function``."""
-    return _hash(sorted(map(repr, _get_symbols(function))), 4)
+    return _short_hash(sorted(map(repr, _get_symbols(function))), 4)
 
 
 def hash_used_values(function: Callable[..., Any]) -> str:
     """Return a hash of the captured values that ``function`` refers to by name."""
-    return _hash(sorted(_iter_plain_values(_get_captured_values(function), _get_symbols(function))), 4)
+    return _short_hash(sorted(_iter_plain_values(_get_captured_values(function), _get_symbols(function))), 4)
 
 
-def wrapped_names(function: Any, depth: int = 0) -> set[str]:
+def find_wrapped_function_names(function: Any, depth: int = 0) -> set[str]:
     """Return the qualified names of the non-local functions that ``function`` wraps, directly or indirectly.
 
     For a non-local function, the result is its own name.
@@ -309,7 +325,7 @@ def wrapped_names(function: Any, depth: int = 0) -> set[str]:
         return set()
     if "<locals>" not in function.__qualname__:
         return {function.__qualname__}
-    return {name for each in _get_referents(function).values() for name in wrapped_names(each, depth + 1)}
+    return {name for each in _get_referents(function).values() for name in find_wrapped_function_names(each, depth + 1)}
 
 
 def unwrap_callable(function: Any) -> Any:
@@ -331,23 +347,26 @@ def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
     kind = type(one)
     if kind is not type(other) or issubclass(kind, type):
         return False
-    if (text := _plain_text(one)) is not None:
-        return text == _plain_text(other)
+    if (text := _format_plain_value(one)) is not None:
+        return text == _format_plain_value(other)
     if kind is FunctionType and one.__code__ != other.__code__:
         return False
-    if depth == _DEPTH_MAX or not (_is_frozen(kind) or kind in (FunctionType, MethodType, partial, tuple)):
+    if depth == _DEPTH_MAX or not (_is_frozen_dataclass(kind) or kind in (FunctionType, MethodType, partial, tuple)):
         return False
     ours, theirs = _get_referents(one), _get_referents(other)
     return ours.keys() == theirs.keys() and all(_are_interchangeable(ours[at], theirs[at], depth + 1) for at in ours)
 
 
 def _is_float_or_time(value: Any) -> bool:
-    """Return whether a plain value consists of floats, times or durations, which do not identify an account."""
+    """Return whether a plain value consists only of floats, times or durations.
+
+    Such values are assumed not to identify an account.
+    """
     kinds = list(map(type, value)) if type(value) in (tuple, frozenset) and value else [type(value)]
     return all(issubclass(each, float | date | timedelta) and not issubclass(each, Enum) for each in kinds)
 
 
-def _is_frozen(kind: type) -> bool:
+def _is_frozen_dataclass(kind: type) -> bool:
     return getattr(getattr(kind, "__dataclass_params__", None), "frozen", False)
 
 
@@ -358,17 +377,17 @@ def _freeze(value: Any) -> Any:
     return value
 
 
-def _python_function(function: Any) -> Any:
+def _get_python_function(function: Any) -> Any:
     inner = unwrap_callable(function)
     return inspect.unwrap(inner.__call__ if isinstance(inner, type) else inner)
 
 
 def _get_code(function: Any) -> CodeType | None:
-    return getattr(_python_function(function), "__code__", None)
+    return getattr(_get_python_function(function), "__code__", None)
 
 
 def _get_globals(function: Any) -> object:
-    return getattr(_python_function(function), "__globals__", None)
+    return getattr(_get_python_function(function), "__globals__", None)
 
 
 def _get_symbols(function: Any) -> set[object]:
@@ -377,9 +396,9 @@ def _get_symbols(function: Any) -> set[object]:
 
 
 def _get_symbols_with_helpers(function: Any) -> set[object]:
-    """Return the names and constants in ``function`` and in the application helpers to which it may pass objects."""
+    """Return the names and constants used by ``function`` and by the application functions that it refers to."""
     words: set[object] = set()
-    level = {_python_function(function)} if _get_code(function) else set()
+    level = {_get_python_function(function)} if _get_code(function) else set()
     package = str(getattr(unwrap_callable(function), "__module__", ""))
     for _ in range(_HELPER_DEPTH_MAX + 1):
         found: list[Any] = []
@@ -397,7 +416,7 @@ def _get_symbols_with_helpers(function: Any) -> set[object]:
 
 
 def _add_property_symbols(kind: type, words: set[object]) -> set[object]:
-    """Extend ``words`` with the names and constants in the referenced properties.
+    """Return ``words`` plus the symbols used by each property of ``kind`` that ``words`` names.
 
     Methods are included only for frozen classes, because other methods may use mutable state.
     """
@@ -405,7 +424,7 @@ def _add_property_symbols(kind: type, words: set[object]) -> set[object]:
         for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
             if type(member) in (property, cached_property):
                 words = words | _get_symbols(member.fget if type(member) is property else member.func)
-            elif type(member) is FunctionType and _is_frozen(kind):
+            elif type(member) is FunctionType and _is_frozen_dataclass(kind):
                 words = words | _get_symbols(member)
     return words
 
@@ -461,21 +480,21 @@ def _get_referents(value: Any) -> dict[str, Any]:
     if issubclass(kind, DecoratedFunction):
         return {"function": value.function}
     if kind in (set, frozenset) and len(value) <= _VALUES_MAX:
-        return {"<items>": frozenset(map(_item_text, list(value)))}
+        return {"<items>": frozenset(map(_format_set_item, list(value)))}
     if issubclass(kind, dict):
         items = list(islice(dict.items(value), _VALUES_MAX))
-        return {key if type(key) is str else str(_plain_text(key)): each for key, each in items}
+        return {key if type(key) is str else str(_format_plain_value(key)): each for key, each in items}
     if issubclass(kind, list | tuple) and find_builtin_base(kind):
         names = getattr(kind, "_fields", map(str, range(_VALUES_MAX)))
         return dict(zip(names, get_content(value), strict=False))
     return {} if issubclass(kind, Logger) else get_attributes(value)
 
 
-def _item_text(item: Any) -> str:
-    """Return a stable string for a set item, which has no position to use as its path."""
-    if (text := _plain_text(item)) is not None:
+def _format_set_item(item: Any) -> str:
+    """Return a string that represents a set item and is stable across processes."""
+    if (text := _format_plain_value(item)) is not None:
         return text
-    return repr([_plain_text(each) for each in _get_referents(item).values()])
+    return repr([_format_plain_value(each) for each in _get_referents(item).values()])
 
 
 def _iter_plain_values(
@@ -485,10 +504,11 @@ def _iter_plain_values(
     *,
     with_properties: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """Yield the path and text of each plain value reachable from ``roots``, breadth first, within the size limits.
+    """Yield (path, text) for each plain value reachable from ``roots``.
 
-    If ``words`` is given, only those attributes and keys are followed. Otherwise the type or function names of other
-    objects are yielded too. ``visited`` collects every value, keyed by path.
+    The search is breadth first, and is limited in depth and size. If ``words`` is given, only those attributes and keys
+    are followed. Otherwise, non-plain objects are yielded too, with their type or function name as the text.
+    ``visited`` collects every value, keyed by path.
     """
     queue = deque((name, each, 1) for name, each in roots.items())
     seen: dict[int, object] = {}
@@ -497,7 +517,7 @@ def _iter_plain_values(
         path, value, depth = queue.popleft()
         if visited is not None:
             visited[path] = value
-        if (text := _plain_text(value)) is not None:
+        if (text := _format_plain_value(value)) is not None:
             yield path, text
             if words is None and issubclass(type(value), type):  # not a used value, because a class can move
                 yield path, modules.get_import_name(str(value.__module__))
@@ -512,7 +532,7 @@ def _iter_plain_values(
                 queue.extend((f"{path}.{name}", each, depth + 1) for name, each in parts)
 
 
-def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
+def _format_plain_value(value: Any, *, is_item: bool = False) -> str | None:
     """Return a string form of a plain value that is stable across processes, or None if the value is not plain."""
     kind = type(value)
     if value is None or issubclass(kind, bool | UUID | PurePath | date | timedelta):
@@ -526,10 +546,10 @@ def _plain_text(value: Any, *, is_item: bool = False) -> str | None:
     if issubclass(kind, ModuleType):
         return str(modules.namespace(value).get("__name__"))
     if kind in (tuple, frozenset) and not is_item:
-        texts = [_plain_text(each, is_item=True) for each in value]
+        texts = [_format_plain_value(each, is_item=True) for each in value]
         return None if None in texts else repr(texts if kind is tuple else sorted(map(str, texts)))
     return None
 
 
-def _hash(value: object, size: int) -> str:
+def _short_hash(value: object, size: int) -> str:
     return blake2b(ascii(value).encode(), digest_size=size).hexdigest()

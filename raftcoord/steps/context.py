@@ -16,13 +16,13 @@ _T = TypeVar("_T")
 _SYNC_ONLY_ADVICE: Final = "pass plain functions to job_context"
 
 
-class _Hook(NamedTuple):
+class _ContextHook(NamedTuple):
     save: Callable[[], Any]
     restore: Callable[[Any], AbstractContextManager[Any]]
     is_required: bool
 
 
-HOOKS: Final[dict[str, _Hook]] = {}
+HOOKS: Final[dict[str, _ContextHook]] = {}
 
 
 def job_context(
@@ -49,7 +49,7 @@ def job_context(
         raise LocalProtocolError(f"the name of a job context must be a non-empty str, got {name!r:.60}")
     check_signature(save, [])
     check_signature(restore, ["value"])
-    HOOKS[name] = _Hook(save, restore, required)
+    HOOKS[name] = _ContextHook(save, restore, required)
 
 
 def has_required_hook() -> bool:

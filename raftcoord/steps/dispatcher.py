@@ -38,19 +38,26 @@ _log: Final = logging.getLogger("raftcoord.steps")
 
 _RESELECT_DELAY_S: Final = 0.2
 """The minimum delay before a row that is still due is selected again (s)."""
-_DELAY_MS_MAX: Final = 60_000
-"""The longest that a function's backoff may delay a retry, since only some of its jobs may be failing (ms)."""
+_RETRY_DELAY_MS_MAX: Final = 60_000
+"""How long a failing function's backoff may delay a due retry (ms).
+
+The delay is limited because some of the function's jobs may still succeed.
+"""
 _RECORD_INTERVAL_S: Final = 0.05
 """How long completed tasks are batched before one statement records them (s)."""
 _LEASE_GRACE_FRACTION: Final = 0.1
-"""The fraction of the lease duration that an owner gets to renew an expired lease once the table is writable."""
+"""The extra time that an owner gets to renew an expired lease, as a fraction of the lease duration.
+
+It starts when this worker has confirmed that the table is writable.
+"""
 _WORKER_STOPPED_MESSAGE: Final = "its worker was stopped during a try"
 
 
 class Dispatcher(JobRunner):
     """Leases jobs and passes them to the scheduler.
 
-    ``fetch``, ``record``, ``renew`` and ``abandon`` must run in one thread. They raise SqlError or ConnectionLost.
+    ``fetch``, ``record``, ``renew`` and ``release_leases`` must run in one thread. They raise SqlError or
+    ConnectionLost.
     """
 
     def __init__(
@@ -72,7 +79,7 @@ class Dispatcher(JobRunner):
         }
         self._leased: dict[Kind, dict[str, Job]] = {"task": {}, "step": {}}
         self._chosen: dict[RequestId | str, float] = {}
-        """The requests and tasks that were handed out without a lease, and when they can be chosen again."""
+        """Maps each request or task dispatched without a lease to the time at which it can be dispatched again."""
         self._done: deque[str] = deque()
         """The ids of completed tasks that are not recorded yet."""
         self._unstarted: list[Job] = []
@@ -88,7 +95,7 @@ class Dispatcher(JobRunner):
     @property
     def has_work(self) -> bool:
         """Whether jobs are running, or were found and have not started."""
-        return self.is_busy or any(each.is_long or each.spans for each in self.backlogs.values())
+        return self.is_busy or any(each.needs_sweep or each.spans for each in self.backlogs.values())
 
     def probe_idle(self) -> bool:
         """Return True if a single query shows that no job is due and no claim needs processing."""
@@ -96,7 +103,9 @@ class Dispatcher(JobRunner):
         if self.has_work or store.file is not None or monotonic() < self._probe_at:
             return False
         try:
-            return not store.has_work([sql for each in self.backlogs.values() for sql in each.probes(store.now_ms())])
+            return not store.has_work(
+                [sql for each in self.backlogs.values() for sql in each.build_probe_queries(store.now_ms())]
+            )
         except SqlError:  # a lock on one table must not delay each poll of the others
             self._probe_at = monotonic() + limits.HOME_REFRESH_MS / 1000
             return False
@@ -115,7 +124,7 @@ class Dispatcher(JobRunner):
         for span in backlog.spans:
             lane = self._scheduler.lane(kind, span.name)
             lane.is_suspect |= span.stage is Stage.EXPIRED
-            can_pause = span.stage is Stage.REPEAT and span.first_ms > store.now_ms() - _DELAY_MS_MAX
+            can_pause = span.stage is Stage.REPEAT and span.first_ms > store.now_ms() - _RETRY_DELAY_MS_MAX
             if not (count := self._scheduler.count_jobs_to_fetch(lane, can_pause=can_pause)):
                 continue
             if kind == "task" and span.stage is not Stage.EXPIRED:
@@ -128,7 +137,7 @@ class Dispatcher(JobRunner):
                 self._chosen.update(dict.fromkeys(chosen, math.inf))
                 self._scheduler.add(lane, list(chosen.values()))
                 has_more |= bool(chosen)
-        if has_more and backlog.is_long and not backlog.spans:
+        if has_more and backlog.needs_sweep and not backlog.spans:
             backlog.survey(store.now_ms())
         return has_more
 
@@ -142,7 +151,7 @@ class Dispatcher(JobRunner):
     def record(self, *, is_last: bool = False) -> None:
         """Record the completed tasks, and release the jobs that no thread has started in time."""
         now, leased = monotonic(), self._leased["task"]
-        for job in self._scheduler.take_stale():
+        for job in self._scheduler.pop_stale_jobs():
             if leased.get(job.id) is job:
                 self._unstarted.append(job)
             else:
@@ -158,13 +167,13 @@ class Dispatcher(JobRunner):
         if self._unstarted:
             self._store.tasks.give_back(self._unstarted)
             while self._unstarted:
-                self._forget("task", self._unstarted.pop())
+                self._stop_tracking_lease("task", self._unstarted.pop())
 
     def renew(self, kind: Kind) -> None:
         if jobs := list(self._leased[kind].copy().values()):
             self.backlogs[kind].jobs.renew(jobs)
 
-    def abandon(self, kind: Kind) -> None:
+    def release_leases(self, kind: Kind) -> None:
         """Release the leases on a graceful shutdown, so that the jobs do not count as crashed.
 
         The jobs may run until the process exits, so their rows are not due before the leases would have expired.
@@ -174,7 +183,7 @@ class Dispatcher(JobRunner):
             for name in {job.name for job in running}:
                 _log.warning("the worker stopped while the %s %s was running; it will be retried", jobs.noun, name)
 
-    def _forget(self, kind: Kind, job: Job) -> None:
+    def _stop_tracking_lease(self, kind: Kind, job: Job) -> None:
         if self._leased[kind].get(job.id) is job:  # it may have been leased again already
             self._leased[kind].pop(job.id, None)
 
@@ -200,10 +209,12 @@ class Dispatcher(JobRunner):
         if not is_leased:
             self._chosen[_get_work_unit(job)] = monotonic() + _RESELECT_DELAY_S
         elif not is_done:
-            self._forget(kind, job)
+            self._stop_tracking_lease(kind, job)
 
-    def admits(self, job: Job) -> bool:
-        return job.id not in self._leased["step"] and self._scheduler.move_to(self._scheduler.lane("step", job.name))
+    def try_acquire_slot(self, job: Job) -> bool:
+        return job.id not in self._leased["step"] and self._scheduler.try_switch_lane(
+            self._scheduler.lane("step", job.name)
+        )
 
     def is_stalled(self, job: Job) -> bool:
         return self._scheduler.lane("step", job.name).is_stalled
@@ -219,7 +230,7 @@ class Dispatcher(JobRunner):
             try:
                 has_worked = call(leased)
             finally:
-                self._forget(kind, leased)
+                self._stop_tracking_lease(kind, leased)
             self._scheduler.lane(kind, job.name).record(has_failed=not has_worked)
             return has_worked
 

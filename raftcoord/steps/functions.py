@@ -23,13 +23,15 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 
 
-_NAME: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
-_FORMER_NAME: Final = re.compile(r"\w[\w.-]*")
+_NAME_PATTERN: Final = re.compile(rf"[^\W\d][\w.-]{{0,{limits.FUNCTION_NAME_LENGTH_MAX - 1}}}")
+_FORMER_NAME_PATTERN: Final = re.compile(r"\w[\w.-]*")
 _KEY_LIFETIME_S_MAX: Final = 100 * 365 * 24 * 3600
 _LOST_RESPONSE_PATTERN: Final = re.compile(
     r"(?<!Connect)(?<!Pool)Timeout|Connection(?!Refused)|^(URL|Read|Network)Error$"
 )
-"""Matches errors that suggest a lost response. HTTP libraries share no base class, and urllib wraps them in URLError.
+"""Matches the names of exceptions that suggest a lost response.
+
+Names are used because HTTP libraries share no base class. urllib wraps such errors in URLError.
 """
 
 _log: Final = logging.getLogger("raftcoord.steps")
@@ -62,14 +64,14 @@ class _Registered(DecoratedFunction):
         """The undecorated function, for unit tests."""
         self.name: str = getattr(function, "__name__", "") if name is None else name
         """The name under which its calls are stored."""
-        if not isinstance(self.name, str) or not _NAME.fullmatch(self.name):
+        if not isinstance(self.name, str) or not _NAME_PATTERN.fullmatch(self.name):
             raise LocalProtocolError(
                 f"{self.name!r:.120} is not a valid name for a {self._KIND}; pass a `name` argument of at most "
                 f"{limits.FUNCTION_NAME_LENGTH_MAX} letters, digits, '_', '.' or '-'"
             )
         self._former_names: tuple[str, ...] = _as_tuple(former_names)
         for each in self._former_names:
-            if not isinstance(each, str) or not _FORMER_NAME.fullmatch(each):
+            if not isinstance(each, str) or not _FORMER_NAME_PATTERN.fullmatch(each):
                 raise LocalProtocolError(
                     f"former_names must contain names such as 'notify' or 'billing.notify', got {each!r:.120}"
                 )
@@ -90,7 +92,9 @@ class _Registered(DecoratedFunction):
             Source.of(function, is_named=name is not None, is_strict=is_strict)
         )
         self._replaced: Self | None = None
-        """The earlier definition with equal captured values. It is restored if an undo or lookup here captures more.
+        """The earlier definition that this one replaced because both captured the same values.
+
+        It is registered again if this definition later captures more values, for example through its undo.
         """
         self._definitions: dict[tuple[str, str], Self] = {}
 
@@ -99,10 +103,10 @@ class _Registered(DecoratedFunction):
         """The text that a job stores to identify this function."""
         return build_source(self).text
 
-    def _callables(self) -> tuple[object, ...]:
+    def _get_user_functions(self) -> tuple[object, ...]:
         return (self.function,)
 
-    def _bind(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    def _bind_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Return the normalized (args, kwargs) of a call, excluding the idempotency key.
 
         Raises LocalProtocolError if the arguments do not match the signature.
@@ -117,7 +121,7 @@ class _Registered(DecoratedFunction):
         return list(bound.args[1:]), bound.kwargs
 
     def _convert_to_keywords(self, args: list[Any], kwargs: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
-        """Convert the positional arguments from ``_bind`` to keyword arguments where possible."""
+        """Convert the positional arguments from ``_bind_arguments`` to keyword arguments where possible."""
         parameters = [each for each in self._signature.parameters.values() if each.kind < each.VAR_POSITIONAL][1:]
         if len(args) > len(parameters):  # the function has *args
             return args, kwargs
@@ -128,10 +132,15 @@ class _Registered(DecoratedFunction):
     def _dump_arguments(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
         check_schedulable(self)
         what = f"the arguments of {self._KIND} {self.name}"
-        return values.dump(self._convert_to_keywords(*self._bind(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX)
+        return values.dump(
+            self._convert_to_keywords(*self._bind_arguments(args, kwargs)), what, limits.STEP_VALUE_BYTES_MAX
+        )
 
     def _load_arguments(self, text: str) -> tuple[tuple[Any, ...], dict[str, Any]]:
-        """Deserialize arguments and bind them to the current signature, by position if possible. Raises DoesNotFit."""
+        """Deserialize stored arguments, and bind them to the current signature.
+
+        Arguments are returned as positional where possible. Raises DoesNotFit if they no longer match.
+        """
         args, kwargs = self._load_result(text)
         try:
             bound = self._signature.bind("key", *args, **kwargs)
@@ -144,9 +153,10 @@ class _Registered(DecoratedFunction):
         return bound.args[1:], bound.kwargs
 
     def _load_result(self, text: str) -> Any:
-        """Deserialize a stored result or argument list, looking for moved classes in this function's module first.
+        """Deserialize a stored result or argument list.
 
-        Raises DoesNotFit if the value is incompatible with the current classes.
+        If a class has moved, this function's module is searched first. Raises DoesNotFit if the value is incompatible
+        with the current classes.
         """
         return values.load(text, near=self._identity.module)
 
@@ -213,17 +223,17 @@ class Step(_Registered, Generic[_P, _R]):
         parameters = self._signature.parameters.values()
         by_position = [each.name for each in parameters if each.kind <= each.POSITIONAL_OR_KEYWORD]
         check_signature(function, by_position, [each.name for each in parameters if each.kind is each.KEYWORD_ONLY])
-        self._lookup = _with_defaults(function, self._signature)
+        self._lookup = _wrap_with_step_defaults(function, self._signature)
         self._captures.add(function, "lookup")
         update(self)
         return function
 
-    def _callables(self) -> tuple[object, ...]:
+    def _get_user_functions(self) -> tuple[object, ...]:
         return self.function, self._undo, self._lookup and inspect.unwrap(self._lookup)
 
     def _digest(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> str:
-        """Return the hash by which release 0.3.0 recognizes this call."""
-        return values.fingerprints(self._bind(args, kwargs))[-1]
+        """Return the argument hash that release 0.3.0 uses to recognize a repeated call."""
+        return values.fingerprints(self._bind_arguments(args, kwargs))[-1]
 
     def _is_same_call(self, stored: str, new: str) -> bool:
         """Return whether two stored calls give each parameter the same value, of the same type."""
@@ -241,7 +251,7 @@ class Task(_Registered, Generic[_P]):
     _KIND, _USAGE = "task", "after_commit"
 
 
-def _with_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> Callable[..., Any]:
+def _wrap_with_step_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> Callable[..., Any]:
     """Wrap ``lookup`` so that it receives the step's default arguments if it cannot be called without them."""
     if all(each.default is each.empty for each in signature.parameters.values()):
         return lookup

@@ -20,7 +20,10 @@ from raftcoord.types import TxId
 
 _UNCOMMITTED_STATES: Final = (JobState.UNDOING, JobState.UNDONE, JobState.RECHECK, JobState.NOT_CALLED)
 _STOPPED_STATES: Final = (JobState.HELD, JobState.GIVEN_UP)
-"""States that imply an abort only after a failed undo. A restored step may belong to a committed transaction."""
+"""States that imply an abort only if the step also has a failed undo.
+
+Without a failure, the step may have been held after a restore, and its transaction may have committed.
+"""
 
 DEFAULT_RETENTION_MS: Final = round(limits.REQUEST_KEY_S_DEFAULT * 1000)
 """The retention period for operator commands, which have no access to the application's ``key_ttl``."""
@@ -71,10 +74,11 @@ class RequestHistory(NamedTuple):
         return any(each.state == "committed" for each in self.attempts)
 
     def infer_failure(self, attempt: AttemptRow) -> AttemptRow:
-        """Return ``attempt``, marked as failed if its state is unknown but its steps indicate an abort.
+        """Return ``attempt``, changing an unknown state to "failed" if its steps show an abort.
 
-        They do if none is still open and at least one has reached its undo. An outcome in the ledger takes precedence,
-        because a prepared transaction may have rolled its steps back to a savepoint.
+        The steps show an abort if none is open and at least one has reached its undo. This is only an inference,
+        because a prepared transaction may have rolled its steps back to a savepoint. An outcome in the ledger takes
+        precedence.
         """
         rows = [row for row in self.jobs if row.txid == attempt.txid]
         is_undone = any(
@@ -115,7 +119,7 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
 
 
 def _apply_committed_claims(store: Store, jobs: list[Job]) -> list[Job]:
-    """Return ``jobs``, showing open steps with a committed claim as committed. The database is not changed."""
+    """Return a copy of ``jobs`` in which each open step with a committed claim has the state COMMITTED."""
     committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
 

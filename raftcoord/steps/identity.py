@@ -56,20 +56,20 @@ class Source(NamedTuple):
             fields = {name: each for name, each in json.loads(text).items() if name in cls._fields}
         except (AttributeError, ValueError):
             return cls()
-        return cls(**fields) if all(type(each) is _TYPES[name] for name, each in fields.items()) else cls()
+        return cls(**fields) if all(type(each) is _SOURCE_FIELD_TYPES[name] for name, each in fields.items()) else cls()
 
     @property
     def text(self) -> str:
         return json.dumps({name: each for name, each in self._asdict().items() if each}, separators=(",", ":"))
 
-    def changed_in(self, current: Source) -> list[str]:
-        """Return the names of the used values that differ in ``current``."""
+    def find_changed_values(self, current: Source) -> list[str]:
+        """Return the paths in ``used`` whose hash differs in ``current``."""
         return [name for name, each in (self.used or {}).items() if (current.used or {}).get(name, each) != each]
 
     def is_same_program(self, current: Source, name: str) -> bool:
-        """Return whether ``current`` may be the function that this stored Source describes, possibly in a new module.
+        """Return whether this stored Source and ``current`` may describe the same function.
 
-        ``name`` is the name under which the job is stored.
+        The function may have moved to another module. ``name`` is the function name in the job's row.
         """
         if self.module == current.module or (self.is_named and current.is_named):
             return True
@@ -87,4 +87,4 @@ class Source(NamedTuple):
         return self.code == current.code or modules.find_module_path(self.module.rpartition(".")[0]) is not None
 
 
-_TYPES: Final = {name: type(each) for name, each in Source(used={}, measures=[])._asdict().items()}
+_SOURCE_FIELD_TYPES: Final = {name: type(each) for name, each in Source(used={}, measures=[])._asdict().items()}

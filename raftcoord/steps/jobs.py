@@ -85,25 +85,27 @@ class Jobs:
         """Whether rows from a database copy may still need to be held."""
         self.noun = "undo of step" if is_step else "task"
 
-    def _run(self, protocol: Callable[..., SqlProgram[_T]], *args: Any, **kwargs: Any) -> _T:
+    def _run_sql_program(self, protocol: Callable[..., SqlProgram[_T]], *args: Any, **kwargs: Any) -> _T:
         return self._pool.run(lambda session: session.run(protocol(*args, **kwargs)))
 
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """Return the matching jobs. If ``has_values`` is false, omit the arguments and the step-only fields."""
         columns = STEP_COLUMNS if self._is_step else TASK_COLUMNS
         columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
-        return _rows_to_jobs(self._run(self.table.select, columns if has_values else WITHOUT_VALUES, condition))
+        return _rows_to_jobs(
+            self._run_sql_program(self.table.select, columns if has_values else WITHOUT_VALUES, condition)
+        )
 
     def columns(self, columns: str, condition: str) -> list[Any]:
-        return self._run(self.table.select, columns, condition)
+        return self._run_sql_program(self.table.select, columns, condition)
 
-    def pages(self, condition: str) -> list[set[str]]:
+    def select_id_pages(self, condition: str) -> list[set[str]]:
         """Return the ids of the rows that meet ``condition``, in sets that fit into one statement."""
         ids, size = [each for (each,) in self.columns("id", condition)], limits.JOB_PAGE_ROWS
         return [set(ids[first : first + size]) for first in range(0, len(ids), size)]
 
     def update(self, condition: str, *expressions: str, **columns: Value) -> int:
-        return self._run(self.table.update, condition, *expressions, **columns)
+        return self._run_sql_program(self.table.update, condition, *expressions, **columns)
 
     def apply(self, transition: Transition, rows: str, **columns: Value) -> int:
         """Apply ``transition`` to the eligible rows that match the SQL condition ``rows``, and return their count.
@@ -119,7 +121,7 @@ class Jobs:
         return self.update(condition, *assignments, **columns)
 
     def insert(self, job: Job) -> None:
-        self._run(self.table.insert_new, job.row(is_step=self._is_step))
+        self._run_sql_program(self.table.insert_new, job.row(is_step=self._is_step))
 
     def get(self, job_id: str) -> Job | None:
         return next(iter(self.select(self.table.where(id=job_id))), None)
@@ -134,19 +136,25 @@ class Jobs:
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
 
     def where_owned_by(self, ids: Collection[str], attempts: Collection[str]) -> str:
-        """Return a SQL condition that matches the steps in ``ids`` that ``attempts`` still own."""
+        """Return a SQL condition for the unfinished steps in ``ids`` whose owner is a txid in ``attempts``."""
         return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
 
     def take_over(self, step: Job, txid: str, due_ms: int, settled_ms: int) -> None:
-        """Assign an open step to the retry ``txid``, and restart the grace period of its request's open steps."""
+        """Assign an open step to the retrying transaction ``txid``.
+
+        This also restarts the grace period for all open steps of the request.
+        """
         self.apply(Transition.RESTART_GRACE, self.table.where(**step.request.columns()), due_ms=due_ms)
         self.apply(Transition.TAKE_OVER, self.table.where(id=step.id), owner=txid, txid=txid, settled_ms=settled_ms)
 
     def get_copy_reason(self, job: Job) -> str:
-        """Return the reason to hold a job that came from a dump or copy, or "". The job's values must be loaded."""
+        """Return the hold reason if the job came from a dump or copy, otherwise "".
+
+        The job must have been loaded with ``has_values=True``.
+        """
         return DUMPED_MESSAGE if job.is_dumped else self._origin.get_hold_reason(job.origin)
 
-    def admit(self, job: Job) -> bool:
+    def admit_or_hold(self, job: Job) -> bool:
         """Return whether the job may run in this database. A job that came from a dump or copy is held instead."""
         if reason := self.get_copy_reason(job):
             self.hold(self.table.where(id=job.id, origin=job.origin), reason, origin=ANY_ORIGIN)
@@ -182,19 +190,19 @@ class Jobs:
         Only the oldest (or ``newest``) ``count`` rows are read, or all of them if ``count`` is None.
         """
         columns, due = f"name, source, {STAGE} AS stage, due_ms", self.where_due_between(state, first_ms, last_ms)
-        rows: list[Any] = self._run(
+        rows: list[Any] = self._run_sql_program(
             self.table.select_due, columns, due, count, newest=newest, around=_GROUP_BY_FUNCTION_SQL
         )
         return [DueRows(name, source, Stage(stage), *rest) for name, source, stage, *rest in rows]
 
-    def oldest(self, condition: str, count: int) -> list[Job]:
+    def select_oldest(self, condition: str, count: int) -> list[Job]:
         """Return the earliest due rows without their values. ``condition`` must include ``where_due_between``."""
-        return _rows_to_jobs(self._run(self.table.select_due, WITHOUT_VALUES, condition, count))
+        return _rows_to_jobs(self._run_sql_program(self.table.select_due, WITHOUT_VALUES, condition, count))
 
     def lease_oldest(self, condition: str, count: int) -> list[Job]:
         """Lease up to ``count`` of the oldest matching tasks, skipping rows that another worker is leasing."""
         owner, until_ms = new_lease(), self._now_ms() + limits.JOB_LEASE_MS
-        self._run(self.table.update_due, condition, count, owner=owner, due_ms=until_ms)
+        self._run_sql_program(self.table.update_due, condition, count, owner=owner, due_ms=until_ms)
         leased = self.select(self.table.where(state=JobState.WAITING, due_ms=until_ms, owner=owner))
         return sorted(leased, key=lambda job: job.at_ms)
 
@@ -203,7 +211,10 @@ class Jobs:
         return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job) -> Job | None:
-        """Lease the job and return its updated row, or None if its owner has changed or it is finished or held."""
+        """Lease the job, and return its updated row.
+
+        Return None if the job is finished or held, or if another worker has acquired or renewed the lease.
+        """
         deaths, now_ms = self.count_expired_leases(job), self._now_ms()
         owner, unchanged = new_lease(deaths), self.where_unchanged(job)
         changes: dict[str, Value] = {}
@@ -234,7 +245,10 @@ class Jobs:
         return self.apply(Transition.END_TRY, self._where_still_leased(jobs), **columns)
 
     def end_held_lease(self, job: Job) -> None:
-        """Release the lease of a job that an operator held during an attempt, before any undo was sent."""
+        """Release the job's lease if the job was put on hold during this attempt.
+
+        Call this only if the attempt has not sent the undo.
+        """
         self.apply(Transition.END_TRY, f"{self._where_still_leased([job])} AND {has_state(JobState.HELD)}")
 
     def _where_still_leased(self, jobs: Collection[Job]) -> str:

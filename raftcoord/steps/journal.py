@@ -32,13 +32,13 @@ def connect(database: Database, home: Path) -> DriverSession:
     try:
         if not path.exists():
             permissions.make_file(path)
-        legacy.link_journal(partial(_open, database), home, former, path)
+        legacy.link_journal(partial(_open_session, database), home, former, path)
     except OSError as error:
         raise ConnectionLost(f"the file {error.filename or path} cannot be created: {error.strerror}") from None
-    return _ensure_tables(_open(database, path))
+    return _ensure_tables(_open_session(database, path))
 
 
-def _open(database: Database, path: Path) -> DriverSession:
+def _open_session(database: Database, path: Path) -> DriverSession:
     return drivers.connect(f"{database.name}:///{quote(str(path))}")
 
 

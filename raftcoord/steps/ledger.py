@@ -14,7 +14,7 @@ from raftcoord.types import State
 
 _REQUEST_TIMEOUT_S: Final = 1.0
 _BACKOFF_S: Final = 5.0
-"""The backoff after a failed request, so that each undo does not wait for the same timeout (s)."""
+"""How long to skip requests after one has failed (s). Otherwise every undo would wait for a timeout."""
 
 
 class Ledger:
@@ -34,7 +34,10 @@ class Ledger:
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
 
     def state(self, txid: str) -> State | None:
-        """Fetch a transaction's state, blocking. Return None if the request fails, or during the backoff after that."""
+        """Fetch a transaction's state from the cluster. This method blocks.
+
+        Return None if the request fails, or if an earlier request failed within the last ``_BACKOFF_S``.
+        """
         if monotonic() < self._ask_at:
             return None
         try:

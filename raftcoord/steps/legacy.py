@@ -35,31 +35,35 @@ _FINAL_LOOKUP_DELAY_MS_MAX: Final = 3_600_000
 
 
 def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
-    """Return the earliest time for a final lookup of a call made before ``due_ms``. Release 0.3 waits until then."""
+    """Return the time until which release 0.3 repeats a lookup that finds nothing.
+
+    ``due_ms`` is the latest time at which the step may have been called.
+    """
     return due_ms + min(key_lifetime_ms, _FINAL_LOOKUP_DELAY_MS_MAX)
 
 
 def first_undo_ms(step: Job, result: str | None) -> int | None:
-    """Estimate when an undo was first sent, for a step that lacks ``undo_ms``. Return None if it was never sent.
+    """Estimate when an undo was first sent, for a step that lacks ``undo_ms``.
 
-    A storable ``result`` is always stored before the undo is sent. If it is stored, the estimate is the step's creation
-    time, which is the earliest possible.
+    A storable ``result`` is always written to the row before the undo is sent. If the row lacks that result, return
+    None, because the undo was never sent. Otherwise return the step's creation time as a lower bound.
     """
     return step.at_ms if result == step.result else None
 
 
 def was_rolled_back(store: Store, step: Job) -> bool:
-    """Return whether a committed transaction of release 0.3 has rolled this step back, which left no claim.
+    """Return whether a release 0.3 transaction rolled this step back and then committed.
 
-    The key proves that no commit was lost, except in SQLite, where the step's file may be older than the key's.
+    Such a rollback leaves no claim, so it looks like a lost commit. The transaction's key row proves that the commit
+    was not lost. SQLite always gives False, because its journal file may be older than the file with the keys.
     """
     return step.source is None and store.file is None and bool(store.keys(**step.request.columns(), txid=step.txid))
 
 
 def add_origins(store: Store, jobs: Jobs) -> None:
-    """Give the pending jobs of release 0.3.0 an origin, so that a later copy holds them."""
+    """Set the origin of pending jobs from release 0.3.0, so that they are held if the database is later copied."""
     if jobs.table.has("origin"):
-        for page in jobs.pages(jobs.table.where(state=PENDING, origin=None)):
+        for page in jobs.select_id_pages(jobs.table.where(state=PENDING, origin=None)):
             jobs.update(jobs.table.where(id=page, origin=None), origin=store.origin.without_label)
 
 
@@ -114,9 +118,10 @@ def _merge_journal(connect: Callable[[Path], DriverSession], home: Path, former:
 
 
 def _commit_or_hold_open_steps(journal: DriverSession, home: DriverSession) -> None:
-    """After a merge, mark open steps with a committed claim as committed, and hold those that may have committed.
+    """Resolve the open steps after two journal files have been merged.
 
-    A worker that used another journal file may have deleted their claims, so a missing claim does not prove an abort.
+    A step with a committed claim is marked as committed. Any other step that may have committed is held. A missing
+    claim does not prove an abort, because a worker that used the other file may have deleted the claim.
     """
     steps, claims, keys = (Table(home.database, name) for name in (tables.STEPS, tables.CLAIMS, tables.KEYS))
     now_ms = int(execute(journal, f"SELECT {home.database.statements.steps.now_ms}", reads=True).rows[0][0])

@@ -13,18 +13,24 @@ from types import FunctionType
 from typing import Any
 
 from raftcoord.api import modules
-from raftcoord.steps.captures import hash_used_values, wrapped_names
+from raftcoord.steps.captures import find_wrapped_function_names, hash_used_values
 
 
 def compute_variant(function: Callable[..., Any]) -> str:
-    """Return a local function's captured-value hash and wrapped function names, or "" for other functions."""
+    """Return a string that distinguishes local functions created from the same ``def``.
+
+    It contains a hash of the captured values and the names of any wrapped functions. It is "" for a non-local function.
+    """
     if "<locals>" not in getattr(function, "__qualname__", ""):
         return ""
-    return " ".join([hash_used_values(function), *sorted(wrapped_names(inspect.unwrap(function)))])
+    return " ".join([hash_used_values(function), *sorted(find_wrapped_function_names(inspect.unwrap(function)))])
 
 
 def are_different(qualname: str, one: str, other: str) -> bool:
-    """Return whether two unequal variants wrap different functions, or are both assigned to global variables."""
+    """Return whether two unequal results of ``compute_variant`` belong to different operations.
+
+    They do if they wrap different functions, or if both functions are assigned to global variables.
+    """
     ours, theirs = set(one.split()[1:]), set(other.split()[1:])
     if ours - theirs and theirs - ours:
         return True

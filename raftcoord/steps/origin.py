@@ -24,8 +24,11 @@ from raftcoord.steps.pool import SessionPool
 
 COPY_ENV_VAR: Final = "RAFTCOORD_COPY"
 ANY_ORIGIN: Final = "released"
-"""An origin that every worker accepts. A copied job has it from its hold until its next try, because the command that
-releases the job lacks the environment of the workers."""
+"""An origin that every worker accepts.
+
+A copied job gets this origin when it is held, and keeps it until its next attempt. The command that releases the job
+cannot set the real origin, because it lacks the workers' environment.
+"""
 
 _ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
 DUMPED_MESSAGE: Final = f"it was restored from a dump. {_ADVICE}"

@@ -31,7 +31,10 @@ class JobCounts(NamedTuple):
 
 
 def is_overdue(now_ms: int) -> str:
-    """Return a SQL condition for unfinished jobs that are held, late, persistently failing or waiting, or hung."""
+    """Return a SQL condition that matches the overdue jobs among unfinished rows.
+
+    A job is overdue if it is held, is well past its due time, keeps reporting an error, or has been active too long.
+    """
     late_ms = now_ms - limits.OVERDUE_MS
     return (
         f"(state = '{JobState.HELD}' OR due_ms < {late_ms} OR (last_error IS NOT NULL AND at_ms < {late_ms}) "
@@ -56,10 +59,10 @@ def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
 
 
 def count_pending_jobs(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[JobCounts], list[Job]]:
-    """Return the pending job counts, and the overdue open steps that have in fact committed.
+    """Return the pending job counts, and a list of committed steps that only appear overdue.
 
-    A function can have several JobCounts. Open steps are counted only if they are overdue and uncommitted, and the scan
-    stops once it has found ``committed_max`` committed ones.
+    A function can have several JobCounts. An open step is counted only if it is overdue and has no committed claim. If
+    it has such a claim, it goes into the list instead. The scan stops once the list has reached ``committed_max``.
     """
     where, now_ms, after = jobs.table.where, store.now_ms(), ""
     found = tallies(jobs, where(state=_NON_OPEN_STATES), now_ms)

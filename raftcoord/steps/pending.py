@@ -14,9 +14,10 @@ _SAMPLE_ROWS: Final = 200
 
 
 def describe_unrunnable_jobs(store: Store) -> Iterator[str]:
-    """Yield a message for each function and reason that keeps this process from running pending jobs.
+    """Yield messages that explain which pending jobs this process cannot run.
 
-    Only a sample of each function's jobs is checked, and no row is changed. Raises SqlError or ConnectionLost.
+    There is one message per function and reason. Only a sample of each function's jobs is checked, and no row is
+    changed. Raises SqlError or ConnectionLost.
     """
     for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
         pending, seen = jobs.table.where(state=PENDING), set()

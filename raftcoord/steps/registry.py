@@ -44,24 +44,26 @@ class Registry(dict[str, _F]):
                     f"argument to @{new._KIND}"
                 )
         new._definitions = self.setdefault(new.name, new)._definitions
-        captures.read_assigned(new)
+        captures.read_late_bound_variables(new)
         captures.register_definition(new)
         self[new.name] = new
         return new
 
     def find(self, name: str, source: str | None) -> _F | None:
         """Return the function that a job was scheduled with, if this process has it."""
-        found = self._search(name, source)
+        found = self._find_or_explain(name, source)
         return None if isinstance(found, str) else found
 
     def stored_names(self) -> tuple[str, ...]:
         """Return the names of the jobs that this process may be able to run."""
         functions = self.copy()
-        return tuple(dict.fromkeys([*functions, *(name for each in functions.values() for name in _aliases(each))]))
+        return tuple(
+            dict.fromkeys([*functions, *(name for each in functions.values() for name in _get_former_job_names(each))])
+        )
 
     def explain_unrunnable(self, name: str, source: str | None, arguments: str | None, result: str | None) -> str:
         """Explain why this process cannot run a job, or return "" if it can. The text never includes stored values."""
-        found = self._search(name, source)
+        found = self._find_or_explain(name, source)
         if isinstance(found, str):
             return found
         try:
@@ -73,15 +75,15 @@ class Registry(dict[str, _F]):
             return str(error)
         return ""
 
-    def _search(self, name: str, source: str | None) -> _F | str:
+    def _find_or_explain(self, name: str, source: str | None) -> _F | str:
         """Return the job's function, or a message that explains why none matches."""
         job = Source.parse(source) if source else None
         current = self.get(name)
         if current:
-            captures.read_assigned(current)
+            captures.read_late_bound_variables(current)
         if job and current and (exact := current._definitions.get((job.module, job.captured))):
             return exact
-        renamed = [each for each in self.copy().values() if name in _aliases(each)]
+        renamed = [each for each in self.copy().values() if name in _get_former_job_names(each)]
         if not current and not renamed:
             return (
                 f"this program has no function named {name}; import its module, or add former_names=[{name!r}] to "
@@ -89,7 +91,7 @@ class Registry(dict[str, _F]):
             )
         named = [current] if current else []
         if job is None:
-            return _choose(name, None, named or renamed)
+            return _choose_unique_function(name, None, named or renamed)
         full_name = f"{job.module}.{name}"
         possible = [*named, *(each for each in renamed if name in each._former_names)]
         fitting = (
@@ -102,17 +104,20 @@ class Registry(dict[str, _F]):
                 f"the job belongs to {full_name}, which is another program's function; run a worker that imports "
                 f"{job.module}. If the function has moved here, add former_names=[{full_name!r}] to it"
             )
-        return _choose(name, job, named if current in fitting else fitting)
+        return _choose_unique_function(name, job, named if current in fitting else fitting)
 
 
-def _choose(name: str, job: Source | None, functions: list[_F]) -> _F | str:
+def _choose_unique_function(name: str, job: Source | None, functions: list[_F]) -> _F | str:
     if len(functions) > 1:
         return f"{' and '.join(each.name for each in functions)} have the former name {name}; keep it on only one"
-    return captures.choose(name, job, functions[0])
+    return captures.choose_definition(name, job, functions[0])
 
 
-def _aliases(function: _Registered) -> list[str]:
-    """Return the job names that a function's former names can match. Both modules and names can contain dots."""
+def _get_former_job_names(function: _Registered) -> list[str]:
+    """Return every dotted suffix of the function's former names.
+
+    Any suffix may be the stored job name, because both module names and job names can contain dots.
+    """
     return [each.split(".", at)[-1] for each in function._former_names for at in range(each.count(".") + 1)]
 
 

@@ -23,15 +23,15 @@ _LOST_COMMIT_MESSAGE: Final = (
 _WAITING_MESSAGE: Final = "waits for the cluster, to check that its transaction was not committed"
 
 
-def may_continue(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
-    """Return whether an unfinished step may be undone or reused. Otherwise it is held, or checked again later.
+def may_undo_or_reuse(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
+    """Return whether an unfinished step may be undone or reused.
 
-    ``is_own`` means that the caller ran the step. ``has_key`` means that the caller holds the request's key, so that no
-    branch can hold the claim.
+    A step that a restore has put in doubt is held, or left for a later check. ``is_own`` means that the caller ran the
+    step. ``has_key`` means that the caller holds the request's key, so no other branch can hold the claim.
     """
     if step.state is JobState.OPEN and store.steps.get_copy_reason(step) and store.committed_steps([step.id]):
         return False  # clean-up finishes it
-    if not store.steps.admit(step):
+    if not store.steps.admit_or_hold(step):
         return False
     if is_own or step.state is not JobState.OPEN:
         return True
@@ -58,7 +58,7 @@ def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple
     stopped = {
         each.id
         for each in found
-        if each.state in UNFINISHED and not may_continue(store, each, is_own=each.id in own, has_key=True)
+        if each.state in UNFINISHED and not may_undo_or_reuse(store, each, is_own=each.id in own, has_key=True)
     }
     if stopped:
         stopped -= store.committed_steps(stopped)
@@ -90,6 +90,6 @@ def hold_dumped(store: Store) -> None:
 
 
 def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:
-    for page in jobs.pages(f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
+    for page in jobs.select_id_pages(f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
         ids = page - store.committed_steps(page if jobs is store.steps else ())
         jobs.hold(f"{jobs.table.where(id=ids)} AND {condition}", reason, origin=ANY_ORIGIN)

@@ -81,10 +81,10 @@ def create_missing_marks(resources: Iterable[ResourceConfig]) -> None:
         database = resource.database()
         if database.server is not None and database.synchronous_driver() is not None:
             with suppress(ConnectionLost), closing(drivers.connect(resource.url())) as session:
-                _create_marks(session, resource)
+                _create_marker_table(session, resource)
 
 
-def _create_marks(session: DriverSession, resource: ResourceConfig) -> None:
+def _create_marker_table(session: DriverSession, resource: ResourceConfig) -> None:
     """Create the marker table if it is missing."""
     dialect = session.dialect
     for is_last in (False, True):

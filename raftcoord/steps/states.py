@@ -49,7 +49,7 @@ class JobState(enum.StrEnum):
     """The state of a step or a task. The values are stored: never change them."""
 
     OPEN = "open"
-    """The step's transaction is running or has died, or its commit was not noted yet. A retry can take it over."""
+    """The outcome of the step's transaction is not recorded in this row yet. A retry can take the step over."""
     UNDOING = "undoing"
     """The step must be undone."""
     RECHECK = "recheck"
@@ -81,8 +81,8 @@ def has_state(*states: JobState) -> str:
 
 # -- the encoding ------------------------------------------------------------------------------------------------------
 
-_IN_LINE: Final = "in-line"
-_FORCED: Final = "operator"
+_QUEUED_OWNER: Final = "in-line"
+_FORCED_OWNER: Final = "operator"
 _PAUSED: Final = "paused"
 _PAUSED_RECHECK: Final = "paused-recheck"
 _PAUSED_OPEN: Final = "paused-open"
@@ -93,11 +93,14 @@ _CALLED_TWICE: Final = 0
 HAS_LEASE: Final = f"LENGTH(owner) BETWEEN {_LEASE_LENGTHS[0]} AND {_LEASE_LENGTHS[-1]}"
 IS_ACTIVE: Final = "state <> 'open' AND (state <> 'recheck' OR owner <> '')"
 """The SQL condition for pending rows that are waiting neither for their transaction nor for their next lookup."""
-_UNTRIED: Final = f"owner IN (txid, '{_IN_LINE}')"
+_UNTRIED: Final = f"owner IN (txid, '{_QUEUED_OWNER}')"
 _CAN_RECORD_RESULT: Final = "state <> 'held' OR owner <> ''"
-"""The SQL condition for recording an attempt's result, even if an operator held the row during the attempt."""
+"""The SQL condition for rows that accept an attempt's result.
+
+This includes rows that an operator held during the attempt.
+"""
 _IS_RESUMABLE: Final = "state IN ('recheck', 'not-called') OR (state = 'held' AND owner = '')"
-"""The SQL condition for rows that a late result resumes. It excludes rows held by an operator."""
+"""The SQL condition for steps whose undo resumes if their result arrives late. Operator holds are excluded."""
 
 _HELD_OWNER: Final = (
     f"CASE WHEN state = 'open' THEN '{_PAUSED_OPEN}' WHEN {_UNTRIED} THEN owner "
@@ -108,8 +111,8 @@ _JITTERED_NOW: Final = "{now} - (at_ms & 1023)"
 _NO_OWNER: Final = "owner = ''"
 _END_LEASE: Final = f"owner = CASE WHEN state = 'held' THEN '{_PAUSED}' ELSE '' END"
 _CLEAR_HOLD: Final = "last_error = CASE WHEN failures > 0 THEN last_error END"
-_RELEASE: Final = (_CLEAR_HOLD, f"due_ms = {_JITTERED_NOW}")
-_ERASE: Final = (_NO_OWNER, "arguments = NULL", "changed_ms = {now}")
+_RELEASE_ASSIGNMENTS: Final = (_CLEAR_HOLD, f"due_ms = {_JITTERED_NOW}")
+_FINISH_ASSIGNMENTS: Final = (_NO_OWNER, "arguments = NULL", "changed_ms = {now}")
 
 CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "arguments": None, "due_ms": 0}
 """The column values that cancel a task rolled back inside its transaction. A worker later deletes the row."""
@@ -172,34 +175,34 @@ class Transition(enum.Enum):
     RESTART_GRACE = Rule(_OPEN, sets=("owner = txid", "last_error = NULL", "changed_ms = 0"))
     TAKE_OVER = Rule(_OPEN)
     """The caller supplies the retry's txid, which is also the owner."""
-    SUPERSEDE = Rule(_OPEN, JobState.UNDOING, (f"owner = '{_IN_LINE}'",))
+    SUPERSEDE = Rule(_OPEN, JobState.UNDOING, (f"owner = '{_QUEUED_OWNER}'",))
     SUPERSEDE_RUNNING = Rule(_OPEN, JobState.UNDOING)
     """The step keeps its grace period, because a retry would overlap the running call."""
-    REFUSE = Rule(UNFINISHED, JobState.REFUSED, _ERASE, only="result IS NULL")
+    REFUSE = Rule(UNFINISHED, JobState.REFUSED, _FINISH_ASSIGNMENTS, only="result IS NULL")
     STORE_LATE_RESULT = Rule(
         (*PENDING, JobState.NOT_CALLED),
         JobState.UNDOING,
         (
             f"due_ms = CASE WHEN {_IS_RESUMABLE} THEN {{now}} ELSE due_ms END",
-            f"owner = CASE WHEN {_IS_RESUMABLE} THEN '{_IN_LINE}' "
+            f"owner = CASE WHEN {_IS_RESUMABLE} THEN '{_QUEUED_OWNER}' "
             f"WHEN owner = '{_PAUSED_RECHECK}' THEN txid ELSE owner END",
         ),
         only="result IS NULL",
         # MariaDB has already assigned due_ms and owner when it evaluates this.
-        when=f"{_IS_RESUMABLE} OR (state = 'held' AND owner = '{_IN_LINE}' AND due_ms = {{now}})",
+        when=f"{_IS_RESUMABLE} OR (state = 'held' AND owner = '{_QUEUED_OWNER}' AND due_ms = {{now}})",
     )
 
     # After the step's claim has shown the outcome
-    COMMIT = Rule(_OPEN + _HELD, JobState.COMMITTED, (*_ERASE, "last_error = NULL"))
+    COMMIT = Rule(_OPEN + _HELD, JobState.COMMITTED, (*_FINISH_ASSIGNMENTS, "last_error = NULL"))
     ABORT = Rule(
         _OPEN + _HELD,
         JobState.UNDOING,
-        (f"owner = CASE WHEN owner = '{_PAUSED_OPEN}' THEN '{_IN_LINE}' ELSE owner END",),
+        (f"owner = CASE WHEN owner = '{_PAUSED_OPEN}' THEN '{_QUEUED_OWNER}' ELSE owner END",),
         when="state = 'open'",
     )
 
     # By the worker or program that tries the job
-    WAIT_IN_LINE = Rule(UNFINISHED, sets=(f"owner = '{_IN_LINE}'",))
+    WAIT_IN_LINE = Rule(UNFINISHED, sets=(f"owner = '{_QUEUED_OWNER}'",))
     LEASE = Rule(UNFINISHED)
     LEASE_FIRST_UNDO = Rule(UNFINISHED, JobState.UNDOING, ("changed_ms = {now}", "last_error = NULL"))
     """For both lease transitions, the caller supplies an owner from ``new_lease``."""
@@ -209,10 +212,10 @@ class Transition(enum.Enum):
     FIND_NOTHING = Rule(
         UNFINISHED, JobState.RECHECK, (_NO_OWNER, "failures = 0", "last_error = NULL"), only="result IS NULL"
     )
-    END_LOOKUPS = Rule(UNFINISHED, JobState.NOT_CALLED, _ERASE, only="result IS NULL")
+    END_LOOKUPS = Rule(UNFINISHED, JobState.NOT_CALLED, _FINISH_ASSIGNMENTS, only="result IS NULL")
     GIVE_BACK = Rule(PENDING, sets=("due_ms = at_ms", _END_LEASE), only=_CAN_RECORD_RESULT)
     END_TRY = Rule(PENDING, sets=(_END_LEASE,), only=_CAN_RECORD_RESULT)
-    FINISH = Rule(PENDING, sets=_ERASE, only=_CAN_RECORD_RESULT)
+    FINISH = Rule(PENDING, sets=_FINISH_ASSIGNMENTS, only=_CAN_RECORD_RESULT)
     """The caller supplies the final state."""
     HOLD_UNSAFE = Rule(PENDING, JobState.HELD, (_NO_OWNER,), only=_CAN_RECORD_RESULT)
     HOLD_RESTORED = Rule(UNFINISHED, JobState.HELD, (f"owner = {_HELD_OWNER}",))
@@ -232,18 +235,23 @@ class Transition(enum.Enum):
         ),
     )
     RELEASE_OPEN = Rule(
-        _HELD, JobState.OPEN, (*_RELEASE, "owner = txid", "changed_ms = 0"), only=f"owner = '{_PAUSED_OPEN}'"
+        _HELD,
+        JobState.OPEN,
+        (*_RELEASE_ASSIGNMENTS, "owner = txid", "changed_ms = 0"),
+        only=f"owner = '{_PAUSED_OPEN}'",
     )
     """Reopens the step, so that a worker checks it against the ledger before claiming it."""
     RELEASE_NOT_DUE = Rule(
         _HELD, JobState.WAITING, (_CLEAR_HOLD,), only=f"({HAS_LEASE} OR {_UNTRIED}) AND due_ms > {{now}}"
     )
-    RELEASE_UNTRIED = Rule(_HELD, JobState.WAITING, _RELEASE, only=_UNTRIED)
-    RELEASE_RECHECK = Rule(_HELD, JobState.RECHECK, (*_RELEASE, _NO_OWNER), only=f"owner = '{_PAUSED_RECHECK}'")
-    RELEASE = Rule(_HELD, JobState.WAITING, (*_RELEASE, _NO_OWNER))
-    RELEASE_FORCED = Rule(_HELD, JobState.UNDOING, (*_RELEASE, f"owner = '{_FORCED}'"))
-    GIVE_UP_IDLE = Rule(PENDING, JobState.GIVEN_UP, _ERASE, only=f"NOT ({HAS_LEASE})")
-    GIVE_UP = Rule(PENDING, JobState.GIVEN_UP, _ERASE)
+    RELEASE_UNTRIED = Rule(_HELD, JobState.WAITING, _RELEASE_ASSIGNMENTS, only=_UNTRIED)
+    RELEASE_RECHECK = Rule(
+        _HELD, JobState.RECHECK, (*_RELEASE_ASSIGNMENTS, _NO_OWNER), only=f"owner = '{_PAUSED_RECHECK}'"
+    )
+    RELEASE = Rule(_HELD, JobState.WAITING, (*_RELEASE_ASSIGNMENTS, _NO_OWNER))
+    RELEASE_FORCED = Rule(_HELD, JobState.UNDOING, (*_RELEASE_ASSIGNMENTS, f"owner = '{_FORCED_OWNER}'"))
+    GIVE_UP_IDLE = Rule(PENDING, JobState.GIVEN_UP, _FINISH_ASSIGNMENTS, only=f"NOT ({HAS_LEASE})")
+    GIVE_UP = Rule(PENDING, JobState.GIVEN_UP, _FINISH_ASSIGNMENTS)
 
     def sql(self, rows: str, now_ms: int, *, is_step: bool) -> list[str]:
         """Return the WHERE condition, followed by the assignments. ``rows`` must filter by id or request."""
@@ -271,15 +279,15 @@ def release_transitions(*, is_forced: bool) -> tuple[Transition, ...]:
 
 # -- the row -----------------------------------------------------------------------------------------------------------
 
-_COMMON: Final = (
+_COMMON_COLUMNS: Final = (
     "id, request_key, scope, name, arguments, state, owner, txid, at_ms, due_ms, failures, last_error, changed_ms, "
     "source"
 )
-WITHOUT_VALUES: Final = _COMMON.replace("arguments", "NULL")
+WITHOUT_VALUES: Final = _COMMON_COLUMNS.replace("arguments", "NULL")
 IS_DUMPED: Final = "is_dumped"
-TASK_COLUMNS: Final = f"{_COMMON}, origin, {IS_DUMPED}, context, branches"
+TASK_COLUMNS: Final = f"{_COMMON_COLUMNS}, origin, {IS_DUMPED}, context, branches"
 STEP_COLUMNS: Final = (
-    f"{_COMMON}, origin, {IS_DUMPED}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
+    f"{_COMMON_COLUMNS}, origin, {IS_DUMPED}, context, NULL, number, digest, result, settled_ms, follows, undo_ms"
 )
 
 
@@ -329,7 +337,7 @@ class Job(NamedTuple):
     """A hash of the arguments, by which release 0.3.0 compares them."""
     result: str | None = None
     settled_ms: int = 0
-    """The earliest time at which an empty lookup result is final, provided that the key has also expired."""
+    """The earliest time at which an empty lookup can be treated as final. The key must also have expired."""
     follows: int | None = None
     """The highest number among the steps that had ended when this one began, or 0."""
     undo_ms: int | None = None
@@ -342,7 +350,7 @@ class Job(NamedTuple):
     @property
     def was_tried(self) -> bool:
         """Whether the undo of this step was ever leased."""
-        return self.owner not in (self.txid, _IN_LINE)
+        return self.owner not in (self.txid, _QUEUED_OWNER)
 
     @property
     def has_only_failed(self) -> bool:
@@ -370,18 +378,18 @@ class Job(NamedTuple):
 
     @property
     def has_lease(self) -> bool:
-        """Whether an attempt has no recorded result. It may still be running even if its lease has expired."""
+        """Whether the job was leased and has no recorded result. It may still be running after the lease expires."""
         return len(self.owner) in _LEASE_LENGTHS
 
     @property
     def is_queued(self) -> bool:
         """Whether the first undo attempt is waiting only for later steps to be undone."""
-        return self.owner == _IN_LINE
+        return self.owner == _QUEUED_OWNER
 
     @property
     def is_forced(self) -> bool:
         """Whether an operator has authorized the next attempt, even with an expired key."""
-        return self.owner == _FORCED
+        return self.owner == _FORCED_OWNER
 
     @property
     def needs_operator(self) -> bool:

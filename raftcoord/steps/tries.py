@@ -36,7 +36,7 @@ class JobRunner:
         self._logs: dict[str, RateLimitedLogger] = {}
         """One rate-limited logger per function, so that one function's failures do not hide another's."""
 
-    def admits(self, job: Job) -> bool:
+    def try_acquire_slot(self, job: Job) -> bool:
         """Return whether this thread may try the undo now."""
         return True
 
@@ -77,7 +77,7 @@ class JobRunner:
 
     def call_task(self, jobs: Jobs, job: Job) -> JobState:
         """Call the function of a leased task, and return its new state. The caller must record DONE."""
-        if not jobs.admit(job):
+        if not jobs.admit_or_hold(job):
             return JobState.HELD
         if hook := failure_points.hook:
             hook.in_job(Point("before", "task", job.name, job.id))

@@ -41,7 +41,7 @@ _BLOCKED_MESSAGE: Final = "its transaction is still open or prepared; see raftco
 _BLOCKING_FAILURES_MAX: Final = 3
 """The number of failures after which an undo stops blocking earlier steps."""
 _LOOKUP_BACKOFF_MS_MAX: Final = 3_600_000
-_MARGIN_MS_MAX: Final = 600_000
+_KEY_EXPIRY_MARGIN_MS_MAX: Final = 600_000
 """The maximum safety margin before a key expires, which allows time for a retry to reach the provider (ms)."""
 
 
@@ -52,7 +52,7 @@ class KnownStep:
     step: Step[..., Any]
     result: Any = UNKNOWN
     unsent_by: str = ""
-    """The txid that stored the intent, or "" once the step function has been called."""
+    """The txid that stored the step's row. It is reset to "" when the step function is called."""
     calls: list[threading.Event] = field(default_factory=list)
     """A completion event for each call. A call can outlive a cancelled caller."""
 
@@ -160,9 +160,10 @@ class Undoer:
         return is_served or now_ms < later.due_ms + limits.JOB_UNSERVED_MS
 
     def _postpone(self, job: Job, blockers: list[Job]) -> None:
-        """Postpone the undo of ``job`` behind ``blockers``, and name any failing blocker in its ``last_error``.
+        """Postpone the undo of ``job``, because the steps in ``blockers`` must be undone first.
 
-        The row is left unchanged if a transaction may still commit all these steps.
+        If a blocker is failing, the job's ``last_error`` names it. The row is left unchanged if a transaction may still
+        commit all these steps.
         """
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
         has_deferred_blocker = any(each.id in self._deferred for each in blockers)  # its thread continues here
@@ -198,10 +199,10 @@ class Undoer:
     # -- one step -----------------------------------------------------------------------------------------------------
 
     def _undo(self, job: Job, step: Step[..., Any]) -> None:
-        if not self._tries.admits(job):
+        if not self._tries.try_acquire_slot(job):
             self._deferred.add(job.id)
             return
-        if not restores.may_continue(self._store, job, is_own=job.id in self._known):
+        if not restores.may_undo_or_reuse(self._store, job, is_own=job.id in self._known):
             return
         if job.state is JobState.OPEN and (owner := self._store.claim_for_undo(job.id)) != UNDO:
             if owner is None:
@@ -243,7 +244,7 @@ class Undoer:
         if result is UNKNOWN and (result := self._find_result(job, step, is_forced=is_forced)) is UNKNOWN:
             self._steps.end_held_lease(job)
             return
-        first_ms, key = self._record_first_use(job, result, was_tried=was_tried), f"{job.id}-undo"
+        first_ms, key = self._record_undo_start(job, result, was_tried=was_tried), f"{job.id}-undo"
         if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
             raise _NeedsOperator(
                 "the undo may have taken effect, and cannot be repeated safely because its key has expired. Look for "
@@ -270,8 +271,8 @@ class Undoer:
             )
         self._steps.finish([job.id], JobState.UNDONE)
 
-    def _record_first_use(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
-        """Store the step's result and the time at which the undo's key is first used, before the undo is sent.
+    def _record_undo_start(self, job: Job, result: Any, *, was_tried: bool) -> int | None:
+        """Record the step's result and the current time before its undo is first sent.
 
         Return the time at which an earlier attempt may have sent the undo, or None if this is the first.
         """
@@ -317,14 +318,17 @@ class Undoer:
             others, whose = [other.id], f"step {other.id}"
         else:
             return
-        if not _belongs_to_key(step, job, result, others):
+        if not _is_result_key_specific(step, job, result, others):
             raise _NeedsOperator(
                 f"the lookup also finds a result for other keys, so it may belong to {whose}. Make the lookup search "
                 "by key and use `raftcoord job retry`, or check the provider's records and use `raftcoord job give-up`"
             )
 
     def _find_similar_step(self, job: Job) -> Job | None:
-        """Find a possibly committed call of the same function, in the same request or with the same arguments."""
+        """Return another open or committed step of the same function, or None.
+
+        The step must belong to the same request, or be newer and have the same arguments.
+        """
         where = self._steps.table.where
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
         for similar in (where(**job.request.columns()), f"id > '{job.id}' AND {where(digest=job.digest)}"):
@@ -333,7 +337,10 @@ class Undoer:
         return None
 
     def _handle_empty_lookup(self, job: Job, asked_ms: int, last_ms: int) -> None:
-        """Schedule another lookup, or stop after ``last_ms``. Skip the row if a stalled application stored a result."""
+        """Schedule another lookup, or mark the step as not called once ``last_ms`` is reached.
+
+        The row is left unchanged if the application has stored a late result.
+        """
         row = self._steps.table.where(id=job.id)
         if asked_ms >= last_ms:
             self._steps.apply(Transition.END_LOOKUPS, row)
@@ -342,11 +349,12 @@ class Undoer:
         self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
 
 
-def _belongs_to_key(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
-    """Return whether the lookup's result depends on the key, by calling it with ``others`` and with an unused key.
+def _is_result_key_specific(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
+    """Return whether the lookup's ``result`` is specific to this job's key.
 
-    The other steps' results are also fetched by lookup, because their stored results are erased and may have had
-    another form. Equal results prove nothing, because two reservations can return the same item and quantity.
+    The lookup is repeated with the keys in ``others`` and with an unused key. The other steps' stored results cannot be
+    used, because they are erased and may have had another form. Equal results prove nothing: two reservations can
+    return the same item and quantity.
     """
     own = _hash_result(result)
     for key in (*others, unused := str(TxId.new())):
@@ -398,15 +406,22 @@ def _short_name(function: object) -> str:
 
 
 def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
-    """Get an earlier call's result by lookup, or else by repeating it. Return UNKNOWN if the lookup finds none."""
+    """Fetch the result of an earlier call from the provider.
+
+    This calls the step's lookup if it has one, and otherwise repeats the step. Return UNKNOWN if the lookup finds
+    nothing.
+    """
     args, kwargs = step._load_arguments(arguments)
     result = user_code.call(step._lookup or step.function, key, *args, **kwargs)
     return UNKNOWN if result is None and step._lookup is not None else result
 
 
 def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
-    """Return whether a key first used ``age_ms`` ago is still within the step's key lifetime, less a safety margin."""
-    return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _MARGIN_MS_MAX)
+    """Return whether an idempotency key first used ``age_ms`` ago is still safe to reuse.
+
+    The limit is the step's key lifetime minus a safety margin.
+    """
+    return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _KEY_EXPIRY_MARGIN_MS_MAX)
 
 
 def store_result(store: Store, step_id: str, result: str) -> None:

@@ -67,7 +67,10 @@ def typed_digest(value: object) -> str:
 
 
 def copy_value(value: object, stored: str) -> Any:
-    """Copy ``value``, keeping even types that cannot be stored. Fall back to its serialized form ``stored``."""
+    """Return a copy of ``value`` that preserves even the types that cannot be stored.
+
+    If copying fails, deserialize ``stored``, which is the result of ``dump`` for the same value.
+    """
     try:
         return Restorer().value(SnapshotEncoder(is_payload=False, detail=Detail.COPY).of(value), None)
     except Exception:  # a subclass can hold items that it hides from ``dump``

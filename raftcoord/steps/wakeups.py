@@ -24,7 +24,7 @@ from raftcoord.steps.pool import SessionPool
 _log: Final = logging.getLogger("raftcoord.steps")
 
 _EVENT_INTERVAL_S: Final = 0.05
-_BURST: Final = 4
+_BURST_EVENTS: Final = 4
 _LISTEN_TIMEOUT_S: Final = 0.5
 """How long the listener waits for a notification before it checks whether to stop (s)."""
 _RECONNECT_S: Final = 5.0
@@ -36,12 +36,12 @@ class WakeupRateLimiter:
     def __init__(self) -> None:
         self.next_at = 0.0
 
-    def count(self) -> None:
-        self.next_at = max(self.next_at, monotonic() - _BURST * _EVENT_INTERVAL_S) + _EVENT_INTERVAL_S
+    def record_event(self) -> None:
+        self.next_at = max(self.next_at, monotonic() - _BURST_EVENTS * _EVENT_INTERVAL_S) + _EVENT_INTERVAL_S
 
 
 class Wakeups:
-    """Sends and receives worker notifications through two pools for the home database."""
+    """Sends and receives the database notifications that wake workers. Each direction uses its own pool."""
 
     def __init__(self, sql: StepSql, sending: SessionPool, listening: SessionPool) -> None:
         self._sql = sql
@@ -57,7 +57,9 @@ class Wakeups:
             return
         if (pid := os.getpid()) not in self._wanted and self._wanted.setdefault(pid, new := threading.Event()) is new:
             with suppress(RuntimeError):  # the process is exiting
-                threading.Thread(target=self._notify, args=(new,), name="raftcoord notify", daemon=True).start()
+                threading.Thread(
+                    target=self._run_notify_loop, args=(new,), name="raftcoord notify", daemon=True
+                ).start()
         self._wanted[pid].set()
 
     def close(self) -> None:
@@ -65,7 +67,7 @@ class Wakeups:
         if (wanted := self._wanted.get(os.getpid())) is not None:
             wanted.set()
 
-    def _notify(self, wanted: threading.Event) -> None:
+    def _run_notify_loop(self, wanted: threading.Event) -> None:
         pace = WakeupRateLimiter()
         while wanted.wait():
             if (pause_s := pace.next_at - monotonic()) > 0:
@@ -73,7 +75,7 @@ class Wakeups:
             wanted.clear()
             if self._is_closed:
                 return
-            pace.count()
+            pace.record_event()
             try:
                 self._sending.run(lambda session: execute(session, self._sql.notify))
             except RaftcoordError as error:
