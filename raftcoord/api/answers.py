@@ -26,7 +26,10 @@ an operator has closed.
 
 
 class DamageRow(NamedTuple):
-    """A branch that ended outside the protocol. ``acknowledged_by`` is empty until an operator acknowledges it."""
+    """A branch that was committed or rolled back outside the protocol.
+
+    ``acknowledged_by`` is empty until an operator acknowledges the damage.
+    """
 
     txid: TxId
     branch: str
@@ -169,7 +172,10 @@ class NodeStatus(TypedDict, total=False):
 
 
 def describe_pending_upgrade(answering: Mapping[str, NodeStatus]) -> str:
-    """Return a warning if all responding nodes support a newer version than the cluster uses, or else ""."""
+    """Return a warning if the cluster version can be raised, or an empty string otherwise.
+
+    It can be raised if every responding node supports a newer version than the cluster uses.
+    """
     version = max((info.get("cluster_version", 0) for info in answering.values()), default=0)
     newest = min((info.get("newest_version", 0) for info in answering.values()), default=0)
     if newest <= version:
@@ -191,13 +197,13 @@ class UnreadableAnswer(RemoteProtocolError):
 
 
 class Codec(NamedTuple, Generic[T]):
-    """The decoder and encoder for a response type. ``read`` raises UnreadableAnswer."""
+    """The decoder and encoder for a response type. ``read`` raises UnreadableAnswer for a malformed response."""
 
     read: Callable[[Any], T]
     write: Callable[[T], Any]
 
 
-def _identity(value: Any) -> Any:
+def _pass_through(value: Any) -> Any:
     return value
 
 
@@ -253,7 +259,7 @@ def _is_text(value: object) -> bool:
     return type(value) is str
 
 
-def _is_number(value: object) -> bool:
+def _is_int(value: object) -> bool:
     return type(value) is int
 
 
@@ -284,7 +290,7 @@ def _is_closed_branch(value: object) -> bool:
 
 _ROW_VALIDATORS: Final[dict[str, Callable[[object], bool]]] = {
     "txid": lambda value: type(value) is bytes,
-    **dict.fromkeys(("state", "term", "index"), _is_number),
+    **dict.fromkeys(("state", "term", "index"), _is_int),
     **dict.fromkeys(("branches", "outstanding"), _is_name_list),
     **dict.fromkeys(("reason", "branch"), _is_text),
     "code": lambda value: value is None or is_code(value),
@@ -367,9 +373,11 @@ def make_page_codec(read: Callable[[Any], T], write: Callable[[T], Any]) -> Code
     return Codec(read_page, write_page)
 
 
-ROW: Final[Codec[Row]] = Codec(_read_row, _identity)
-ROW_OR_NONE: Final[Codec[Row | None]] = Codec(lambda result: None if result is None else _read_row(result), _identity)
-ROWS: Final = make_page_codec(_read_row, _identity)
+ROW: Final[Codec[Row]] = Codec(_read_row, _pass_through)
+ROW_OR_NONE: Final[Codec[Row | None]] = Codec(
+    lambda result: None if result is None else _read_row(result), _pass_through
+)
+ROWS: Final = make_page_codec(_read_row, _pass_through)
 DAMAGE: Final[Codec[DamageRow]] = Codec(_read_damage, lambda damage: damage._asdict())
 DAMAGES: Final[Codec[DamagePage]] = Codec(
     _read_damage_page,
@@ -443,9 +451,9 @@ ACKNOWLEDGED_COUNTS: Final[Codec[ManyAcknowledged]] = Codec(_read_acknowledged_c
 CLOSED_COUNT: Final[Codec[int]] = Codec(_read_closed_count, lambda count: {"closed": count})
 PAUSE_DURATION: Final[Codec[int]] = Codec(_read_pause_ms, lambda left_ms: {"paused_ms": left_ms})
 DONE: Final[Codec[None]] = Codec(_read_confirmation, lambda _: True)
-RECORD: Final[Codec[dict[str, Any]]] = Codec(_read_record, _identity)
+RECORD: Final[Codec[dict[str, Any]]] = Codec(_read_record, _pass_through)
 """The codec for a dict of recorded values, such as a participant binding, the horizon or the members."""
-STATUS: Final[Codec[NodeStatus]] = Codec(_read_node_status, _identity)
+STATUS: Final[Codec[NodeStatus]] = Codec(_read_node_status, _pass_through)
 
 
 def _read_finished_span(result: Any) -> FinishedSpan:

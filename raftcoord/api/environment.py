@@ -32,7 +32,10 @@ def cluster_source() -> ClusterSource:
 
 
 def credentials_file() -> Path | None:
-    """Return the path in RAFTCOORD_CREDENTIALS, or None. Setting it also enables TLS for a cluster given by URL."""
+    """Return the path in RAFTCOORD_CREDENTIALS, or None if the variable is unset.
+
+    Setting the variable also enables TLS for a cluster given by URL.
+    """
     from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR  # it brings ssl, which most commands do not need
 
     return Path(named) if (named := os.environ.get(CREDENTIALS_ENV_VAR)) else None

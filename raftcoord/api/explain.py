@@ -222,7 +222,10 @@ class _ExplanationBuilder:
         return [each.branch for each in votes if each.vote in ("yes", "none")]
 
     def _describe_omitted_branches(self, row: Row) -> Iterator[str]:
-        """Describe branches that the decision omits. They must roll back, but the ledger does not wait for them."""
+        """Describe the branches that the decision does not list.
+
+        These branches must roll back, but the ledger does not wait for them.
+        """
         postponed = {step.branch for trace in self._traces for step in trace.steps if step.kind is StepKind.POSTPONED}
         for name in sorted(postponed.union(self._find_called_participants()).difference(row["branches"])):
             if undone := self._find_latest_step(StepKind.ACKNOWLEDGED, name):
@@ -321,7 +324,7 @@ class _ExplanationBuilder:
                 )
 
     def _describe_missing_start(self) -> Iterator[str]:
-        """Yield a note that explains why no node recorded the start of the transaction, if that is the case."""
+        """If no node recorded the start of the transaction, yield a note that explains why."""
         row = self._row or {"at_ms": self._txid.ms, "reason": ""}
         kinds = {step.kind for trace in self._traces for step in trace.steps}
         if kinds & {StepKind.SUBMITTED, StepKind.ASKED} or (StepKind.DECIDED in kinds and not _is_presumed_abort(row)):
@@ -413,7 +416,10 @@ class _ExplanationBuilder:
             yield Moment(closing["at_ms"], "", f"{closing['who']} closed {closing['branch']}: {closing['why']}")
 
     def _list_leader_changes(self, found: Iterable[Moment]) -> Iterator[Moment]:
-        """Yield each leader change during the transaction, at the earliest time that any node observed it."""
+        """Yield a timeline entry for each leader change during the transaction.
+
+        Each entry has the earliest time at which any node observed the change.
+        """
         times = [moment.at_ms for moment in found]
         is_open = self._row is None or bool(self._row["outstanding"])
         first_ms, last_ms = min(times, default=_FAR_FUTURE_MS), _FAR_FUTURE_MS if is_open else max(times, default=0)
@@ -432,7 +438,10 @@ _POST_DECISION_STEPS: Final = (StepKind.SENT, StepKind.POSTPONED, StepKind.ACKNO
 
 
 def _find_decision(traces: Iterable[Trace]) -> Row | None:
-    """Return the decision from the node with the most acknowledgements, because other nodes may lag."""
+    """Return the recorded decision, or None if no node has one.
+
+    Some nodes may lag, so the row with the fewest outstanding branches is used.
+    """
     rows = [trace.row for trace in traces if trace.row and trace.row["state"] is not State.UNDECIDED]
     return min(rows, key=lambda row: len(row["outstanding"]), default=None)
 

@@ -35,7 +35,10 @@ _T = TypeVar("_T")
 
 
 Schema = Mapping[str, Any]
-"""A field's JSON Schema. Validators accept everything that it allows, apart from cross-field constraints."""
+"""A field's JSON Schema.
+
+A value that matches the schema passes validation, unless it violates a constraint between fields.
+"""
 
 
 class WireField(NamedTuple):
@@ -132,7 +135,10 @@ def make_rows_field(kind: Any, most: int) -> WireField:
 
 
 def txid(value: object) -> TxId:
-    """Convert a TxId or 32 hex digits to a TxId. Only nodes check the timestamp, since the local clock may be wrong."""
+    """Return ``value`` as a TxId. It must be a TxId or a string of 32 hex digits.
+
+    The timestamp is not checked here, because the local clock may be wrong. The nodes check it.
+    """
     return value if type(value) is TxId else TxId.parse(value)
 
 
@@ -198,7 +204,10 @@ def _read_branches(value: object) -> tuple[str, ...]:
 
 @functools.lru_cache(maxsize=4096)
 def _validate_branches_cached(names: tuple[str, ...]) -> tuple[str, ...]:
-    """Validate branch names. The result is cached, because the same sets recur and validation is as slow as sending."""
+    """Validate and return branch names.
+
+    The result is cached, because validation takes as long as sending the request and the same names recur.
+    """
     check_branch_count(len(names))
     for name in names:
         checked_name(name, "branch")

@@ -38,12 +38,12 @@ class BranchOutcome(NamedTuple):
     verdict: Annotated[Verdict, fields.VERDICT]
 
 
-_ROWS: Final = fields.make_rows_field(BranchOutcome, OUTCOMES_MAX)
+_OUTCOME_ROWS_FIELD: Final = fields.make_rows_field(BranchOutcome, OUTCOMES_MAX)
 
 
 def _read_outcomes(value: Any) -> list[BranchOutcome]:
     try:
-        return list(_ROWS.read(value))
+        return list(_OUTCOME_ROWS_FIELD.read(value))
     except LocalProtocolError:
         raise UnreadableAnswer(value) from None
 

@@ -1,4 +1,4 @@
-"""The leader and the voters, as the nodes report them.
+"""Finds the leader and the voters from the nodes' reports.
 
 A node names the leader in its answer to a client's hello. If that hello has ``SUBSCRIBE_KEY``, the node also notifies
 the client of changes:
@@ -66,7 +66,10 @@ def find_leader(statuses: Mapping[str, Any]) -> Leader | None:
 
 
 def not_voting(statuses: Mapping[str, Any]) -> dict[str, str]:
-    """Return why each reachable non-voter cannot vote, given each node's NodeStatus or error."""
+    """Return the reachable nodes that cannot vote, as a mapping from name to reason.
+
+    ``statuses`` holds each node's NodeStatus or error.
+    """
     found, members = find_waiting_nodes(statuses), _latest_membership(statuses)
     for name, status in statuses.items():
         if isinstance(status, dict) and members and name not in found and not members.get(name):
@@ -81,7 +84,10 @@ def voters(statuses: Mapping[str, Any]) -> list[str]:
 
 
 def _latest_membership(statuses: Mapping[str, Any]) -> dict[str, bool]:
-    """Return whether each member is a voter, keyed by name, from the reported membership with the highest epoch."""
+    """Return a mapping from each member's name to whether it is a voter.
+
+    If the nodes disagree, the membership with the highest epoch is used.
+    """
     sets = (status for status in statuses.values() if isinstance(status, dict) and status.get("members"))
     newest = max(sets, key=lambda status: status["epoch"], default=None)
     return {} if newest is None else {member["name"]: member["voter"] for member in newest["members"]}

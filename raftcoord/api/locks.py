@@ -68,7 +68,7 @@ def _validate_ticket_number(value: object) -> int:
     raise LocalProtocolError(f"a ticket number must be a positive integer, got {repr(value)[:60]}")
 
 
-def _validate_flow(value: object) -> int:
+def _validate_flow_id(value: object) -> int:
     return 0 if type(value) is int and value == 0 else _validate_ticket_number(value)
 
 
@@ -80,8 +80,8 @@ def _validate_ticket_numbers(value: object) -> tuple[int, ...]:
 
 _NAME_SCHEMA: Final = fields.line_schema(limits.LOCK_NAME_LENGTH_MAX)
 _NUMBER_SCHEMA: Final = {"type": "integer", "minimum": 1, "maximum": limits.LOCK_NUMBER_MAX}
-_NAME: Final = fields.make_field(validate_lock_name, _NAME_SCHEMA)
-_NAMES: Final = fields.make_field(
+_LOCK_NAME_FIELD: Final = fields.make_field(validate_lock_name, _NAME_SCHEMA)
+_LOCK_NAMES_FIELD: Final = fields.make_field(
     validate_lock_names,
     {
         "type": "array",
@@ -91,23 +91,23 @@ _NAMES: Final = fields.make_field(
         "uniqueItems": True,
     },
 )
-_NUMBER: Final = fields.make_field(_validate_ticket_number, _NUMBER_SCHEMA)
-_NUMBERS: Final = fields.make_field(
+_TICKET_NUMBER_FIELD: Final = fields.make_field(_validate_ticket_number, _NUMBER_SCHEMA)
+_TICKET_NUMBERS_FIELD: Final = fields.make_field(
     _validate_ticket_numbers, {"type": "array", "items": _NUMBER_SCHEMA, "maxItems": limits.LOCK_TICKETS_MAX}
 )
-_TTL_MS: Final = fields.make_field(
+_TTL_MS_FIELD: Final = fields.make_field(
     _validate_ttl_ms, {"type": "integer", "minimum": limits.LOCK_TTL_MS_MIN, "maximum": limits.LOCK_TTL_MS_MAX}
 )
 _BOOLEAN_SCHEMA: Final = {"type": "boolean"}
-_SHARED: Final = fields.make_field(_make_flag_validator("shared"), _BOOLEAN_SCHEMA)
-_WOUNDS: Final = fields.make_field(_make_flag_validator("wounds"), _BOOLEAN_SCHEMA)
-_IS_TRANSACTION: Final = fields.make_field(_make_flag_validator("is_transaction"), _BOOLEAN_SCHEMA)
+_SHARED_FIELD: Final = fields.make_field(_make_flag_validator("shared"), _BOOLEAN_SCHEMA)
+_WOUNDS_FIELD: Final = fields.make_field(_make_flag_validator("wounds"), _BOOLEAN_SCHEMA)
+_IS_TRANSACTION_FIELD: Final = fields.make_field(_make_flag_validator("is_transaction"), _BOOLEAN_SCHEMA)
 LOCK_NAMES: Final = fields.make_field(
     _validate_optional_names,
     {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
 )
 """A possibly empty list of lock names."""
-FLOW: Final = fields.make_field(_validate_flow, {**_NUMBER_SCHEMA, "minimum": 0})
+FLOW: Final = fields.make_field(_validate_flow_id, {**_NUMBER_SCHEMA, "minimum": 0})
 """The id of the waiting thread or task, or 0 if the caller supplied none."""
 _Lease = Annotated[str, fields.IDENTITY]
 
@@ -133,15 +133,15 @@ class LockRequest(NamedTuple):
     """
 
     lease: _Lease
-    number: Annotated[int, _NUMBER]
-    names: Annotated[tuple[str, ...], _NAMES]
-    shared: Annotated[bool, _SHARED]
+    number: Annotated[int, _TICKET_NUMBER_FIELD]
+    names: Annotated[tuple[str, ...], _LOCK_NAMES_FIELD]
+    shared: Annotated[bool, _SHARED_FIELD]
     program: Annotated[str, fields.ACTOR_NAME]
-    flow: Annotated[int, _NUMBER]
-    ttl_ms: Annotated[int, _TTL_MS]
+    flow: Annotated[int, _TICKET_NUMBER_FIELD]
+    ttl_ms: Annotated[int, _TTL_MS_FIELD]
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
-    wounds: Annotated[bool, _WOUNDS] = False
-    is_transaction: Annotated[bool, _IS_TRANSACTION] = False
+    wounds: Annotated[bool, _WOUNDS_FIELD] = False
+    is_transaction: Annotated[bool, _IS_TRANSACTION_FIELD] = False
 
 
 class UnlockRequest(NamedTuple):
@@ -151,28 +151,28 @@ class UnlockRequest(NamedTuple):
     """
 
     lease: _Lease
-    numbers: Annotated[tuple[int, ...], _NUMBERS]
+    numbers: Annotated[tuple[int, ...], _TICKET_NUMBERS_FIELD]
 
 
 class RenewRequest(NamedTuple):
     """Renew a lease. Of its tickets with a number below ``below``, only those in ``numbers`` are kept."""
 
     lease: _Lease
-    below: Annotated[int, _NUMBER]
-    numbers: Annotated[tuple[int, ...], _NUMBERS]
+    below: Annotated[int, _TICKET_NUMBER_FIELD]
+    numbers: Annotated[tuple[int, ...], _TICKET_NUMBERS_FIELD]
 
 
 class LockListing(NamedTuple):
     """List up to ``limit`` tickets, optionally of one lock."""
 
     limit: Annotated[int, fields.make_limit_field(limits.ROWS_MAX)] = 100
-    name: Annotated[str | None, fields.optional(_NAME)] = None
+    name: Annotated[str | None, fields.optional(_LOCK_NAME_FIELD)] = None
 
 
 class BreakLockRequest(NamedTuple):
     """Take a lock away from its holders."""
 
-    name: Annotated[str, _NAME]
+    name: Annotated[str, _LOCK_NAME_FIELD]
     who: Annotated[str, fields.ACTOR_NAME]
     why: Annotated[str, fields.OPERATOR_REASON]
 
@@ -210,12 +210,12 @@ class LockRow(NamedTuple):
     txid: str
 
 
-_STATES: Final = frozenset(TicketState)
+_TICKET_STATES: Final = frozenset(TicketState)
 
 
 def _read_answer(result: Any) -> LockAnswer:
     match result:
-        case [int(number), int(state), int(token), str(why)] if state in _STATES:
+        case [int(number), int(state), int(token), str(why)] if state in _TICKET_STATES:
             return LockAnswer(number, TicketState(state), token, why)
     raise UnreadableAnswer(result)
 

@@ -57,7 +57,7 @@ class HomeRow(NamedTuple):
     changed_ms: Annotated[int, fields.TIME_MS] = 0
 
 
-_ROWS: Final = fields.make_rows_field(HomeRow, ROWS_MAX)
+_HOME_ROWS_FIELD: Final = fields.make_rows_field(HomeRow, ROWS_MAX)
 
 
 class LookUpRequest(NamedTuple):
@@ -77,7 +77,7 @@ class LookUpResult(NamedTuple):
 
     branch: Annotated[str, fields.BRANCH]
     text: _Text
-    rows: Annotated[tuple[HomeRow, ...], _ROWS]
+    rows: Annotated[tuple[HomeRow, ...], _HOME_ROWS_FIELD]
 
 
 class HomeRows(NamedTuple):
@@ -87,7 +87,10 @@ class HomeRows(NamedTuple):
     silent: list[str]
 
     def explain_job_id(self, txid: TxId) -> str:
-        """Return a hint if ``txid`` is actually a step or task id, which has the same format. Otherwise return ""."""
+        """Return a hint if ``txid`` is the id of a step or task, or an empty string otherwise.
+
+        The ids are easy to confuse, because they have the same format.
+        """
         job = next((row for rows in self.searched.values() for row in rows if row.id == str(txid)), None)
         return "" if job is None else f"This is the id of the {job.kind} {job.name}. Its transaction is {job.txid}."
 
@@ -112,7 +115,9 @@ def _read_strings(value: Any) -> list[str]:
 def _read_home_rows(value: Any) -> HomeRows:
     try:
         searched, silent = value
-        return HomeRows({str(name): _ROWS.read(rows) for name, rows in searched.items()}, _read_strings(silent))
+        return HomeRows(
+            {str(name): _HOME_ROWS_FIELD.read(rows) for name, rows in searched.items()}, _read_strings(silent)
+        )
     except (LocalProtocolError, TypeError, ValueError, AttributeError):
         raise UnreadableAnswer(value) from None
 

@@ -1,4 +1,7 @@
-"""Inspects modules named in stored rows without importing them, so that a row cannot trigger code execution."""
+"""Inspects modules without importing them.
+
+The module names come from database rows, and a row must not be able to trigger code execution.
+"""
 
 from __future__ import annotations
 
@@ -56,9 +59,10 @@ def find_loaded_names(path: Path) -> list[str]:
 
 
 def may_define(path: Path, name: str) -> bool:
-    """Return whether the file at ``path`` may define ``name`` as a function, class or call result.
+    """Return whether the file at ``path`` may define ``name``.
 
-    This is a text search. Unreadable and non-source files count as a match; directories do not.
+    The text is searched for ``def name``, ``class name`` and ``name = f(...)``. The result is True for an unreadable or
+    non-source file, and False for a directory.
     """
     if path.is_dir():
         return False
@@ -72,8 +76,8 @@ def may_define(path: Path, name: str) -> bool:
 def is_application_module(module: str, *known: str) -> bool:
     """Return whether a loaded module belongs to the application.
 
-    It does if it shares its top-level package with a module in ``known``, or is in neither the standard library nor
-    site-packages.
+    Any module outside the standard library and site-packages counts. So does any module in the same top-level package
+    as a module in ``known``.
     """
     top = module.partition(".")[0]
     if any(top == each.partition(".")[0] for each in known):

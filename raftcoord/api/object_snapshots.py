@@ -1,4 +1,4 @@
-"""Converts the application's objects to plain values from which they can be restored with their types.
+"""Converts application objects to plain values (snapshots), and restores them with their original types.
 
 A snapshot is a plain value, or a list whose first item names the type. An instance is restored from its attributes,
 without ``__init__`` or validators, which could compute other values. Only dataclasses, models, Structs, enums and
@@ -145,10 +145,10 @@ class SnapshotEncoder:
         if id(value) in self._reusable:
             _, snapshot, items, text_bytes = self._reusable[id(value)]
             self._repeated_items += items
-            self._count(items, text_bytes)
+            self._add_to_size(items, text_bytes)
             return snapshot
         items, text_bytes = self._items, self._text_bytes
-        self._count(1, 0)
+        self._add_to_size(1, 0)
         self._enclosing.add(id(value))
         try:
             snapshot = (
@@ -160,7 +160,7 @@ class SnapshotEncoder:
             self._reusable[id(value)] = value, snapshot, self._items - items, self._text_bytes - text_bytes
         return snapshot
 
-    def _count(self, items: int, text_bytes: int) -> None:
+    def _add_to_size(self, items: int, text_bytes: int) -> None:
         self._items += items
         self._text_bytes += text_bytes
         if self._items + self._text_bytes > self._bytes_max:
@@ -227,7 +227,7 @@ class SnapshotEncoder:
                 return _CopiedValue(
                     subclasses.rebuild(kind, Restorer().value(self._encode_builtin(content), None), state)
                 )
-            if _find_class(name) is kind and _is_public(state):
+            if _find_class(name) is kind and _has_only_public_attributes(state):
                 with suppress(LocalProtocolError):  # after TooLarge, the next value raises it again
                     attributes = state and {at: self._encode_attribute(each) for at, each in state.items()}
                     return ["subclass", [name, self._encode_builtin(content), attributes, has_access]]
@@ -247,7 +247,7 @@ class SnapshotEncoder:
         if not subclasses.find_builtin_base(type(value)):
             return snapshot
         state = subclasses.get_state(value)
-        more = state if state and _is_public(state) else {}
+        more = state if state and _has_only_public_attributes(state) else {}
         if isinstance(value, defaultdict):
             more.pop("default_factory", None)
         if isinstance(value, dict):
@@ -298,7 +298,7 @@ class SnapshotEncoder:
             if isinstance(value, int) and not -(1 << 63) <= value < 1 << 64:
                 return self._encode_builtin(int(value))
             if isinstance(value, str | bytes | bytearray | memoryview):
-                self._count(0, len(value))
+                self._add_to_size(0, len(value))
             return bytes(value) if isinstance(value, memoryview) else value
         if isinstance(value, dict):
             return ["dict", *([self.of(key), self.of(each)] for key, each in value.items())]
@@ -308,7 +308,7 @@ class SnapshotEncoder:
             return ["timedelta", value.days, value.seconds, value.microseconds]
         for tag, (kind, _) in _TEXT_ENCODED_TYPES.items():
             if isinstance(value, kind):
-                self._count(0, len(text := str(value)))
+                self._add_to_size(0, len(text := str(value)))
                 return [tag, text]
         for tag, kind in _COLLECTIONS.items():
             if isinstance(value, kind):
@@ -327,7 +327,10 @@ class SnapshotEncoder:
 
 
 def _append_member_names(name: str, value: Enum) -> str:
-    """Append the enum member names to the class path if ``auto()`` could renumber them in a later deploy."""
+    """Return the class path ``name``, with the member names of ``value`` appended if possible.
+
+    Only integer enums need the names, because ``auto()`` can renumber their members in a later deploy.
+    """
     members: list[Any] = list(value) if isinstance(value, Flag) else [value]
     if type(value.value) is not int or not members or reduce(or_, members) != value:
         return name
@@ -340,7 +343,7 @@ def _suggest_fix(kind: type) -> str:
     return "define its class at the top level of a module" if is_local else "use text, an id or a dataclass"
 
 
-def _is_public(state: dict[str, Any] | None) -> bool:
+def _has_only_public_attributes(state: dict[str, Any] | None) -> bool:
     """Return whether all attributes are public. Private state is not stored, because it may hold an SDK's API key."""
     return not any(str(name).startswith("_") for name in state or ())
 
@@ -406,14 +409,14 @@ class Restorer:
         return snapshot
 
     def instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
-        def each_restored(snapshots: dict[str, Payload]) -> dict[str, Any]:
+        def restore_attributes(snapshots: dict[str, Payload]) -> dict[str, Any]:
             return {
                 name: self.value(each, _make_child_fallback(fallback, getattr, name))
                 for name, each in snapshots.items()
             }
 
-        attributes = each_restored(state[0])
-        extra = each_restored(state[3]) if state[3:] else {}
+        attributes = restore_attributes(state[0])
+        extra = restore_attributes(state[3]) if state[3:] else {}
         for name, default in _get_field_defaults(kind).items():
             if name in extra:  # a former extra that is now a declared field
                 attributes.setdefault(name, extra.pop(name))
@@ -435,7 +438,9 @@ class Restorer:
                     "__dict__": attributes,
                     "__pydantic_fields_set__": set(given),
                     "__pydantic_extra__": extra if extra or kind.model_config.get("extra") == "allow" else None,
-                    "__pydantic_private__": defaults | each_restored(private) if kind.__private_attributes__ else None,
+                    "__pydantic_private__": defaults | restore_attributes(private)
+                    if kind.__private_attributes__
+                    else None,
                 }
             )
             return made
@@ -482,12 +487,12 @@ class Restorer:
         return kind(**{name: attributes[name] for name in kind.__struct_fields__})
 
     def _restore_subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
-        def fits(kind: type) -> bool:
+        def is_compatible(kind: type) -> bool:
             return bool(subclasses.find_builtin_base(kind)) and issubclass(
                 kind, bytes | bytearray if type(content) is bytes else type(content)
             )
 
-        if kind := self._find(name, fits) if name else None:
+        if kind := self._find_matching_class(name, is_compatible) if name else None:
             return subclasses.rebuild(
                 kind, content, state and {at: self.value(each, None) for at, each in state.items()}
             )
@@ -501,7 +506,7 @@ class Restorer:
         ``attributes`` holds the stored attributes of the instance, or is None for an enum.
         """
 
-        def fits(kind: type) -> bool:
+        def is_compatible(kind: type) -> bool:
             if attributes is None or issubclass(kind, Enum):
                 return attributes is None and issubclass(kind, Enum)
             return _has_fields(kind) and (
@@ -513,18 +518,18 @@ class Restorer:
             return found
         if fallback:
             return type(fallback())
-        if found := self._find(name, fits):
+        if found := self._find_matching_class(name, is_compatible):
             return found
         raise DoesNotFit(
             f"the class {name} does not exist, or its module is not imported; import the module, and keep the old "
             "name in it as an alias"
         )
 
-    def _find(self, name: str, fits: Callable[[type], bool]) -> type | None:
-        if (found := _find_class(name)) and fits(found):
+    def _find_matching_class(self, name: str, is_compatible: Callable[[type], bool]) -> type | None:
+        if (found := _find_class(name)) and is_compatible(found):
             return found
         if name not in self._moved:
-            self._moved[name] = _find_moved_class(name, self._near, fits)
+            self._moved[name] = _find_moved_class(name, self._near, is_compatible)
         return self._moved[name]
 
 
@@ -586,7 +591,10 @@ def _get_field_defaults(kind: Any) -> dict[str, Callable[[], Any]]:
 
 
 def _check_not_renamed(kind: type, new: str, state: list[Any]) -> None:
-    """Raise DoesNotFit if the class no longer has a stored field, which may have been renamed to ``new``."""
+    """Raise DoesNotFit if the field ``new`` may be a stored field under a new name.
+
+    A rename is suspected if the snapshot contains a field that the class no longer has.
+    """
     # Release 0.3.0 did not record which attributes are fields, and __post_init__ can set others.
     stored = state[2] if state[2:] else () if hasattr(kind, "__post_init__") else state[0]
     fields = _get_field_defaults(kind)
@@ -627,21 +635,25 @@ def _find_class(name: str) -> type | None:
     return found if issubclass(type(found), type) else None
 
 
-def _find_moved_class(name: str, near: str, fits: Callable[[type], bool]) -> type | None:
-    """Return the class that was stored as ``name`` but is no longer at that path, or None.
+def _find_moved_class(name: str, near: str, is_compatible: Callable[[type], bool]) -> type | None:
+    """Search for a class that is no longer at its stored path ``name``. Return None if it is not found.
 
-    If the original module is not loaded but its file may still define the class, only other names for that file are
-    searched. Otherwise the module ``near`` is tried, and then all loaded application modules, where the match must be
-    unique.
+    The original file may be loaded under another module name. If that file may still define the class, nothing else is
+    searched.
+
+    Otherwise the module ``near`` is tried first. Then all loaded application modules are searched, and exactly one
+    class must match.
     """
     module, _, path = name.partition(":")
     file = None if modules.is_loaded(module) else modules.find_module_path(module)
     if file and modules.may_define(file, path.partition(".")[0]):
         # The class has not moved, but its file may be loaded under another module name.
         same = (_find_class(f"{each}:{path}") for each in modules.find_loaded_names(file))
-        return next((kind for kind in same if kind and fits(kind)), None)
-    if (nearest := _find_class(f"{near}:{path}")) and fits(nearest):
+        return next((kind for kind in same if kind and is_compatible(kind)), None)
+    if (nearest := _find_class(f"{near}:{path}")) and is_compatible(nearest):
         return nearest
     kinds = {kind for each in list(sys.modules) if (kind := _find_class(f"{each}:{path}"))}
-    found = [kind for kind in kinds if modules.is_application_module(kind.__module__, module, near) and fits(kind)]
+    found = [
+        kind for kind in kinds if modules.is_application_module(kind.__module__, module, near) and is_compatible(kind)
+    ]
     return found[0] if len(found) == 1 else None

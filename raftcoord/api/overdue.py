@@ -14,7 +14,10 @@ from raftcoord.api import fields
 from raftcoord.api.times import format_duration
 
 COUNT_MAX: Final = 1_000
-"""The cap on a node's branch count for an unresponsive participant. Release 0.3.0 resolvers cap all their counts."""
+"""The maximum branch count that a node reports for an unresponsive participant.
+
+Resolvers of release 0.3.0 apply this limit to all their counts.
+"""
 
 NAMES_MAX: Final = 5
 """The maximum number of functions or topics per kind in a report. The rest are summed under OTHERS."""

@@ -44,14 +44,14 @@ def validate_payloads(value: object) -> dict[str, Payload]:
     _check_participants(made)
     for name, payload in made.items():
         made[name] = _validate_and_convert(payload, f"the payload for {name!r}")
-    _check_packed(made)
+    _check_encoded_limits(made)
     return made
 
 
 def validate_payload(value: Payload) -> Payload:
     """Validate a single payload, and return it as plain values."""
     value = _validate_and_convert(value, "the payload")
-    _check_packed({_PLACEHOLDER_PARTICIPANT: value})
+    _check_encoded_limits({_PLACEHOLDER_PARTICIPANT: value})
     return value
 
 
@@ -60,13 +60,13 @@ def read_payload(value: object) -> Payload:
     return read_payloads({_PLACEHOLDER_PARTICIPANT: value})[_PLACEHOLDER_PARTICIPANT]
 
 
-def _check_packed(payloads: dict[str, Payload]) -> None:
+def _check_encoded_limits(payloads: dict[str, Payload]) -> None:
     try:
         packed = frames.packer()(payloads)
     except Exception as error:  # a subclass of dict or list may raise anything while it is read
         raise LocalProtocolError(f"the payloads cannot be serialized: {error}") from None
     _check_size(len(packed))
-    _check_items(packed, "the payloads have", "send less data, or a reference to the content")
+    _check_item_count(packed, "the payloads have", "send less data, or a reference to the content")
 
 
 def read_payloads(value: object) -> dict[str, Payload]:
@@ -161,7 +161,7 @@ def validate_result(value: object, participant: str) -> Payload:
             f"{where} has {len(packed)} bytes, but at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
             "to the content instead"
         )
-    _check_items(packed, f"{where} has", "return a reference to the content instead")
+    _check_item_count(packed, f"{where} has", "return a reference to the content instead")
     return value
 
 
@@ -181,7 +181,7 @@ def _check_size(size: int) -> None:
         )
 
 
-def _check_items(packed: bytes, who_has: str, advice: str) -> None:
+def _check_item_count(packed: bytes, who_has: str, advice: str) -> None:
     try:
         check_shape(packed, limits.PAYLOAD_ITEMS_MAX)
     except RemoteProtocolError:
@@ -210,7 +210,10 @@ def _validate_and_convert(value: Any, where: str) -> Payload:
 
 
 def _check_payload(payload: Any, where: str) -> None:
-    """Validate a payload breadth first, so that a cycle hits the nesting limit instead of raising RecursionError."""
+    """Raise LocalProtocolError if the payload is invalid.
+
+    The traversal is breadth-first, so a cycle hits the nesting limit instead of raising RecursionError.
+    """
     level = [payload]
     for _ in range(limits.PAYLOAD_NESTING_MAX + 1):
         inner: list[Any] = []

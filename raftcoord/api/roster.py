@@ -1,4 +1,4 @@
-"""The roster: the members and their client addresses, as the nodes report them to clients and participants.
+"""The roster: the list of members and their addresses that nodes send to clients and participants.
 
 A caller subscribes with ``{"roster": true}`` in its hello. Nodes of earlier releases ignore that.
 
@@ -27,7 +27,10 @@ ROSTER: Final = "roster"
 """The notification name, which is also the corresponding key in both hello messages."""
 
 RESOLVER_DATABASES_KEY: Final = "resolves"
-"""The key in a resolver's hello that lists its databases, for nodes that have none in their cluster.yaml."""
+"""The key under which a resolver's hello lists its databases.
+
+Nodes need this list if their cluster.yaml defines no databases.
+"""
 
 
 class NodeAddress(NamedTuple):
@@ -67,7 +70,7 @@ class LearnedMembers:
         usable = [node for node in members if self.allow_remote or node.client.loopback]
         rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
         if members is not config.nodes:
-            call_with_lock(self._changing, lambda: self._store((0, 0), rows, [node.name for node in members]))
+            call_with_lock(self._changing, lambda: self._store_roster((0, 0), rows, [node.name for node in members]))
         if is_grown(config):  # cluster.yaml is not updated when a node leaves
             self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
         self.stamp = object()
@@ -77,12 +80,15 @@ class LearnedMembers:
         return bool(self._members) and name in self._droppable and name not in self._names
 
     def update(self, roster: object, host: str) -> None:
-        """Store a roster from the node at ``host``, which must belong to our cluster. Invalid rosters are ignored."""
+        """Store a roster received from the node at ``host``. Invalid rosters are ignored.
+
+        The caller must have verified that the node belongs to the expected cluster.
+        """
         match roster:
             case [int(recovery), int(epoch), list(rows), *_] if len(rows) <= limits.MEMBERS_MAX:
                 usable = [each for row in rows if (each := self._parse_member(row, host)) is not None]
                 names = [row[0] for row in rows if isinstance(row, list) and row]
-                call_with_lock(self._changing, lambda: self._store((recovery, epoch), usable, names))
+                call_with_lock(self._changing, lambda: self._store_roster((recovery, epoch), usable, names))
         self.stamp = object()
 
     def list_unconfigured(self, configured: Iterable[NodeAddress]) -> list[NodeAddress]:
@@ -94,7 +100,9 @@ class LearnedMembers:
         """Return the name of the member that is reported at ``address``, or ""."""
         return next((each.node for each in self._members.values() if each[:2] == address[:2]), "")
 
-    def _store(self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]], names: list[object]) -> None:
+    def _store_roster(
+        self, version: tuple[int, int], rows: Collection[tuple[NodeAddress, bool]], names: list[object]
+    ) -> None:
         if version < self._version:
             return
         members = dict(self._members) if version == self._version else {}

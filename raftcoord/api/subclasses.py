@@ -1,6 +1,6 @@
-"""Takes apart and rebuilds instances of subclasses of dict, list, str and other built-in types.
+"""Extracts and restores the state of objects whose class derives from a built-in type, such as dict.
 
-It uses only the methods of the built-in type, because those of the subclass could compute other values.
+Only the built-in type's methods are called, because the subclass's overrides could return different values.
 """
 
 from __future__ import annotations

@@ -31,7 +31,7 @@ _RECEIPT_PATTERN: Final = re.compile(
 
 @dataclass(frozen=True)
 class Ticket:
-    """A signed token that authorizes the service that owns ``resource`` to prepare a branch.
+    """A signed token that allows a service to prepare a branch in the database ``resource``.
 
     ``used`` lists the branch names that the transaction already uses.
     """
@@ -48,7 +48,7 @@ class Ticket:
     @classmethod
     def parse(cls, header: object) -> Ticket | None:
         """Parse a ticket header, or return None if it is malformed. The signature is not verified."""
-        if (found := _match(_TICKET_PATTERN, header)) is None:
+        if (found := _match_header(_TICKET_PATTERN, header)) is None:
             return None
         key_id, txid, call_id, resource, sent_ms, left_ms, used, signature = found.groups()
         names = tuple(used.split("+")) if used else ()
@@ -59,15 +59,15 @@ class Ticket:
 
     @property
     def header(self) -> str:
-        return f"{self._content}.{self.signature}"
+        return f"{self._signed_text}.{self.signature}"
 
     @property
-    def _content(self) -> str:
+    def _signed_text(self) -> str:
         times, used = f"{self.sent_ms}.{self.left_ms}", "+".join(self.used)
         return f"1.{self.key_id}.{self.txid}.{self.call_id}.{self.resource}.{times}.{used}"
 
     def signed(self, key: str) -> Ticket:
-        return replace(self, signature=hmac.digest(key.encode(), self._content.encode(), "sha256").hex())
+        return replace(self, signature=hmac.digest(key.encode(), self._signed_text.encode(), "sha256").hex())
 
     def is_signed_with(self, key: str) -> bool:
         return hmac.compare_digest(self.signature, self.signed(key).signature)
@@ -91,7 +91,10 @@ class ReceiptState(enum.StrEnum):
 
 
 class Receipt(NamedTuple):
-    """A service's reply to a ticket. ``branches`` lists the branches that are prepared, or may be after a failure."""
+    """A service's reply to a ticket.
+
+    ``branches`` lists the prepared branches. After a failure, it lists the branches that may be prepared.
+    """
 
     call_id: str
     state: ReceiptState
@@ -100,7 +103,7 @@ class Receipt(NamedTuple):
     @classmethod
     def parse(cls, header: object) -> Receipt | None:
         """Parse a receipt header, or return None if it is malformed."""
-        if (found := _match(_RECEIPT_PATTERN, header)) is None or found[2] not in tuple(ReceiptState):
+        if (found := _match_header(_RECEIPT_PATTERN, header)) is None or found[2] not in tuple(ReceiptState):
             return None
         return cls(found[1], ReceiptState(found[2]), tuple(found[3].split()))
 
@@ -109,5 +112,5 @@ class Receipt(NamedTuple):
         return " ".join((self.call_id, self.state, *self.branches))
 
 
-def _match(pattern: re.Pattern[str], header: object) -> re.Match[str] | None:
+def _match_header(pattern: re.Pattern[str], header: object) -> re.Match[str] | None:
     return pattern.fullmatch(header) if isinstance(header, str) and len(header) <= limits.TICKET_LENGTH_MAX else None

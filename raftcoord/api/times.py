@@ -19,13 +19,13 @@ def format_timestamp(at_ms: int) -> str:
 
 def format_duration(ms: int) -> str:
     """Format a duration, such as ``350 ms``, ``41 s``, ``3 min``, ``5 h`` or ``9 days``."""
-    for unit, least_ms, each_ms in _UNITS:
+    for unit, least_ms, each_ms in _DURATION_UNITS:
         if ms >= least_ms:
             return f"{ms // each_ms} {unit}"
     return f"{max(0, ms)} ms"
 
 
-_UNITS: Final = (
+_DURATION_UNITS: Final = (
     ("days", 2 * 86_400_000, 86_400_000),
     ("h", 2 * 3_600_000, 3_600_000),
     ("min", 2 * 60_000, 60_000),
@@ -48,7 +48,10 @@ class DurationHistogram:
 
 
 def quantile_ms(counts: Sequence[int], share: float) -> float | None:
-    """Return the ``share`` quantile (0 to 1) in ms, interpolated within its bucket, or None if there are no samples."""
+    """Return a quantile of the histogram in milliseconds, or None if there are no samples.
+
+    ``share`` is between 0 and 1. The result is interpolated within its bucket.
+    """
     wanted = share * sum(counts)
     if not wanted:
         return None

@@ -34,8 +34,9 @@ NO_VOTE: Final = "none: "
 
 
 class TraceStep(NamedTuple):
-    """An event that occurred ``times`` times between ``first_ms`` and ``last_ms``, in Unix time on the node's clock.
+    """An event in a transaction's trace.
 
+    It occurred ``times`` times between ``first_ms`` and ``last_ms``, which are Unix times on the node's clock.
     ``branch`` is empty for events of the whole transaction. ``detail`` describes the last occurrence.
     """
 
@@ -84,7 +85,7 @@ class Trace(NamedTuple):
 def _read_step(value: Any) -> TraceStep:
     match value:
         case [str(kind), str(branch), first_ms, last_ms, int(times), str(detail)] if (
-            kind in _KINDS and is_time_ms(first_ms) and is_time_ms(last_ms)
+            kind in _STEP_KINDS and is_time_ms(first_ms) and is_time_ms(last_ms)
         ):
             return TraceStep(StepKind(kind), branch, first_ms, last_ms, times, detail)
     raise UnreadableAnswer(value)
@@ -116,7 +117,7 @@ def _read_clocks(value: dict[Any, Any]) -> dict[str, int]:
     raise UnreadableAnswer(value)
 
 
-def _read(result: Any) -> Trace:
+def _read_trace(result: Any) -> Trace:
     unseen = result.get("unseen", []) if isinstance(result, dict) else []  # older nodes do not send it
     match result:
         case {
@@ -147,12 +148,12 @@ def _read(result: Any) -> Trace:
     raise UnreadableAnswer(result)
 
 
-def _write(trace: Trace) -> dict[str, Any]:
+def _write_trace(trace: Trace) -> dict[str, Any]:
     return {**trace._asdict(), "damages": list(map(DAMAGE.write, trace.damages))}
 
 
-_KINDS: Final = frozenset(StepKind)
-TRACE: Final[Codec[Trace]] = Codec(_read, _write)
+_STEP_KINDS: Final = frozenset(StepKind)
+TRACE: Final[Codec[Trace]] = Codec(_read_trace, _write_trace)
 
 
 # -- votes --------------------------------------------------------------------------------------------------------
@@ -187,8 +188,8 @@ _VOTE_LABELS: Final = {
 def collect_votes(row: Row | None, traces: Iterable[Trace]) -> list[BranchVote]:
     """Return the vote of every known branch, given the decision (if any) and all nodes' traces.
 
-    The coordinating node records every vote. The ledger records only the yes voters for a COMMIT, and the reason, the
-    cause and the possibly prepared branches for an ABORT. Votes are not inferred from an abort.
+    Only the coordinating node's trace has every vote. For a COMMIT, the ledger lists the branches that voted yes. For
+    an ABORT, it lists the branches that may be prepared, so their votes cannot be inferred.
     """
     causes = {row["branch"]: row["reason"]} if row and row["branch"] else {}
     called: dict[str, BranchVote] = {}

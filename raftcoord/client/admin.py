@@ -239,7 +239,7 @@ class AsyncAdmin:
             Unavailable: A node is down, a clock is still wrong, or the cluster has no leader. Also raised if the
                 horizon is not in the future.
         """
-        return await self._ask_leader(operations.LOWER_HORIZON, who, after_ms, why, timeout=timeout)
+        return await self._send_to_leader(operations.LOWER_HORIZON, who, after_ms, why, timeout=timeout)
 
     async def raise_version(self, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Finish an upgrade by enabling the features of the leader's release.
@@ -253,7 +253,7 @@ class AsyncAdmin:
         Raises:
             Unavailable: A member is unreachable, or runs an earlier release than the leader. Nothing was changed.
         """
-        return await self._ask_leader(operations.RAISE_VERSION, why, timeout=timeout)
+        return await self._send_to_leader(operations.RAISE_VERSION, why, timeout=timeout)
 
     async def acts(self, *, limit: int = 100, before: TxId | None = None, timeout: float = TIMEOUT_S) -> list[ActRow]:
         """List the operator actions in the audit log, newest first.
@@ -434,7 +434,7 @@ class AsyncAdmin:
     async def _change_members(self, step: str, node_name: str, why: str, timeout: float) -> dict[str, Any]:
         return await self.ask(operations.CHANGE_MEMBERS, step, node_name, why, timeout=timeout)
 
-    async def _ask_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
+    async def _send_to_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
         args = operation.given(*values)
         deadline = asyncio.get_running_loop().time() + fields.seconds(timeout)
         leader = find_leader(await self.nodes(timeout=min(timeout, 2.0)))

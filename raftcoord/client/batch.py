@@ -92,9 +92,10 @@ class BatchSubmitter:
                 future.cancel()
 
     def _start_in_order(self, items: Iterable[Any], begin: Callable[[Any], _B], begun: deque[_B]) -> Iterator[_B]:
-        """Start each item with ``begin``, and yield the futures in input order, within the concurrency limit.
+        """Start each item with ``begin``, and yield the futures in input order.
 
-        ``begun`` holds the futures that the caller has not finished with, so that it can cancel them.
+        At most ``concurrency`` items run at a time. Unconsumed futures stay in ``begun``, so that the caller can cancel
+        them.
         """
         failed = None
         try:

@@ -70,9 +70,9 @@ class _ClustersBase(Generic[_C]):
     def named(self, cluster: str) -> _C:
         """Return the client for the named cluster. Raises ConfigError if the name is unknown."""
         client = self._clients.get(cluster)
-        return call_with_lock(self._lock, lambda: self._open(cluster)) if client is None else client
+        return call_with_lock(self._lock, lambda: self._get_or_open_client(cluster)) if client is None else client
 
-    def _open(self, cluster: str) -> _C:
+    def _get_or_open_client(self, cluster: str) -> _C:
         if self._closed:
             raise LocalProtocolError("these clients are closed; create new ones")
         if cluster not in self._configs:
@@ -87,12 +87,12 @@ class _ClustersBase(Generic[_C]):
     def _detach_clients(self) -> list[_C]:
         """Mark this object as closed, and return the open clients for the caller to close."""
 
-        def take() -> list[_C]:
+        def detach() -> list[_C]:
             self._closed = True
             clients, self._clients = list(self._clients.values()), {}
             return clients
 
-        return call_with_lock(self._lock, take)
+        return call_with_lock(self._lock, detach)
 
 
 class Clusters(_ClustersBase[Client]):

@@ -85,7 +85,7 @@ def transactional(
 
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
-        def begin(client: Any, /, *args: Any, **kwargs: Any) -> Any:
+        def wrapper(client: Any, /, *args: Any, **kwargs: Any) -> Any:
             if not hasattr(client, "run"):
                 raise LocalProtocolError(
                     f"the first argument of {name_of(work)} must be a Client or AsyncClient, got "
@@ -99,6 +99,6 @@ def transactional(
             options = function_key(work, None if key is None else key(*args, **kwargs))
             return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait, **options._asdict())
 
-        return begin
+        return wrapper
 
     return decorate if work is None else decorate(work)

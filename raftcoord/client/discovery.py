@@ -12,7 +12,10 @@ from raftcoord.errors import Unavailable
 
 
 def discover(url: str) -> Config:
-    """Return a Config for the cluster at ``url``, with no local file or data. Raises ConfigError or Unavailable."""
+    """Return a Config built from the status of the cluster at ``url``.
+
+    The Config refers to no cluster.yaml or data directory. Raises ConfigError or Unavailable.
+    """
     credentials = credentials_file()
     with Client.from_addresses(map(str, parse_url(url)), credentials=credentials, prefer="any") as client:
         answers = client.nodes()

@@ -1,10 +1,11 @@
 """Client-side locks and lease renewal.
 
 A client has one lease per distinct ttl. While it has locks, a background task renews each lease three times per ttl. A
-renewal lists the tickets that the client still needs, so it also clears tickets left by requests with unknown results.
+renewal lists the tickets that the client still needs. The cluster clears all others, including tickets left by failed
+requests.
 
-Expiry is checked against the clock on every use, because the renewal task can stall with the rest of the program. The
-client measures the lease from when it sent the renewal, and the leader from the later time at which it arrived.
+Expiry is checked on every use, because the renewal task can stall with the rest of the program. The client counts the
+ttl from when it sent the renewal. The leader counts it from when the renewal arrived, which is later.
 """
 
 from __future__ import annotations
@@ -115,7 +116,7 @@ class AsyncLock:
             self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
             self._number = number
             try:
-                answer = await self._wait(flow, deadline)
+                answer = await self._wait_for_grant(flow, deadline)
             except BaseException:
                 self._number = 0
                 lease.abandon(number, flow)
@@ -135,7 +136,7 @@ class AsyncLock:
                 raise NotLocked(f"the lock {names} could not be acquired within {self._timeout:g} s: {answer.why}")
         return self
 
-    async def _wait(self, flow: LockOwner, deadline: float) -> LockAnswer:
+    async def _wait_for_grant(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
         lease, locking = self._lease, self._locking
         request = lease.id, self._number, self.names, self._shared, locking.program, flow.number, lease.ttl_ms
@@ -196,8 +197,8 @@ class AsyncLock:
 class _ReleaseBatch(NamedTuple):
     """A batch of tickets to release in one request.
 
-    ``lost`` resolves to a dict that maps each already lost ticket's number to the reason, or to None if the request
-    failed.
+    ``lost`` resolves to the tickets that had already lost their locks, as a dict from number to reason. It resolves to
+    None if the request failed.
     """
 
     numbers: list[int]
@@ -209,7 +210,10 @@ class _Lease:
 
     def __init__(self, locking: ClientLocks, ttl_ms: int) -> None:
         self.id = ""
-        """A random id, generated with the first ticket because lock objects may be created before a fork."""
+        """The lease's random id.
+
+        It is generated with the first ticket, because lock objects may be created before a fork.
+        """
         self.ttl_ms: Final = ttl_ms
         self.lasts_s: Final = ttl_ms / 1000 * (1 - limits.LOCK_CLOCK_DRIFT_MARGIN)
         self._locking = locking
@@ -218,7 +222,10 @@ class _Lease:
         self._releasing: set[int] = set()
         """The tickets that are being released."""
         self._clear_until = 0.0
-        """The time until which the cluster may hold an orphaned ticket from a request with an unknown result."""
+        """The time until which the cluster may still hold an orphaned ticket.
+
+        A ticket is orphaned if the result of its request is unknown.
+        """
         self._hurry = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
         self._release_batch: _ReleaseBatch | None = None
@@ -237,7 +244,7 @@ class _Lease:
         self._start_renewing()
         return self._next - 1
 
-    def held_by(self, flow: LockOwner) -> Iterator[str]:
+    def iter_held_names(self, flow: LockOwner) -> Iterator[str]:
         """Yield the names of the locks that ``flow`` holds. This method is thread-safe."""
         for lock in tuple(self._locks.values()):
             if lock.held and lock._flow is flow:
@@ -252,7 +259,7 @@ class _Lease:
 
     def _start_renewing(self) -> None:
         if self._renewing is None and not self._is_closed:
-            self._renewing = asyncio.get_running_loop().create_task(self._renew(), name="renew a lease")
+            self._renewing = asyncio.get_running_loop().create_task(self._run_renewal_loop(), name="renew a lease")
 
     async def release_ticket(self, number: int, flow: LockOwner) -> str:
         """Release the ticket. Returns the reason if the cluster has reported it as lost, otherwise "".
@@ -268,7 +275,7 @@ class _Lease:
         leaving.numbers.append(number)
         lost: dict[int, str] | None = None
         try:
-            lost = await (self._release(leaving) if is_first else asyncio.shield(leaving.lost))
+            lost = await (self._send_release_batch(leaving) if is_first else asyncio.shield(leaving.lost))
         finally:
             self._releasing.discard(number)
             if lost is None:
@@ -277,7 +284,7 @@ class _Lease:
                 self._clear_orphaned_tickets()
         return (lost or {}).get(number, "")
 
-    async def _release(self, leaving: _ReleaseBatch) -> dict[int, str] | None:
+    async def _send_release_batch(self, leaving: _ReleaseBatch) -> dict[int, str] | None:
         lost: dict[int, str] | None = None
         try:
             await asyncio.sleep(0)
@@ -332,7 +339,7 @@ class _Lease:
             renewing.cancel()
             await asyncio.gather(renewing, return_exceptions=True)
 
-    async def _renew(self) -> None:
+    async def _run_renewal_loop(self) -> None:
         every_s, now = self.ttl_ms / 3000, self._locking.now
         try:
             await self._sleep_until_renewal(every_s)
@@ -357,7 +364,8 @@ class _Lease:
     def _apply_renewal(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
         """Extend the locks that a renewal confirmed, and mark those in ``lost`` as lost.
 
-        A loss applies only to tickets in ``held``, because the others may have been granted after the renewal was sent.
+        ``held`` lists the tickets that held their locks when the renewal was sent. Only these are marked as lost,
+        because the others may have been granted since.
         """
         for number in numbers:
             lock = self._locks.get(number)  # None if the lock was released
@@ -413,12 +421,12 @@ class ClientLocks:
         return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
 
     def share_lock_owner(self, flow: LockOwner, names: Iterable[str]) -> None:
-        """Attribute the current task to ``flow`` if ``flow`` already holds any of ``names``.
+        """Make ``flow`` the current task's lock owner if ``flow`` already holds any of ``names``.
 
-        The task is about to acquire ``names`` while ``flow`` waits for it. Sharing the flow lets the nodes detect the
-        deadlock.
+        The task is about to acquire ``names`` while ``flow`` waits for the task. The nodes can detect this deadlock
+        only if both have the same owner.
         """
-        held = {name for lease in tuple(self._leases.values()) for name in lease.held_by(flow)}
+        held = {name for lease in tuple(self._leases.values()) for name in lease.iter_held_names(flow)}
         task = asyncio.current_task()
         if task is not None and held.intersection(validate_lock_names(names)):
             self._flows[task] = flow
@@ -434,7 +442,7 @@ class ClientLocks:
 
 # -- the synchronous client -------------------------------------------------------------------------------------------
 
-_Call = Callable[[], Coroutine[Any, Any, Any]]
+_CoroutineFactory = Callable[[], Coroutine[Any, Any, Any]]
 
 
 class Lock(ForkGuard):
@@ -444,7 +452,7 @@ class Lock(ForkGuard):
     treats the acquiring thread as the holder.
     """
 
-    def __init__(self, lock: AsyncLock, run: Callable[[_Call], Any]) -> None:
+    def __init__(self, lock: AsyncLock, run: Callable[[_CoroutineFactory], Any]) -> None:
         """Wrap an AsyncLock. ``run`` executes a coroutine in the client's background loop."""
         super().__init__()
         self._lock = lock
@@ -477,14 +485,14 @@ class Lock(ForkGuard):
         """
         flow, taken = current_lock_owner(), list[AsyncLock]()
 
-        async def take() -> None:
+        async def acquire_lock() -> None:
             taken.append(await self._lock.acquire(flow))
 
-        async def give_back() -> None:
+        async def release_if_acquired() -> None:
             for lock in taken:
                 await lock.release()
 
-        self._run_with_cleanup(take, give_back)
+        self._run_with_cleanup(acquire_lock, release_if_acquired)
         return self
 
     def release(self) -> None:
@@ -499,7 +507,7 @@ class Lock(ForkGuard):
             return
         self._run_with_cleanup(lambda: self._lock.__aexit__(*raised), self._lock.release)
 
-    def _run_with_cleanup(self, call: _Call, afterwards: _Call) -> None:
+    def _run_with_cleanup(self, call: _CoroutineFactory, afterwards: _CoroutineFactory) -> None:
         """Run ``call``. After Ctrl-C or any other non-raftcoord exception, run ``afterwards`` and re-raise.
 
         Otherwise the lock could stay held, and be renewed, for as long as the client lives.

@@ -28,7 +28,10 @@ def refresh(config: Config, credentials: Path | None = None) -> Mapping[str, Any
 
 
 def save_latest_members(config: Config, answers: Mapping[str, Any]) -> None:
-    """Store the membership from the most up-to-date node, if nodes were added by invitation."""
+    """Store the membership that the most up-to-date node reports.
+
+    This does nothing unless nodes were added to the cluster by invitation.
+    """
     found = [each for each in answers.values() if isinstance(each, dict) and each.get("members") and each["cluster"]]
     if found and is_grown(config):
         save_reported_members(config, max(found, key=lambda each: each["applied_index"]))

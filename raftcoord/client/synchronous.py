@@ -614,8 +614,9 @@ class Client(Admin):
 
     @property
     def events(self) -> Observers:
-        """The observers that receive events from this client's transactions. They are called in the thread that runs
-        the transaction.
+        """The observers that receive events from this client's transactions.
+
+        They are called in the thread that runs the transaction.
         """
         return self._events
 
@@ -627,7 +628,10 @@ class Client(Admin):
         return self._request(lambda executor: executor.admit(txid, timeout))
 
     def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        """For integrations: briefly pause commits that span two or more of ``branches``. Pass none to resume."""
+        """For integrations: briefly pause commits that span two or more of ``branches``.
+
+        Pass an empty tuple to end the pause.
+        """
         return self._request(lambda executor: executor.pause_commits(reader, branches))
 
     def lock(

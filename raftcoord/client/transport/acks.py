@@ -27,13 +27,19 @@ BATCH_DELAY_S: Final = 0.1
 
 _BATCH_DELAY_S_MAX: Final = 0.5
 _TARGET_BATCH_SIZE: Final = 32
-"""A busy client waits up to _BATCH_DELAY_S_MAX for this many acknowledgements, since each batch costs a log entry."""
+"""The number of acknowledgements that a busy client tries to collect per batch.
+
+Each batch costs a log entry, so the client waits up to _BATCH_DELAY_S_MAX to fill it.
+"""
 
 CLOSE_TIMEOUT_S: Final = 1.0
 """How long ``close`` waits for pending acknowledgements (s)."""
 
 IDLE_TIMEOUT_S: Final = 1.0
-"""How long the idle sender thread waits before exiting (s). Starting a thread costs about half a request."""
+"""How long the idle sender thread waits before exiting (s).
+
+The thread is reused because starting one takes about half as long as a request.
+"""
 
 _BATCHES_IN_FLIGHT_MAX: Final = 8
 """The maximum number of batches that an asynchronous client has in flight."""
@@ -62,7 +68,10 @@ async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
 
 
 def _fill_batch(batch: Batch, queue: _Queue) -> Batch:
-    """Move as many acknowledgements as fit into one request from ``queue`` to the empty ``batch``, and return it."""
+    """Move acknowledgements from ``queue`` into the empty ``batch``, and return the batch.
+
+    The batch is limited to what fits into one request.
+    """
     room = BRANCHES_SETTLED_MAX
     with contextlib.suppress(IndexError):  # another thread may empty the queue
         while True:

@@ -44,9 +44,11 @@ class BackgroundLoop:
 
     def begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         """Schedule ``call`` in the background loop, and return its future."""
-        return call_with_lock(self._lock, partial(self._begin, call))  # so that ``close`` sees every earlier call
+        return call_with_lock(
+            self._lock, partial(self._schedule_call, call)
+        )  # so that ``close`` sees every earlier call
 
-    def _begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+    def _schedule_call(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         loop = None if self._closed else self._ensure_loop()
         if loop is None or self._closed:
             raise LocalProtocolError("this client is closed; create a new one")
@@ -71,7 +73,7 @@ class BackgroundLoop:
         """Return the loop, starting it if necessary, or None if the client was closed concurrently."""
         if self.loop is None:
             loop = loops.new_unfrozen_loop()
-            thread = threading.Thread(target=_serve, args=(loop,), name="raftcoord client", daemon=True)
+            thread = threading.Thread(target=_run_loop, args=(loop,), name="raftcoord client", daemon=True)
             thread.start()
             if self.loop is None and not self._closed:
                 self.loop, self.thread = loop, thread
@@ -86,7 +88,7 @@ class BackgroundLoop:
         await asyncio.gather(*(asyncio.all_tasks() - {asyncio.current_task()}), return_exceptions=True)
 
 
-def _serve(loop: asyncio.AbstractEventLoop) -> None:
+def _run_loop(loop: asyncio.AbstractEventLoop) -> None:
     asyncio.set_event_loop(loop)
     try:
         loop.run_forever()

@@ -1,7 +1,8 @@
-"""Times out pending calls with one shared timer, because a timer per call would cost as much as the call.
+"""Times out pending calls.
 
-A call without a response fails with SILENT at most SWEEP_INTERVAL_S after its deadline, or earlier if the node stops
-responding to pings (rpc/keepalive.py).
+All calls share one timer, because creating a timer takes as long as the call itself. A call without a response fails
+with SILENT at most SWEEP_INTERVAL_S after its deadline. It fails earlier if the node stops responding to pings
+(rpc/keepalive.py).
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ class Deadlines:
         exchange = PendingCall(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
         self._waiting[exchange] = None
         if deadline < self._due:
-            self._arm(deadline)
+            self._set_timer(deadline)
         if self._listener is None:
             self._listener = loop.call_later(QUIET_S, self._check_keepalives)
         return exchange
@@ -93,18 +94,18 @@ class Deadlines:
             self._listener.cancel()
         self._time_out_calls(tuple(self._waiting))
 
-    def _arm(self, due: float) -> None:
+    def _set_timer(self, due: float) -> None:
         if self._timer is not None:
             self._timer.cancel()
         self._due = due
-        self._timer = self._loop.call_at(due, self._sweep)
+        self._timer = self._loop.call_at(due, self._expire_overdue_calls)
 
-    def _sweep(self) -> None:
+    def _expire_overdue_calls(self) -> None:
         self._timer, self._due = None, math.inf
         now = self._loop.time()
         self._time_out_calls([exchange for exchange in self._waiting if exchange.deadline <= now])
         if self._waiting:
-            self._arm(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_INTERVAL_S))
+            self._set_timer(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_INTERVAL_S))
 
     def _check_keepalives(self) -> None:
         """Ping quiet nodes, and fail the calls to nodes that do not respond."""

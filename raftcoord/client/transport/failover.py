@@ -50,7 +50,7 @@ _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
 class Call(Generic[A]):
     """An encoded request.
 
-    ``txid`` is the transaction that is in doubt if the response is lost, or None if the request decides nothing.
+    If the request can decide a transaction, ``txid`` identifies that transaction. Otherwise it is None.
     """
 
     __slots__ = ("_digest_at", "_params", "_timeout_at", "method", "mute_s", "operation", "txid")
@@ -102,7 +102,10 @@ def attempt_timeout_s(call: Call[Any], remaining: float, left: int) -> float:
 
 
 def extract_reason(failure: RpcError) -> str:
-    """Return the reason in ``failure`` without its advice, which may not apply after further attempts."""
+    """Return the reason for ``failure``.
+
+    The advice in an in-doubt error is omitted, because further attempts may make it obsolete.
+    """
     why = failure.detail.get("why")
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
 
@@ -148,7 +151,10 @@ class Failover:
         return self._untouched_until + (self._grace if self.fate_unknown else 0.0)
 
     def mark_in_doubt(self, link: Link, why: str) -> None:
-        """Record that the request may have taken effect at ``link``, so that the call cannot raise Unavailable."""
+        """Record that the request may have taken effect on the node at ``link``.
+
+        If the remaining attempts fail, the call raises InDoubt instead of Unavailable.
+        """
         self.fate_unknown = True
         self._why[str(link)] = self._doubts[str(link)] = why
 
@@ -235,7 +241,7 @@ class Failover:
 
     def _handle_unknown_result(self, link: Link, failure: RpcError) -> None:
         if failure is SILENT:
-            link.suspect(self._time(), failure.message)
+            link.mark_unresponsive(self._time(), failure.message)
         if not self._call.operation.repeatable:
             raise FateUnknown(link, failure)
         if codes.is_decision_lost(failure):  # no other node has more information

@@ -66,12 +66,12 @@ class LeaderTracker:
         """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
         if self._closed:  # the caller may be a signal handler, which must not wait for the lock
             return
-        call_with_lock(self._changing, self._schedule)
+        call_with_lock(self._changing, self._schedule_switch)
 
-    def _schedule(self) -> None:
+    def _schedule_switch(self) -> None:
         if self._timer is None and not self._is_switching and not self._is_routing_current:
             within_s = backoff(self._attempts, limits.FOLLOW_MS, limits.FOLLOW_MS_MAX) / 1000 * self._nodes.rng.random()
-            self._timer = self._nodes.runtime.call_later(within_s, self._switch)
+            self._timer = self._nodes.runtime.call_later(within_s, self._switch_to_leader)
             self._attempts += 1
 
     def close(self) -> None:
@@ -122,7 +122,7 @@ class LeaderTracker:
     def _mark_switching(self) -> None:
         self._timer, self._is_switching = None, True
 
-    async def _switch(self) -> None:
+    async def _switch_to_leader(self) -> None:
         call_with_lock(self._changing, self._mark_switching)
         try:
             await self._connect_to_leader()
@@ -141,17 +141,17 @@ class LeaderTracker:
         missing = self._followers_to_connect(leading)
         self._nodes.rng.shuffle(missing)
         for link in missing:
-            if await self._open(link) is not None and not self._followers_to_connect(leading):
+            if await self._open_link(link) is not None and not self._followers_to_connect(leading):
                 break
 
     async def _probe_leader(self, leader: Leader) -> Link | None:
         """Return the leader's link if it responds. Unnamed links must connect first to get their node name."""
         for link in self._nodes.links:
-            conn = await self._open(link) if link.node in (leader.name, "") else None
+            conn = await self._open_link(link) if link.node in (leader.name, "") else None
             if conn is not None and link.node == leader.name:
                 reply = await link.put(conn, NODE.method, (), self._nodes.runtime.time() + CONNECT_S_MAX)
                 return link if isinstance(reply, dict) else None
         return None
 
-    async def _open(self, link: Link) -> Any:
+    async def _open_link(self, link: Link) -> Any:
         return await link.open(self._nodes.runtime.time() + CONNECT_S_MAX)

@@ -1,7 +1,7 @@
-"""The state that a client keeps for one node: its address, its connection, its clock, and its cluster.
+"""A client's state for one node: its address, connection, clock and cluster id.
 
-A link is ``ready`` only if the node belongs to the same cluster as all others. Otherwise a transaction that one cluster
-has committed could be resolved at another one, which would record an abort.
+A link is ``ready`` only once its node is known to belong to the client's cluster. Otherwise the client could resolve a
+committed transaction in a different cluster, which would record an abort.
 """
 
 from __future__ import annotations
@@ -210,7 +210,10 @@ class Link(ABC):
                 self._clock = None
 
     def accepts_txid(self, txid: TxId, now: float) -> bool:
-        """Return whether the node would accept ``txid``, extrapolating from its last reported clock and horizon."""
+        """Return whether the node would accept ``txid`` now.
+
+        The node's clock and horizon are extrapolated from its last report.
+        """
         if self._clock is None:
             return False
         at, wall_ms, horizon_ms = self._clock
@@ -218,7 +221,7 @@ class Link(ABC):
         earliest_ms = horizon_ms + passed_ms if horizon_ms else 0
         return max(earliest_ms, self.lost_until_ms) <= txid.ms <= wall_ms + passed_ms + self.clocks.future_ms_max
 
-    def suspect(self, now: float, why: str) -> None:
+    def mark_unresponsive(self, now: float, why: str) -> None:
         """Mark the node as unresponsive for SUSPECT_PERIOD_S."""
         self.suspect_until = now + SUSPECT_PERIOD_S
         self.why = why
@@ -234,7 +237,7 @@ class Link(ABC):
 
     @abstractmethod
     async def dial(self, until: float) -> None:
-        """Connect by ``until``. Sets ``conn``, or ``why`` if that fails."""
+        """Connect before the deadline ``until``. Set ``conn`` on success, or ``why`` on failure."""
 
     async def open(self, until: float, *, any_cluster: bool = False) -> Any:
         """Return the connection, connecting by ``until`` if necessary. On failure, set ``why`` and return None.

@@ -64,7 +64,7 @@ class LoopRequests(ClusterRequests):
         if settings.worker is not None:
             settings.worker.start()
         self._deadlines = Deadlines(loop)
-        self.acks = AsyncAckBatcher(loop, self._complete)
+        self.acks = AsyncAckBatcher(loop, self._send_acks)
         self._runtime = _LoopRuntime(loop)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
         self.nodes.begin(self._new_link, self._runtime)
@@ -82,7 +82,7 @@ class LoopRequests(ClusterRequests):
         """Report in the background that ``branches`` have committed."""
         self.acks.add(txid, branches)
 
-    async def _complete(self, batch: Batch) -> None:
+    async def _send_acks(self, batch: Batch) -> None:
         await send(self.executor(), batch, TIMEOUT_S)
 
     async def close(self) -> None:
@@ -112,9 +112,9 @@ class _LoopRuntime:
         await asyncio.sleep(seconds)
 
     def call_later(self, seconds: float, work: Callable[[], Coroutine[Any, Any, None]]) -> Timer:
-        return self._loop.call_later(seconds, self._begin, work)
+        return self._loop.call_later(seconds, self._start_task, work)
 
-    def _begin(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    def _start_task(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
         task = self._loop.create_task(work())
         self._begun.add(task)
         task.add_done_callback(self._begun.discard)

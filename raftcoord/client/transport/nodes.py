@@ -17,7 +17,10 @@ from raftcoord.client.transport.runtime import Runtime
 from raftcoord.client.transport.settings import ClientSettings
 
 DISCOVERY_TIMEOUT_S: Final = 3.0
-"""How long to wait for unresponsive addresses that may belong to a larger cluster than the one that responded (s)."""
+"""How long to wait for unresponsive addresses before choosing a cluster (s).
+
+They may belong to a larger cluster than the nodes that have responded.
+"""
 
 
 def _ignore_change() -> None:
@@ -103,26 +106,27 @@ class Nodes:
         return self._created[key]
 
     async def _choose_cluster(self, until: float) -> None:
-        """Adopt the cluster id that a majority of the addresses report, or else the only id reported.
+        """Choose the client's cluster id from the ids that its nodes report.
 
-        The choice is deferred for up to DISCOVERY_TIMEOUT_S while unresponsive addresses may belong to a larger
-        cluster. If the ids conflict and none has a majority, the connections are closed and the next attempt starts
-        over.
+        An id is chosen if a majority of the addresses report it, or if it is the only id reported. The choice is
+        deferred for up to DISCOVERY_TIMEOUT_S while unresponsive addresses may belong to a larger cluster.
+
+        If the ids conflict and none has a majority, the connections are closed. The next attempt starts over.
         """
         links, now = self.links, self.runtime.time()
         self._asking_since = min(self._asking_since, now)
 
-        def majority() -> list[str]:
+        def find_majority_ids() -> list[str]:
             counts = Counter(link.offered_cluster_id for link in links)
             return [each for each, count in counts.items() if each and count * 2 > len(links)]
 
-        if not majority():
+        if not find_majority_ids():
             until = now + min(CONNECT_S_MAX, (until - now) / 2)  # the request needs time too
-            await self.runtime.gather_until([link.dial(until) for link in links], lambda _: bool(majority()))
+            await self.runtime.gather_until([link.dial(until) for link in links], lambda _: bool(find_majority_ids()))
         offers = {link: offered for link in links if (offered := link.offered_cluster_id)}
-        ids = majority() or sorted(set(offers.values()))
+        ids = find_majority_ids() or sorted(set(offers.values()))
         if len(ids) == 1:
-            is_small = not majority() and all(link.offered_members * 2 <= len(links) for link in offers)
+            is_small = not find_majority_ids() and all(link.offered_members * 2 <= len(links) for link in offers)
             # A refused connection fails immediately, so a long wait means that some addresses are unresponsive.
             if is_small and 0.9 * (until - now) <= self.runtime.time() - self._asking_since < DISCOVERY_TIMEOUT_S:
                 return
@@ -135,7 +139,7 @@ class Nodes:
                     "remove its address"
                 )
 
-    def use(self, link: Link) -> None:
+    def set_active_link(self, link: Link) -> None:
         """Make ``link`` the active link after a successful request."""
         self.failing = False
         if link is not self.in_use:
@@ -161,7 +165,10 @@ class Nodes:
         return next((link for link in self.links if link.node == node_name), None)
 
     def failover_order(self, last: Link | None) -> list[Link]:
-        """Return the links in failover order: the active link first, unresponsive links later, ``last`` at the end."""
+        """Return the links in the order in which to try them.
+
+        Responsive links come first, starting with the active one. The link ``last`` is always at the end.
+        """
         now = self.runtime.time()
         links = list(self.links)
         self.rng.shuffle(links)

@@ -61,7 +61,7 @@ async def _probe_all(nodes: Nodes, txid: TxId, deadline: float) -> list[Raftcoor
     probes = [_probe(link, txid, deadline, nodes.runtime) for link in nodes.links]
     found = await nodes.runtime.gather_until(probes, lambda each: isinstance(each, Link))
     if isinstance(found[-1], Link):
-        nodes.use(found[-1])
+        nodes.set_active_link(found[-1])
         return []
     return [each for each in found if isinstance(each, RaftcoordError)]
 

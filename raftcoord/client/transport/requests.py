@@ -39,7 +39,7 @@ from raftcoord.types import Answer, Outcome, Payload, State, TxId, TxnStatus, Ve
 _NODE_WITH_CLUSTER_ID: Final = replace(operations.NODE, any_cluster=False)
 """A NODE request that is retried until a node has a cluster id."""
 
-_ASK_S: Final = 1.0
+_OUTCOME_FETCH_MARGIN_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
 _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
@@ -104,7 +104,7 @@ class RequestExecutor:
             answer = None  # this request had no effect, but the earlier submit may commit
         if answer is None or answer.state is State.UNDECIDED:
             raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
-        return await self._fetch_matching_outcome(operation, request, until + _ASK_S)
+        return await self._fetch_matching_outcome(operation, request, until + _OUTCOME_FETCH_MARGIN_S)
 
     async def _fetch_matching_outcome(
         self, operation: Operation[Any, TxnStatus], request: Any, until: float
@@ -188,10 +188,13 @@ class RequestExecutor:
                 await link.put(conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until)
 
     async def _try_connect(self, link: Link, until: float) -> Any:
-        """Return the link's connection, or None. After a failure, reconnecting is suspended for a while."""
+        """Return the link's connection, connecting if necessary, or None on failure.
+
+        After a failure, no reconnect is attempted for SUSPECT_PERIOD_S.
+        """
         now = self._nodes.runtime.time()
         if link.ready is None and link.suspect_until <= now and await link.open(until) is None:
-            link.suspect(now, link.why)
+            link.mark_unresponsive(now, link.why)
         return link.ready
 
     async def cluster_id(self, timeout: float) -> str:
@@ -219,10 +222,10 @@ class RequestExecutor:
                 "effect before you retry"
             ) from None
 
-    async def ask_another(self, operation: Operation[R, A], seconds: float) -> A | None:
-        """Send ``operation`` to each node except the active one in turn, with a timeout of ``seconds`` per node.
+    async def send_to_other_node(self, operation: Operation[R, A], seconds: float) -> A | None:
+        """Try ``operation`` on the inactive nodes, and return the first successful response or None.
 
-        Return the first successful response, or None.
+        The nodes are tried one at a time, each with a timeout of ``seconds``.
         """
         nodes = self._nodes
         for link in nodes.failover_order(last=nodes.in_use)[:-1]:
@@ -252,7 +255,7 @@ class RequestExecutor:
     async def _send_request(self, operation: Operation[R, A], request: R, deadline: float, grace: float = 0.0) -> A:
         """Send ``request``, and return the decoded response.
 
-        The fast path, a successful first attempt on an open connection, creates no Failover.
+        For speed, a Failover is created only if there is no open connection or the first attempt fails.
         """
         nodes = self._nodes
         call = Call(operation, request)
@@ -281,13 +284,16 @@ class RequestExecutor:
         except (Unavailable, InDoubt):
             self._nodes.failing = True
             raise
-        self._nodes.use(link)
+        self._nodes.set_active_link(link)
         if failover.fate_unknown:
             failover.check_not_forgotten(result)
         return result
 
     async def _resolve_lost_submit(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
-        """Resolve a submit whose response was lost, trying other nodes first. Raises TxidUsed if payloads differ."""
+        """Return the outcome of a submit whose response was lost.
+
+        The node that failed is tried last. Raises TxidUsed if the txid was used with different payloads.
+        """
         call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
         failover = Failover(call, self._nodes, deadline, last=lost.link)
         failover.mark_in_doubt(lost.link, str(lost))
@@ -304,7 +310,7 @@ class RequestExecutor:
 def _make_in_doubt_error(request: Any, lost: FateUnknown) -> InDoubt:
     """Return the InDoubt error for a request that may have taken effect.
 
-    The error is a VoteMissing if the node responded to a call without a vote.
+    The error is a VoteMissing if the node responded but the called participant did not vote.
     """
     reported = codes.to_error(lost.failure)
     if not isinstance(reported, InDoubt):

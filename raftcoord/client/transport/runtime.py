@@ -35,7 +35,10 @@ class Runtime(Protocol):
         """Run ``work`` in the background after ``seconds``."""
 
     async def gather_until(self, each: Sequence[Coroutine[Any, Any, _T]], is_enough: Callable[[_T], bool]) -> list[_T]:
-        """Run coroutines concurrently, and return results in completion order until one satisfies ``is_enough``."""
+        """Run coroutines concurrently until a result satisfies ``is_enough`` or all have finished.
+
+        Return the results so far, in completion order.
+        """
 
 
 def run_now(work: Coroutine[Any, Any, _T]) -> _T:

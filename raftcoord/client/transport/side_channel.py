@@ -31,8 +31,8 @@ from raftcoord.types import State, TxId
 
 _HEARTBEAT_INTERVAL_S: Final = limits.HEARTBEAT_EVERY_MS / 1000
 _HEARTBEAT_TIMEOUT_S: Final = limits.HEARTBEAT_VALID_MS / 1000
-_TICK_S: Final = _HEARTBEAT_INTERVAL_S / 2
-_IDLE_TICKS: Final = 8
+_HEARTBEAT_TICK_S: Final = _HEARTBEAT_INTERVAL_S / 2
+_IDLE_TICKS_MAX: Final = 8
 """The loop that sends heartbeats ends after this many ticks without a transaction."""
 
 
@@ -87,7 +87,8 @@ class SideChannel:
     def send(self, request: Request[object]) -> None:
         """Run ``request`` in the background, on a best-effort basis.
 
-        If it fails or too many requests are pending, the reservations that it would release expire at their timeout.
+        Errors are ignored, and the request is dropped if too many are pending. Reservations that are not released this
+        way expire at their timeout.
         """
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return
@@ -107,9 +108,10 @@ class SideChannel:
         return run_now(self._executor.status(txid, seconds)).state
 
     def outstanding(self, txid: str, seconds: float) -> list[str] | None:
-        """Return the branches that have not acknowledged the decision, or None if the node has not applied it yet.
+        """Return the branches that have not acknowledged the decision.
 
-        An undecided transaction is aborted, and the result is then empty.
+        Return None if the transaction has committed but the node has not applied the decision yet. If the transaction
+        is undecided, abort it and return an empty list.
         """
         row = self.ask(SHOW, txid, seconds=seconds)
         if row is not None and row["state"] is not State.UNDECIDED:
@@ -121,7 +123,7 @@ class SideChannel:
         """Send ``operation`` with failover, block for the response, and return it."""
         return run_now(self._executor.ask(operation, args, seconds))
 
-    def ask_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
+    def broadcast_until(self, operation: Operation[Any, A], is_enough: Callable[[A], bool], seconds: float) -> None:
         """Send ``operation`` to all nodes, and block until a response satisfies ``is_enough`` or all have finished.
 
         ``is_enough`` is also called for responses that arrive after this method has returned.
@@ -148,12 +150,12 @@ class SideChannel:
 
     async def _send_heartbeats_until_idle(self) -> None:
         runtime, idle_ticks, next_at = self._nodes.runtime, 0, 0.0
-        while idle_ticks < _IDLE_TICKS and not self._is_closed:
-            await runtime.sleep(_TICK_S)
+        while idle_ticks < _IDLE_TICKS_MAX and not self._is_closed:
+            await runtime.sleep(_HEARTBEAT_TICK_S)
             now = runtime.time()
             idle_ticks = 0 if self._periods else idle_ticks + 1
             if now >= next_at and (due := self._collect_due_txids(now)):
-                next_at = now + _HEARTBEAT_INTERVAL_S - _TICK_S / 2
+                next_at = now + _HEARTBEAT_INTERVAL_S - _HEARTBEAT_TICK_S / 2
                 for link in self._nodes.links:
                     if link not in self._waiting_for:  # a node that hangs must not delay the others
                         self._waiting_for.add(link)

@@ -100,7 +100,7 @@ class ThreadRequests(ClusterRequests):
             return self._background.run(lambda: self._fallback.send(request))
         try:
             self._busy.add(me)
-            self._poll()
+            self._poll_notifications()
             return await request(self._executor)
         finally:
             self._busy.discard(me)
@@ -116,7 +116,7 @@ class ThreadRequests(ClusterRequests):
         finally:
             self._busy.discard(me)
 
-    def _poll(self) -> None:
+    def _poll_notifications(self) -> None:
         """Read pending notifications, which may report a new leader.
 
         The active link is polled every time, and the others periodically. In round-robin mode, all links are active.

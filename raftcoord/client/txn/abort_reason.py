@@ -1,4 +1,4 @@
-"""The reason, cause, branch and code that a transaction block records when an exception aborts it."""
+"""Converts the exception that aborted a transaction into the reason that the ledger records."""
 
 from __future__ import annotations
 
@@ -34,7 +34,10 @@ class AbortReason(NamedTuple):
 
 
 def make_abort_reason(error: BaseException | None) -> AbortReason:
-    """Return the abort reason to record for ``error``, which is None for an explicit rollback."""
+    """Return the abort reason to record for ``error``.
+
+    Pass None if the application rolled back explicitly.
+    """
     found = _classify_error(error)
     text = found.reason[: limits.REASON_LENGTH_MAX].encode(errors="replace").decode()
     return found._replace(reason=text or _DEFAULT_REASON)

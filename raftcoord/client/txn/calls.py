@@ -68,7 +68,7 @@ class ParticipantCalls:
         self.is_closed = False
         """Whether the block has ended. Calls can no longer be rolled back, because a COMMIT may include them."""
         self.are_named = False
-        """Whether this client's proposal was recorded, so that the nodes deliver it to ``names``."""
+        """Whether the recorded decision is this client's proposal. If so, the nodes deliver it to ``names``."""
         self._started: list[str] = []
         """The called participants, in call order."""
         self._rolled_back: list[str] = []
@@ -99,9 +99,9 @@ class ParticipantCalls:
                 f"the call to participant {name!r} was interrupted or is still running, so the participant may have "
                 "prepared"
             )
-            self._abort(reason, name, AbortCause.NO_ANSWER)
+            self._force_rollback(reason, name, AbortCause.NO_ANSWER)
 
-    def _abort(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
+    def _force_rollback(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
         """Mark the transaction rollback-only, and return the exception to raise.
 
         A separate instance is stored, because a raised exception keeps its frames alive.
@@ -133,7 +133,7 @@ class ParticipantCalls:
         except InDoubt as error:
             cause = error.cause if isinstance(error, VoteMissing) else AbortCause.CONNECTION_LOST
             reason = f"{error.why}; the participant may have prepared, so this transaction can only be aborted"
-            raise self._abort(reason, name, cause) from None
+            raise self._force_rollback(reason, name, cause) from None
         except RaftcoordError as error:
             self.unsure.remove(name)  # the request never reached the participant
             self.called.discard(name)
@@ -183,9 +183,9 @@ class ParticipantCalls:
                 return vote
 
     async def _handle_external_abort(self, used: TxidUsed) -> Aborted:
-        """Mark the transaction rollback-only after it was decided elsewhere, and return the Aborted error to raise.
+        """Handle a decision made outside this block, and return the Aborted error to raise.
 
-        Only this block can propose COMMIT, so the decision is ABORT.
+        The decision must be ABORT, because only this block can propose COMMIT. The transaction becomes rollback-only.
         """
         unexplained = Aborted(self._txid, str(used), None, AbortCause.DECIDED_ELSEWHERE)
         self._rollback_only.begin(unexplained)
@@ -194,7 +194,7 @@ class ParticipantCalls:
             status = await self._requests.ask(operations.STATUS, self._txid, seconds=limits.RELEASE_WAIT_MS / 1000)
             if status.state is State.ABORTED and status.cause is not None:
                 reason = AbortReason(status.reason, status.cause, status.branch or None, status.code)
-        error = self._abort(reason.reason, reason.branch, reason.cause, reason.code)
+        error = self._force_rollback(reason.reason, reason.branch, reason.cause, reason.code)
         self._rollback_only.end(unexplained)
         return error
 
@@ -232,8 +232,8 @@ class ParticipantCalls:
     async def finish(self, names: tuple[str, ...], seconds: float) -> None:
         """Wait until these participants have applied the outcome. An undecided transaction is aborted.
 
-        Raises LocalProtocolError if the node runs a release without this request, and another RaftcoordError after
-        ``seconds``.
+        Raises LocalProtocolError if the node is too old to support the request. Raises another RaftcoordError on
+        timeout.
         """
         await self._requests.ask(operations.FINISH, self._txid, names, seconds=seconds)
         self._finished.update(names)

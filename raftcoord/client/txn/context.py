@@ -75,8 +75,9 @@ class TransactionBlock:
         return self._coordinator.outcome
 
     def mark_calls(self) -> Callable[[], None]:
-        """For integrations that undo their own savepoints: returns a function that takes back the calls, steps, tasks
-        and messages from here on.
+        """For integrations: return a function that rolls back all later calls, steps, tasks and messages.
+
+        An integration with its own savepoints calls that function when it rolls back to one.
         """
         return self._coordinator.mark()
 
@@ -104,19 +105,21 @@ class TransactionBlock:
         if self.before_work is not None:
             self.before_work()
 
-    def _home_for_work(self) -> HomeBranch:
+    def _begin_home_work(self) -> HomeBranch:
         self._begin_work()
         return self._home_branch()
 
-    def _step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Coroutine[Any, Any, Any]:
-        home = self._home_for_work()
+    def _run_step(
+        self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]
+    ) -> Coroutine[Any, Any, Any]:
+        home = self._begin_home_work()
         if self._steps is None:
             from raftcoord.client.txn.step_calls import StepCalls
 
             self._steps = StepCalls(self._coordinator, home)
         return self._steps.run(step, args, kwargs)
 
-    async def _http(self, service: str, sending: OutgoingRequest) -> Any:
+    async def _call_service(self, service: str, sending: OutgoingRequest) -> Any:
         call = await self._begin_http(service)
         try:
             response = await self._services.call(sending.with_ticket(call.ticket))
@@ -135,9 +138,9 @@ class TransactionBlock:
         return response
 
     def store_result(self, result: _T) -> _T:
-        """For integrations: set the result that is stored with the key.
+        """For integrations: set the result to store with the idempotency key.
 
-        Returns it as a repeat of the request gets it.
+        Return the value that a repeated request would receive.
         """
         has_key = self._request is not None and self._request.has_key
         return self._home_branch().store_result(result) if has_key else result
@@ -166,7 +169,7 @@ class TransactionBlock:
                 raise
             await self._coordinator.resolve(doubt)
 
-    async def _end(self, is_ok: bool, error: BaseException | None) -> None:
+    async def _end_with_home_branch(self, is_ok: bool, error: BaseException | None) -> None:
         """Commit (if ``is_ok``) or roll back a transaction that uses the home database.
 
         Uncommitted steps are then undone, unless the caller supplied the Request or has deferred the undo.
@@ -176,8 +179,8 @@ class TransactionBlock:
         try:
             await (self._commit() if is_ok else self._coordinator.abandon(error))
             if is_ok and request.join is None:
-                request.committed()
-            elif is_ok and (hook := request.prepared()) is not None:
+                request.on_committed()
+            elif is_ok and (hook := request.on_prepared()) is not None:
                 self._coordinator.defer(hook)
         except BaseException as raised:
             failure = raised
@@ -197,19 +200,19 @@ class TransactionBlock:
 
     def _commit_or_roll_back(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
         if self._home is not None:
-            return self._end(is_ok, error)
+            return self._end_with_home_branch(is_ok, error)
         return self._commit() if is_ok else self._coordinator.abandon(error)
 
-    def _enter(self) -> None:
+    def _mark_entered(self) -> None:
         if self._entered:
             raise LocalProtocolError("a transaction can be entered only once; begin a new one")
         self._entered = True
 
-    def _open(self) -> None:
-        """Make this the current block of the thread or task until ``_leave`` is called."""
+    def _set_as_current(self) -> None:
+        """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
         self._token = _block.set(ref(self))
 
-    def _leave(self) -> None:
+    def _unset_as_current(self) -> None:
         token, self._token = self._token, None
         if token is not None:
             with suppress(ValueError):  # a framework may exit the block in a different context

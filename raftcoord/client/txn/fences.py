@@ -50,7 +50,8 @@ class Fences:
     async def verify(self) -> None:
         """Make the transaction rollback-only if a fence was rolled back. Call this before the commit.
 
-        A savepoint rollback, including a framework's, removes later fences. A newer lock holder may then have written.
+        Rolling back to a savepoint removes the fences set after it, even if a framework owns the savepoint. A newer
+        lock holder may then have written to the database.
         """
         for branch, tokens in self._tokens.items():
             session = branch.session
@@ -65,5 +66,8 @@ class Fences:
 
     @property
     def _transaction_tag(self) -> int:
-        """The number that identifies this transaction in its fences: random bits of the txid that fit into a BIGINT."""
+        """The number that identifies this transaction in the fence table.
+
+        It consists of 62 random bits of the txid, so it fits into a BIGINT.
+        """
         return int.from_bytes(self._txid[8:]) % (1 << 62)

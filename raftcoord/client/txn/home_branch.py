@@ -38,9 +38,12 @@ from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, is_locked
 from raftcoord.types import Payload, TxId
 
-_FIRST_SAMPLES: Final = 16
-_SAMPLE_EVERY: Final = 251
-"""After a connection's first _FIRST_SAMPLES jobs, the slow search_path check runs once per this many jobs."""
+_SEARCH_PATH_INITIAL_CHECKS: Final = 16
+_SEARCH_PATH_CHECK_INTERVAL: Final = 251
+"""The number of jobs between two ``search_path`` checks, which are slow.
+
+A connection's first ``_SEARCH_PATH_INITIAL_CHECKS`` jobs are all checked.
+"""
 
 
 @dataclass(eq=False)
@@ -70,7 +73,10 @@ class Row:
 
 @dataclass(eq=False, kw_only=True)
 class Claim(Row):
-    """A claim on a step. ``owner`` is unique, so an older claim restored by a savepoint rollback is detected."""
+    """A transaction's claim on a step.
+
+    Each claim has a unique ``owner``. This reveals when a savepoint rollback has restored an older claim.
+    """
 
     step_id: str
     owner: str
@@ -81,12 +87,12 @@ class Claim(Row):
 
 
 @dataclass(eq=False, kw_only=True)
-class _Task(Row):
+class _TaskRow(Row):
     job: Job
 
 
 @dataclass(eq=False, kw_only=True)
-class _Message(Row):
+class _MessageRow(Row):
     message: PendingMessage
 
 
@@ -121,7 +127,7 @@ class HomeBranch:
             row.mark_rolled_back()
 
     @property
-    def commits_last(self) -> EnlistedBranch | None:
+    def last_branch_to_commit(self) -> EnlistedBranch | None:
         return self._branch if self.request.has_tasks else None
 
     def store_result(self, result: Any) -> Any:
@@ -154,8 +160,8 @@ class HomeBranch:
             return (yield Statement(sql)).touched == 1
 
         facts.jobs += 1
-        is_sample = facts.jobs <= _FIRST_SAMPLES or facts.jobs % _SAMPLE_EVERY == 0
-        if is_sample and await self._coordinator.run_in(branch, has_changed()):
+        is_sample = facts.jobs <= _SEARCH_PATH_INITIAL_CHECKS or facts.jobs % _SEARCH_PATH_CHECK_INTERVAL == 0
+        if is_sample and await self._coordinator.run_in_branch(branch, has_changed()):
             warnings.warn(
                 "a step or task was scheduled on a connection whose search_path was changed. Workers do not inherit "
                 "that setting, so the job may use tables in the wrong schema. Use raftcoord.job_context to set the "
@@ -168,12 +174,12 @@ class HomeBranch:
         job = self.new_job(task, dump_task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
         if self.request.join is not None:  # the worker asks the ledger about the caller's transaction
             job = job._replace(txid=str(self.request.join.ticket.txid))
-        return self._add(_Task(self._operations.current(), job=job))
+        return self._add_row(_TaskRow(self._operations.current(), job=job))
 
     def add_message(self, topic: str, key: str, message: Payload) -> Row:
-        return self._add(_Message(self._operations.current(), message=PendingMessage(topic, key, message)))
+        return self._add_row(_MessageRow(self._operations.current(), message=PendingMessage(topic, key, message)))
 
-    def _add(self, row: Row) -> Row:
+    def _add_row(self, row: Row) -> Row:
         self.request.home.check_resources()
         self._rows.append(row)
         return row
@@ -186,28 +192,31 @@ class HomeBranch:
             async with self._operations.turn:
                 if not self._operations.is_closed:
                     self._operations.check()
-                    is_message = isinstance(row, _Message)  # it must follow the earlier messages
+                    is_message = isinstance(row, _MessageRow)  # it must follow the earlier messages
                     await self.flush(
-                        [each for each in self._rows if isinstance(each, _Message)] if is_message else [row]
+                        [each for each in self._rows if isinstance(each, _MessageRow)] if is_message else [row]
                     )
 
     async def flush(self, rows: list[Row] | None = None) -> None:
         """Write ``rows`` (default: all) if the home database is enlisted."""
-        if self._rows and self._coordinator.find_branch((await self._open()).resource.name) is not None:
+        if self._rows and self._coordinator.find_branch((await self._open_store()).resource.name) is not None:
             await self.join()
-            await self._write(self.branch, self._rows if rows is None else rows)
+            await self._write_rows(self.branch, self._rows if rows is None else rows)
 
     # -- claims -------------------------------------------------------------------------------------------------------
 
     async def claim(self, step_id: str) -> Claim | None:
-        """Claim a step. Return None if an undo, a committed transaction or this transaction already claimed it."""
+        """Claim a step, and return the claim.
+
+        Return None if the step is already claimed by an undo, by a committed transaction, or by this transaction.
+        """
         claims, older = self._store.in_branch(tables.CLAIMS), self.claims.get(step_id)
         row = {"id": step_id, "owner": f"{self._txid}-{len(self._rows)}"}
         if older is not None and older.is_rolled_back:
             writing = claims.put(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
             writing = claims.insert_new(row)
-        if not await self._coordinator.run_in(self.branch, writing):
+        if not await self._coordinator.run_in_branch(self.branch, writing):
             return None
         if older is not None:
             older.mark_rolled_back()
@@ -220,24 +229,26 @@ class HomeBranch:
     async def claim_for_undo(self, step_id: str) -> bool:
         """Claim a step for its undo, blocking other transactions. Return False if it is already claimed."""
         row = {"id": step_id, "owner": UNDO}
-        return bool(await self._coordinator.run_in(self.branch, self._store.in_branch(tables.CLAIMS).insert_new(row)))
+        return bool(
+            await self._coordinator.run_in_branch(self.branch, self._store.in_branch(tables.CLAIMS).insert_new(row))
+        )
 
     async def find_removed_claims(self) -> None:
-        """Mark the claims that the application's own ROLLBACK TO removed as rolled back."""
+        """Find claims that the application's own ROLLBACK TO has removed, and mark them as rolled back."""
         for row in reversed(self._rows):
             if isinstance(row, Claim) and not row.is_rolled_back:
                 if not await self.claim_for_undo(row.step_id):
                     return
                 row.mark_rolled_back()
 
-    async def _is_kept(self, claim: Claim) -> bool:
+    async def _keep_or_claim_for_undo(self, claim: Claim) -> bool:
         """Return whether the step commits with the transaction. If not, claim it for its undo."""
         if claim.is_first and not claim.is_rolled_back:
             return not await self.claim_for_undo(claim.step_id)
         kept = {} if claim.is_rolled_back else {"owner": claim.owner}
         row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.in_branch(tables.CLAIMS)
         writing = claims.put(row, ("id",), {"owner": UNDO}, unless_equal=kept)
-        return not await self._coordinator.run_in(self.branch, writing) and bool(kept)
+        return not await self._coordinator.run_in_branch(self.branch, writing) and bool(kept)
 
     # -- the branch ---------------------------------------------------------------------------------------------------
 
@@ -253,7 +264,7 @@ class HomeBranch:
     async def on_branch_begin(self, branch: EnlistedBranch) -> None:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
-            await self._set_up(store, branch, self._rows)
+            await self._set_up_branch(store, branch, self._rows)
             # Inserting the key set the idle timeout. Only a joined transaction can roll back to before that point.
             branch.has_idle_limit |= self.request.has_key and not branch.session.joined
 
@@ -268,18 +279,22 @@ class HomeBranch:
             return
         store = await self.join()
         branch = self.branch
-        await self._write(branch, self._rows)
+        await self._write_rows(branch, self._rows)
         for row in self._rows:
             if row.is_written and not isinstance(row, Claim):
-                await coordinator.run_in(branch, self._finalize_row(row))
+                await coordinator.run_in_branch(branch, self._finalize_row(row))
         claims = self.claims.values()
         with_key = next(
             (each for each in claims if request.has_key and each.is_first and not each.is_rolled_back), None
         )
-        request.kept_steps = {each.step_id for each in claims if each is not with_key and await self._is_kept(each)}
-        request.has_tasks = any(isinstance(row, _Task) for row in self._rows)
+        request.kept_steps = {
+            each.step_id for each in claims if each is not with_key and await self._keep_or_claim_for_undo(each)
+        }
+        request.has_tasks = any(isinstance(row, _TaskRow) for row in self._rows)
         if request.has_key:  # a framework's savepoint may have removed the key row
-            self._record_key_ownership(is_ours=await coordinator.run_in(branch, self._put_result(store, with_key)))
+            self._record_key_ownership(
+                is_ours=await coordinator.run_in_branch(branch, self._put_result(store, with_key))
+            )
 
     def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
         """Store the result in the key row, and return whether this transaction owns the key.
@@ -287,7 +302,7 @@ class HomeBranch:
         If ``claim`` is given and no savepoint rollback has removed it, add its step to ``request.kept_steps``.
         """
         request, keys = self.request, store.in_branch(tables.KEYS)
-        key, result = request.key_row(store, self._result)._asdict(), {"result": self._result}
+        key, result = request.build_key_row(store, self._result)._asdict(), {"result": self._result}
         writing = keys.put(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
         if claim is None:
             return (yield from writing)
@@ -303,7 +318,7 @@ class HomeBranch:
         if own is not None and own[1].ended and store is not None:
             store.branches.give_back(own[0])
 
-    async def _open(self) -> Store:
+    async def _open_store(self) -> Store:
         home = self.request.home
         store: Store = home.opened or await self.request.call(home.open)
         return store
@@ -326,10 +341,10 @@ class HomeBranch:
 
     async def join(self) -> Store:
         """Set up the home branch, enlisting an internal connection if the application has not enlisted one."""
-        store = await self._open()
+        store = await self._open_store()
         if self._branch is None:
             if (branch := self._coordinator.find_branch(store.resource.name)) is not None:
-                await self._set_up(store, branch, ())  # a savepoint may be open that is newer than the rows
+                await self._set_up_branch(store, branch, ())  # a savepoint may be open that is newer than the rows
             else:
                 await self._enlist_internal_session(store)
         return store
@@ -351,11 +366,13 @@ class HomeBranch:
                 else:
                     session.close()
 
-    async def _set_up(self, store: Store, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
+    async def _set_up_branch(self, store: Store, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Verify that ``branch`` is connected to the home database, then write the key (if any) and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
-            identity = await self._coordinator.run_in(branch, identity_of(store.database)) if is_same_kind else ""
+            identity = (
+                await self._coordinator.run_in_branch(branch, identity_of(store.database)) if is_same_kind else ""
+            )
             if not identity or not await self.call_outside_transaction(store.has_identity, identity):
                 raise ConfigError(
                     f"the connection enlisted as {store.resource.name!r} and that resource's URL "
@@ -365,7 +382,7 @@ class HomeBranch:
             branch.facts.home = store
         if self.request.has_key:
             await self._insert_key(store, branch)
-        await self._write(branch, rows)
+        await self._write_rows(branch, rows)
         self._branch = branch
 
     async def _insert_key(self, store: Store, branch: EnlistedBranch) -> None:
@@ -375,33 +392,36 @@ class HomeBranch:
 
         def insert() -> SqlProgram[bool]:
             try:
-                return (yield from keys.insert_new(request.key_row(store)._asdict(), request.wait_ms, idle_ms))
+                return (yield from keys.insert_new(request.build_key_row(store)._asdict(), request.wait_ms, idle_ms))
             except SqlError as error:
                 if not is_locked(store.database, error):
                     raise
                 return False
 
         inserting = branch.session.dialect.with_lock_wait(insert(), request.wait_ms)
-        self._record_key_ownership(is_ours=await self._coordinator.run_in(branch, inserting))
+        self._record_key_ownership(is_ours=await self._coordinator.run_in_branch(branch, inserting))
 
     def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours
         if not is_ours:
             raise self._force_rollback(self.request.in_progress())
 
-    async def _write(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
+    async def _write_rows(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Insert the given rows unless they are already written or rolled back."""
         for row in rows:
             if not row.is_rolled_back and not row.is_written:
-                if isinstance(row, _Task):
+                if isinstance(row, _TaskRow):
                     await self.check_context(branch, self._store.tasks, row.job.context)
-                is_new = await self._coordinator.run_in(branch, self._insert(self._store, row))
+                is_new = await self._coordinator.run_in_branch(branch, self._insert_row(self._store, row))
                 row.is_written = True
                 if isinstance(row, Claim):
                     await self._check_claim(self._store, row, is_new=is_new)
 
     async def _check_claim(self, store: Store, claim: Claim, *, is_new: bool) -> None:
-        """Abort if the step was undone while the internal branch was being replaced and no claim was held."""
+        """Abort the transaction if the claimed step has been undone.
+
+        This can happen while the internal branch is being replaced, because no claim is held during that time.
+        """
         try:
             intent = await self.call_outside_transaction(store.steps.get, claim.step_id) if is_new else None
         except BaseException:
@@ -423,29 +443,34 @@ class HomeBranch:
         self._coordinator.set_rollback_only(error)
         return error
 
-    def _insert(self, store: Store, row: Row) -> SqlProgram[bool]:
+    def _insert_row(self, store: Store, row: Row) -> SqlProgram[bool]:
         if isinstance(row, Claim):
             return (yield from store.in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))
-        if isinstance(row, _Task):
-            row.job = row.job._replace(at_ms=store.now_ms(), due_ms=store.now_ms(), branches=self._other_branches())
+        if isinstance(row, _TaskRow):
+            row.job = row.job._replace(
+                at_ms=store.now_ms(), due_ms=store.now_ms(), branches=self._format_other_branches()
+            )
             return (yield from store.in_branch(tables.TASKS).insert_new(row.job.row(is_step=False)))
-        assert isinstance(row, _Message)
+        assert isinstance(row, _MessageRow)
         if self._outbox is None:
             self._outbox = yield from schemas_with_outbox(store.database)
         yield from row.message.insert(store.database, self._outbox)
         return True
 
     def _finalize_row(self, row: Row) -> SqlProgram[None]:
-        """Cancel a written row that was rolled back, or update a task with the databases enlisted after it."""
-        if isinstance(row, _Message) and row.is_rolled_back:
+        """Update an already written row before the prepare.
+
+        A rolled-back task or message is cancelled. Any other task gets the final list of enlisted databases.
+        """
+        if isinstance(row, _MessageRow) and row.is_rolled_back:
             yield from row.message.delete(self._store.database, self._outbox or [])
-        elif isinstance(row, _Task):
-            tasks, branches = self._store.in_branch(tables.TASKS), self._other_branches()
+        elif isinstance(row, _TaskRow):
+            tasks, branches = self._store.in_branch(tables.TASKS), self._format_other_branches()
             if row.is_rolled_back or (row.job.branches != branches and tasks.has("branches")):
                 changes = CANCELLED if row.is_rolled_back else {"branches": branches}
                 yield from tasks.put({**row.job.row(is_step=False), **CANCELLED}, ("id",), changes)
 
-    def _other_branches(self) -> str:
+    def _format_other_branches(self) -> str:
         if self._coordinator.has_services:
             return ALL_BRANCHES
         return " ".join(name for name in self._coordinator.branch_names if name != self._store.resource.name)

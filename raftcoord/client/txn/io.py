@@ -84,9 +84,9 @@ class BlockIO(ForkGuard, abc.ABC):
             await self.close(session)
 
     async def close_all(self, sessions: Iterable[Any]) -> None:
-        """Close every connection despite Ctrl-C or cancellations, then re-raise the first such interruption.
+        """Close every connection, even if Ctrl-C or a cancellation interrupts the work.
 
-        Each connection gets at most CLOSE_TRIES_MAX attempts.
+        The first interruption is re-raised afterwards. Each connection gets at most CLOSE_TRIES_MAX attempts.
         """
         left = list(sessions)
         first: BaseException | None = None
@@ -145,12 +145,12 @@ class ThreadIO(BlockIO):
                 self._watchdog.release_all()
 
     async def check_fit(self, session: Any) -> None:
-        self._call(session, session.check_fit)
+        self._call_with_watchdog(session, session.check_fit)
 
     async def enter(self, session: Any) -> None:
-        self._call(session, session.enter)
+        self._call_with_watchdog(session, session.enter)
 
-    def _call(self, session: Any, method: Callable[[], None]) -> None:
+    def _call_with_watchdog(self, session: Any, method: Callable[[], None]) -> None:
         if session.is_idle() and not self._watchdog.has_hung_up(session):
             method()
             return
@@ -172,7 +172,7 @@ class ThreadIO(BlockIO):
             return session.finish()
 
     async def restore(self, session: Any) -> None:
-        self._call(session, session.clean)
+        self._call_with_watchdog(session, session.clean)
 
     async def close(self, session: Any) -> None:
         self._watchdog.forget(session)  # its file descriptor may be reused
@@ -206,11 +206,11 @@ class LoopIO(BlockIO):
         session.check_fit()
 
     async def enter(self, session: Any) -> None:
-        with nullcontext() if session.is_idle() else self._time_limit(session):
+        with nullcontext() if session.is_idle() else self._make_statement_timeout(session):
             await _await_if_async(session, session.enter())
 
     async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
-        with self._time_limit(session):
+        with self._make_statement_timeout(session):
             result: _T = await _await_if_async(session, session.run(steps))
             return result
 
@@ -224,7 +224,7 @@ class LoopIO(BlockIO):
     async def restore(self, session: Any) -> None:
         if session in self._hung_up:
             raise ConnectionLost("the connection was closed because the database did not respond in time")
-        with nullcontext() if session.is_idle() else self._time_limit(session):
+        with nullcontext() if session.is_idle() else self._make_statement_timeout(session):
             await _await_if_async(session, session.clean())
 
     async def close(self, session: Any) -> None:
@@ -239,7 +239,7 @@ class LoopIO(BlockIO):
     async def sleep(self, seconds: float) -> None:
         await asyncio.sleep(seconds)
 
-    def _time_limit(self, session: BaseSession) -> AbstractContextManager[None]:
+    def _make_statement_timeout(self, session: BaseSession) -> AbstractContextManager[None]:
         if not isinstance(session, AsyncDriverSession):
             return nullcontext()
 

@@ -1,7 +1,7 @@
 """Locks held by a transaction: ``client.transaction(locks=["order:4711"])`` and ``client.submit(..., locks=[...])``.
 
-The locks are held under the txid, and the ledger releases them when the transaction is complete (core/tables/locks.py),
-so the client neither renews nor releases them. If the transaction does not commit, the client records an abort, which
+The client neither renews nor releases these locks. They are held under the txid, and the ledger releases them when the
+transaction is complete (core/tables/locks.py). If the transaction does not commit, the client records an abort, which
 releases them immediately. If the application dies, the leader records the abort after the transaction's timeout.
 
 A flow is a thread or task. A flow gets a new id when its transaction's outcome is unknown. Otherwise it would appear to
@@ -66,21 +66,24 @@ class TransactionLocks:
         self._flow = flow
         self._new_number = new_number
 
-    def forget(self) -> None:
-        """Give the flow a new id, so that locks the transaction may still hold do not cause a false deadlock."""
+    def reset_owner_id(self) -> None:
+        """Give the owning thread or task a new id.
+
+        The transaction may still hold its locks. With the old id, requesting them again would look like a deadlock.
+        """
         self._flow.number = self._new_number()
 
     @contextmanager
     def attach_to_submit(self) -> Iterator[SubmittedLocks]:
-        """Yield the locks for a submit request, and call ``forget`` if its outcome is unknown."""
+        """Yield the locks for a submit request, and call ``reset_owner_id`` if its outcome is unknown."""
         try:
             yield SubmittedLocks(self.names, self._program, self._flow.number)
         except BaseException as error:
             if isinstance(error, InDoubt) or not isinstance(error, RaftcoordError):
-                self.forget()
+                self.reset_owner_id()
             raise
 
-    async def take(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
+    async def acquire(self, requests: ClusterRequests, txid: TxId, left: Callable[[], float]) -> None:
         """Acquire the locks for a client-coordinated transaction. Raises NotLocked once ``left()`` reaches zero."""
         ttl_ms = min(to_milliseconds(max(left(), 0.0)) + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
         lease, flow, called = str(txid), self._flow.number, ", ".join(self.names)

@@ -1,4 +1,4 @@
-"""Keeps the operations of a transaction inside it, even if several tasks share the transaction.
+"""Prevents operations from outliving their transaction, even if several tasks share it.
 
 An operation is a step, task, message, call, fence or enlistment. Every entry point follows these rules:
 
@@ -85,14 +85,14 @@ class ConnectionLock:
     @property
     def is_held_by_other(self) -> bool:
         """Whether another task or thread holds the lock."""
-        return bool(self._depth) and self._holder != self._caller()
+        return bool(self._depth) and self._holder != self._get_caller_id()
 
     @property
     def is_own(self) -> bool:
         """Whether the caller holds the lock."""
-        return bool(self._depth) and self._holder == self._caller()
+        return bool(self._depth) and self._holder == self._get_caller_id()
 
-    def _caller(self) -> object:
+    def _get_caller_id(self) -> object:
         return current_task() if self._in_loop else threading.get_ident()
 
     async def __aenter__(self) -> None:
@@ -105,7 +105,7 @@ class ConnectionLock:
                 await self._lock.acquire() if is_free or self._wait is None else self._wait(self._lock.acquire())
             finally:
                 self._waiting -= 1
-        self._holder, self._depth = self._caller(), self._depth + 1
+        self._holder, self._depth = self._get_caller_id(), self._depth + 1
 
     async def __aexit__(self, *_: object) -> None:
         self.__exit__()
@@ -132,7 +132,10 @@ class Operations:
         self.last_step = 0
         """The highest number among the steps that have returned or raised."""
         self.around_thread: Callable[[], AbstractContextManager[None]] = nullcontext
-        """Wraps application code in a temporary thread, so that a framework can close the thread's connections."""
+        """A context manager factory for application code that runs in a temporary thread.
+
+        Frameworks use it to close that thread's connections.
+        """
         self._unfinished: dict[Coroutine[Any, Any, Any], str] = {}
         self.savepoints: list[Scope] = []
         self._usage_error = ""
@@ -144,7 +147,7 @@ class Operations:
         ``name`` is the label for error messages, such as "tx.step".
         """
 
-        async def running() -> _T:
+        async def run_tracked() -> _T:
             task = current_task()
             operation = Operation(self.owner, self.last_step, task is not None and task.get_coro() is made)
             token = _operation.set(operation)
@@ -160,8 +163,8 @@ class Operations:
                 if _operation.get() is operation:  # the garbage collector closes a coroutine in any context
                     _operation.reset(token)
 
-        running.__qualname__ = name  # for Python's warning about a missing await
-        made = running()
+        run_tracked.__qualname__ = name  # for Python's warning about a missing await
+        made = run_tracked()
         self._unfinished[made] = name
         return made
 

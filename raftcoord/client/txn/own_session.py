@@ -1,4 +1,7 @@
-"""Adapts the internal session that raftcoord enlists when the application does not enlist the home database."""
+"""Adapts raftcoord's internal home database session for use in an event loop.
+
+This session is enlisted when the application does not enlist the home database itself.
+"""
 
 from __future__ import annotations
 

@@ -89,7 +89,10 @@ class RetryPolicy:
 
 
 def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
-    """Return whether a retry is safe and may succeed. A key makes it safe even if the commit may have happened."""
+    """Return whether a retry after ``error`` is safe and may succeed.
+
+    A lost connection is retryable only with an idempotency key, because the commit may have succeeded.
+    """
     if isinstance(error, TookTooLong | Refused):
         return False
     if isinstance(error, ConnectionLost):
@@ -120,8 +123,9 @@ class Attempt(Transaction):
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
-        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it. The connection is returned
-        to its source when the transaction ends.
+        """Take a connection from ``source``, such as ``pool.connection()``, and enlist it.
+
+        The connection is returned to its source when the transaction ends.
         """
         if not isinstance(source, AbstractContextManager):
             raise LocalProtocolError(
@@ -130,13 +134,13 @@ class Attempt(Transaction):
             )
         connection = source.__enter__()
 
-        def give_back(*error: Any) -> None:
+        def release_connection(*error: Any) -> None:
             if self._io.is_child():
                 return
             with suppress_release_errors(branch):
                 source.__exit__(*error)
 
-        self._borrowed.push(give_back)
+        self._borrowed.push(release_connection)
         return self.enlist(connection, branch)
 
     def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
@@ -146,7 +150,10 @@ class Attempt(Transaction):
 
 
 def finalize_result(tx: TransactionBlock, result: _T) -> _T:
-    """Store the function's result and check the deadline. Return the result as a replay would receive it."""
+    """Store the function's result, and check the deadline.
+
+    Return the value that a repeated request would receive.
+    """
     stored = tx.store_result(_reject_generator(result))
     tx._coordinator.check_in_time()
     tx._resolves_doubt = True
@@ -170,22 +177,24 @@ def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait
     check_signature(work, ["tx"])
     attempt: Attempt | None = None
 
-    def once() -> _T:
+    def run_attempt() -> _T:
         nonlocal attempt
         attempt = Attempt(client, timeout, wait, request=request)
         return attempt.carry_out(work)
 
-    return run_request(request, once, RetryPolicy(attempts, client._services().settings.env.rng), lambda: attempt)
+    return run_request(
+        request, run_attempt, RetryPolicy(attempts, client._services().settings.env.rng), lambda: attempt
+    )
 
 
 def run_request(
-    request: Request, once: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
+    request: Request, run_attempt: Callable[[], _T], policy: RetryPolicy, last: Callable[[], TransactionBlock | None]
 ) -> _T:
     """Run the retry loop in the calling thread, and return the request's result. See ``_run_request``."""
 
     async def attempt() -> _T:
         try:
-            return once()
+            return run_attempt()
         except StopIteration as stop:
             raise _Stopped(stop) from None
 
@@ -201,21 +210,20 @@ class _Stopped(Exception):
 
 async def _run_request(
     request: Request,
-    once: Callable[[], Awaitable[_T]],
+    run_attempt: Callable[[], Awaitable[_T]],
     policy: RetryPolicy,
     last: Callable[[], TransactionBlock | None],
     pause: Callable[[float], object],
 ) -> _T:
-    """Return the stored result, or call ``once`` until it commits. Then undo any uncommitted steps.
+    """Return the stored result, or call ``run_attempt`` until it commits. Then undo any uncommitted steps.
 
-    ``once`` runs one attempt. ``last`` returns that attempt's transaction, whose participants are released before the
-    next attempt.
+    ``last`` returns the transaction of the latest attempt. Its participants are released before the next attempt.
     """
     try:
         while True:
             try:
-                stored = await request.call(request.stored) if request.has_key else None
-                result: _T = await once() if stored is None else stored.value
+                stored = await request.call(request.load_stored_result) if request.has_key else None
+                result: _T = await run_attempt() if stored is None else stored.value
                 break
             except Exception as raised:
                 following = None if request.is_forked() else await _plan_retry(request, raised, policy, last())
@@ -243,8 +251,13 @@ async def _plan_retry(
 ) -> StoredResult | float | None:
     """Decide how to continue after a failed attempt.
 
-    Return the stored result if the request committed anyway, the backoff in seconds to retry, or None if the caller
-    should re-raise. If another error supersedes ``raised``, raise that error.
+    Return one of the following:
+
+    - The stored result, if the request committed anyway.
+    - The backoff in seconds, if the caller should retry.
+    - None, if the caller should re-raise.
+
+    If another error supersedes ``raised``, raise that error instead.
     """
     error, stored = await _resolve_failure(request, raised)
     if stored is not None:
@@ -267,7 +280,10 @@ async def _plan_retry(
 
 
 def _timed_out_with_reusable_steps(request: Request, tx: TransactionBlock | None) -> bool:
-    """Return whether the attempt timed out with reusable steps, none of which exceeded the timeout by itself."""
+    """Return whether the attempt timed out but left steps that a retry can reuse.
+
+    The result is False if a single step took longer than the timeout.
+    """
     if tx is None or not request.open_steps:
         return False
     return tx._coordinator.left() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
@@ -318,13 +334,13 @@ class AsyncAttempt(AsyncTransaction):
             )
         connection = await source.__aenter__()
 
-        async def give_back(*error: Any) -> None:
+        async def release_connection(*error: Any) -> None:
             if self._io.is_child():
                 return
             with suppress_release_errors(branch):
                 await source.__aexit__(*error)
 
-        self._borrowed.push_async_exit(give_back)
+        self._borrowed.push_async_exit(release_connection)
         return await self.enlist(connection, branch)
 
     async def carry_out(self, work: Callable[[AsyncAttempt], Awaitable[_T]]) -> _T:
@@ -355,10 +371,10 @@ async def run_async(
     check_signature(work, ["tx"])
     attempt: AsyncAttempt | None = None
 
-    def once() -> Awaitable[_T]:
+    def run_attempt() -> Awaitable[_T]:
         nonlocal attempt
         attempt = AsyncAttempt(client, timeout, wait, request=request)
         return attempt.carry_out(work)
 
     policy = RetryPolicy(attempts, client._services().settings.env.rng)
-    return await _run_request(request, once, policy, lambda: attempt, asyncio.sleep)
+    return await _run_request(request, run_attempt, policy, lambda: attempt, asyncio.sleep)

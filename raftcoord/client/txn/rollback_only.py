@@ -1,4 +1,4 @@
-"""The state of a transaction that can no longer be committed, even if the program catches the error that caused it."""
+"""The rollback-only flag, which prevents a commit even if the application catches the original error."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.databases.programs import CannotPrepare, SqlProgram, Statement
 from raftcoord.errors import AbortCause
 
-_INTERRUPTED: Final = CannotPrepare(
+_INTERRUPTED_ERROR: Final = CannotPrepare(
     "a savepoint operation was interrupted, so the branches may be inconsistent", AbortCause.OTHER
 )
 """A template for the coordinator's exception. This instance is never raised."""
@@ -45,7 +45,7 @@ class Savepoints:
         """Create a savepoint in every branch, and return its name."""
         self._count += 1
         name = f"raftcoord_savepoint_{self._count}"
-        await self._execute(f"SAVEPOINT {name}")
+        await self._execute_in_all_branches(f"SAVEPOINT {name}")
         mark = self._mark()
         assert mark is not None
         self._open[name] = mark()
@@ -53,44 +53,44 @@ class Savepoints:
 
     async def release(self, name: str) -> None:
         """Release the savepoint, keeping its work."""
-        self._close(name)
-        await self._execute(f"RELEASE SAVEPOINT {name}")
+        self._pop_savepoint(name)
+        await self._execute_in_all_branches(f"RELEASE SAVEPOINT {name}")
 
     async def rollback_to(self, name: str) -> None:
         """Roll back to the savepoint, and release it."""
         self._rollback_only.begin(
-            _INTERRUPTED
+            _INTERRUPTED_ERROR
         )  # Ctrl-C may come after the calls are undone and before the branches are
         if name in self._open:
             self._open[name]()
-        self._close(name)
-        await self._execute(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
-        self._rollback_only.end(_INTERRUPTED)
+        self._pop_savepoint(name)
+        await self._execute_in_all_branches(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
+        self._rollback_only.end(_INTERRUPTED_ERROR)
 
     @property
     def are_open(self) -> bool:
         """Whether the transaction is inside a savepoint."""
         return bool(self._open)
 
-    def catch_up(self) -> SqlProgram[None]:
+    def recreate_in_new_branch(self) -> SqlProgram[None]:
         """Return a SQL program that creates the open savepoints in a new branch."""
         return _run_statements(*(f"SAVEPOINT {name}" for name in self._open))
 
-    def _close(self, name: str) -> None:
+    def _pop_savepoint(self, name: str) -> None:
         """Remove the savepoint and all later ones from the stack."""
         names = list(self._open)
         for inner in names[names.index(name) :] if name in names else ():
             del self._open[inner]
 
-    async def _execute(self, *statements: str) -> None:
+    async def _execute_in_all_branches(self, *statements: str) -> None:
         """Execute the statements in every branch, even if one branch fails."""
-        self._rollback_only.begin(_INTERRUPTED)
+        self._rollback_only.begin(_INTERRUPTED_ERROR)
         for branch in self._branches:
             try:
                 await self._io.run(branch.session, _run_statements(*statements))
             except BRANCH_ERRORS as error:
                 self._rollback_only.set(error, branch)
-        self._rollback_only.end(_INTERRUPTED)
+        self._rollback_only.end(_INTERRUPTED_ERROR)
 
 
 def _run_statements(*statements: str) -> SqlProgram[None]:

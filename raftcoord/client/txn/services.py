@@ -29,7 +29,7 @@ class ClientServices(NamedTuple):
     in_loop: bool = False
     """Whether the caller runs in an event loop, which must not be blocked."""
     wait: Callable[[Coroutine[Any, Any, Any]], Any] | None = None
-    """Awaits a coroutine for a synchronous transaction in an event loop, as SQLAlchemy's greenlet does."""
+    """A function that awaits a coroutine from synchronous code, as in SQLAlchemy's greenlets."""
 
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Return the result of a plain or asynchronous function, without blocking the caller's event loop."""
@@ -48,9 +48,10 @@ class BlockClient(Protocol):
 
 
 def bind_decide(client: Any, original: object, requests: ClusterRequests) -> Decide:
-    """Return a function that calls ``client.decide`` if it is overridden, or else ``requests.decide``.
+    """Return the function that a transaction uses to propose its outcome.
 
-    Programs override that method, for example to test a crash at the decision, and expect it to see every block.
+    It calls ``client.decide`` if that method is overridden, and ``requests.decide`` otherwise. Applications override
+    the method to intercept decisions, for example to test a crash.
     """
 
     def decide(

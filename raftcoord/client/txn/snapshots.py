@@ -97,11 +97,11 @@ class SnapshotCoordinator:
         became invalid or its connection was lost.
         """
         self._io.answer_by = self._io.time() + _VALIDATION_TIMEOUT_S  # the reads may have taken all of the time
-        await self._run_with_cleanup(self._finish())
+        await self._run_with_cleanup(self._validate_and_release())
 
     async def abandon(self) -> None:
         """Release the snapshots after the block raised an exception."""
-        await self._run_with_cleanup(self._clean())
+        await self._run_with_cleanup(self._reset_connections())
 
     async def _run_with_cleanup(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work``. Reset every connection if it fails, or close them all if it is interrupted."""
@@ -109,7 +109,7 @@ class SnapshotCoordinator:
             try:
                 await work
             except Exception:
-                await self._clean()
+                await self._reset_connections()
                 raise
         except (GeneratorExit, Exception):
             raise
@@ -125,7 +125,7 @@ class SnapshotCoordinator:
                 if tries > _ATTEMPTS_BEFORE_PAUSE:
                     await self._requests.pause_commits(reader, ())
                 return
-            await self._clean()
+            await self._reset_connections()
             repeats = repeats + 1 if torn == torn_before else 0
             pause = backoff(repeats, _BACKOFF_S_MIN, _BACKOFF_S_MAX)
             if self.left() <= pause:
@@ -144,8 +144,8 @@ class SnapshotCoordinator:
     async def _take_snapshots(self) -> tuple[TxId | None, str]:
         """Take a snapshot of each database, and compare them.
 
-        Return (None, "") if they are consistent. Otherwise return the txid of a partially visible transaction (None if
-        they could not be compared) and the reason to retry.
+        Return (None, "") if they are consistent. Otherwise return the txid of a partially visible transaction and the
+        reason to retry. The txid is None if the snapshots could not be compared.
         """
         open_before: WatchPage = await self._fetch_in_flight(None)
         wanted = await self._find_lost_branches() if self._lost_until_ms() else {}
@@ -167,9 +167,9 @@ class SnapshotCoordinator:
             await self._io.enter(session)
         except BRANCH_ERRORS as error:
             raise _make_snapshot_error(session, error) from None
-        await self._run(session, session.dialect.begin_snapshot(self._gid(TxId.new(), session)))
+        await self._run_sql(session, session.dialect.begin_snapshot(self._make_gid(TxId.new(), session)))
 
-    async def _run(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
+    async def _run_sql(self, session: BaseSession, steps: SqlProgram[_T]) -> _T:
         try:
             return await self._io.run(session, steps)
         except BRANCH_ERRORS as error:
@@ -181,7 +181,7 @@ class SnapshotCoordinator:
         for session in self._sessions:
             await self._see(session)  # fails if the server has an open transaction that the driver missed
             await self._io.clean(session)
-            for each in await self._run(session, session.dialect.list_prepared(self._cluster)):
+            for each in await self._run_sql(session, session.dialect.list_prepared(self._cluster)):
                 if each.here and each.gid.branch == session.branch and each.gid.txid.ms < self._lost_until_ms():
                     found.setdefault(each.gid.txid, set()).add(session.branch)
             await self._io.clean(session)
@@ -190,9 +190,9 @@ class SnapshotCoordinator:
     async def _compare(self, wanted: Mapping[TxId, set[str]]) -> tuple[TxId | None, str]:
         shown: dict[TxId, list[str]] = {txid: [] for txid in wanted}
         for session in self._sessions:
-            gids = {str(gid): gid.txid for gid in (self._gid(txid, session) for txid in wanted)}
-            seen = session.dialect.seen([self._gid(txid, session) for txid in wanted])
-            for text in await self._run(session, seen):
+            gids = {str(gid): gid.txid for gid in (self._make_gid(txid, session) for txid in wanted)}
+            seen = session.dialect.seen([self._make_gid(txid, session) for txid in wanted])
+            for text in await self._run_sql(session, seen):
                 shown[gids[text]].append(session.branch)
         for txid, names in wanted.items():
             missing = names.intersection(self._names).difference(shown[txid])
@@ -201,7 +201,7 @@ class SnapshotCoordinator:
                 return txid, f"transaction {txid} is committed in {where}, but not yet in {not_there}"
         return None, ""
 
-    async def _finish(self) -> None:
+    async def _validate_and_release(self) -> None:
         ended: list[str] = []
         torn: RaftcoordError | None = None
         for session in self._sessions:
@@ -229,11 +229,11 @@ class SnapshotCoordinator:
         if torn is not None:
             raise torn
 
-    async def _clean(self) -> None:
+    async def _reset_connections(self) -> None:
         for session in self._sessions:
             await self._io.clean(session)
 
-    def _gid(self, txid: TxId, session: BaseSession) -> Gid:
+    def _make_gid(self, txid: TxId, session: BaseSession) -> Gid:
         return Gid(self._cluster, txid, session.branch)
 
 

@@ -1,4 +1,4 @@
-"""Runs the steps of one transaction: reuses an earlier call, or undoes the leftovers and calls the provider.
+"""Runs the steps of one transaction, reusing the results of earlier attempts where possible.
 
 An earlier attempt's step is reused if it has the same function and arguments, and this attempt has reused the steps
 that it followed. Before the first new call, all other steps of earlier attempts are undone. Otherwise an old "revoke"
@@ -41,10 +41,10 @@ from raftcoord.types import TxId
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_POLL_S: Final = 0.05
+_POLL_INTERVAL_S: Final = 0.05
 
 
-class _Call(NamedTuple):
+class _StepCall(NamedTuple):
     """The arguments of ``tx.step``. ``stored`` is their serialized form."""
 
     step: Step[..., Any]
@@ -74,21 +74,23 @@ class StepCalls:
     async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
         try:
-            return await self._run(step, args, kwargs)
+            return await self._run_step(step, args, kwargs)
         except Exception:
             if hook := failure_points.hook:
                 await hook.in_transaction(Point("after failed", "step", step.name), self._coordinator)
             raise
 
-    async def _run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        call = _Call(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.saved())
+    async def _run_step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
+        call = _StepCall(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.saved())
         operations = self._operations
         operation = operations.current()
         async with operations.turn:
             self._check_can_commit()
-            store = await self._prepare()
+            store = await self._set_up_for_step()
             await self._home.check_context(self._home.branch, store.steps, call.context)
-            claim, intent = await self._reuse(store, call) or await self._begin(store, call, operation.follows)
+            claim, intent = await self._claim_reusable_intent(store, call) or await self._create_intent(
+                store, call, operation.follows
+            )
         try:
             began = monotonic()
             result = await self._load_or_call(store, call, claim, intent)
@@ -113,7 +115,7 @@ class StepCalls:
         self._operations.check()
         self._coordinator.check_can_commit()
 
-    async def _prepare(self) -> Store:
+    async def _set_up_for_step(self) -> Store:
         """Prepare the transaction for a step, and return the home Store.
 
         This checks the step limit, sets up the home branch and the idle timeouts, and loads the steps of earlier
@@ -147,7 +149,7 @@ class StepCalls:
 
     # -- choosing the intent ------------------------------------------------------------------------------------------
 
-    async def _reuse(self, store: Store, call: _Call) -> tuple[Claim, Job] | None:
+    async def _claim_reusable_intent(self, store: Store, call: _StepCall) -> tuple[Claim, Job] | None:
         """Claim a reusable intent with the same function and arguments. Return the claim and the intent, or None."""
         for found in (*self._own.values(), *self._earlier.values()):
             if not (self._matches_call(found, call) and self._has_same_predecessors(found)):
@@ -159,12 +161,16 @@ class StepCalls:
                 if known is not None and known.is_running:  # its caller was cancelled, and its thread continues
                     until = monotonic() + self._coordinator.left()
                     await self._request.call(self._request.wait_for_calls, [found.id], until)
-                intent: Job | None = await self._home.call_outside_transaction(self._take_over, store, found, call.step)
+                intent: Job | None = await self._home.call_outside_transaction(
+                    self._take_over_intent, store, found, call.step
+                )
                 if intent is None:
                     claim.mark_rolled_back()
                     continue
                 if intent.result is None:  # the repeat may be the first call that has an effect
-                    await self._undo(store, [each for each in self._earlier.values() if each.came_after(intent)])
+                    await self._undo_before_call(
+                        store, [each for each in self._earlier.values() if each.came_after(intent)]
+                    )
             if known is None:
                 self._request.known[intent.id] = KnownStep(call.step)
                 if intent.result is None:
@@ -174,7 +180,7 @@ class StepCalls:
             return claim, intent
         return None
 
-    def _matches_call(self, intent: Job, call: _Call) -> bool:
+    def _matches_call(self, intent: Job, call: _StepCall) -> bool:
         if intent.state is not JobState.OPEN or intent.arguments is None:
             return False
         if intent.origin == ANY_ORIGIN:  # in a copied database, the original may have undone the step
@@ -197,12 +203,12 @@ class StepCalls:
             return False
         return not intent.follows or any(each.number == intent.follows for each in own)
 
-    def _take_over(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
+    def _take_over_intent(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
         """Assign the intent ``found`` to this transaction, and restart the grace period of the request's steps.
 
         Return the reloaded intent, or None if it cannot be reused.
         """
-        due_ms = self._due_ms(store)
+        due_ms = self._compute_undo_due_ms(store)
         store.steps.take_over(found, self._txid, due_ms, legacy.final_lookup_ms(step._key_lifetime_ms, due_ms))
         intent = store.steps.get(found.id)
         if intent is None or intent.state is not JobState.OPEN:
@@ -212,14 +218,14 @@ class StepCalls:
             store.record_attempt(found.request, found.txid, reason, TxId.parse(found.txid).ms)
         return intent if intent.result is not None or may_repeat(step, store.now_ms() - intent.at_ms) else None
 
-    async def _begin(self, store: Store, call: _Call, follows: int) -> tuple[Claim, Job]:
+    async def _create_intent(self, store: Store, call: _StepCall, follows: int) -> tuple[Claim, Job]:
         """Undo the steps that a new call supersedes, then store and return the call's claim and intent."""
         step, request = call.step, self._request
-        await self._undo(store, [*self._earlier.values(), *await self._find_superseded(step)], step)
+        await self._undo_before_call(store, [*self._earlier.values(), *await self._find_superseded(step)], step)
         self._check_can_commit()
         self._check_has_time(store, step)
         self._last_number += 1
-        due_ms = self._due_ms(store)
+        due_ms = self._compute_undo_due_ms(store)
         intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
             number=self._last_number,
             follows=follows,
@@ -238,7 +244,10 @@ class StepCalls:
         return claim, intent
 
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
-        """Abort before the first step if a long wait has left too little time, since nothing needs undoing yet."""
+        """Abort the transaction if too little time is left for its first step.
+
+        This can happen after a long wait. Aborting before the first step leaves nothing to undo.
+        """
         coordinator, left_s = self._coordinator, self._coordinator.left()
         if (
             not self._own
@@ -252,7 +261,7 @@ class StepCalls:
             coordinator.set_rollback_only(coordinator.aborted(reason, cause=AbortCause.TIMEOUT))
             coordinator.check_can_commit()
 
-    def _due_ms(self, store: Store) -> int:
+    def _compute_undo_due_ms(self, store: Store) -> int:
         """Return when a worker may undo a step: the transaction's deadline plus the grace period."""
         left_ms: int = round(max(0.0, self._coordinator.left()) * 1000)
         return store.now_ms() + left_ms + self._request.home.undo_after_ms
@@ -267,8 +276,8 @@ class StepCalls:
     async def _find_superseded(self, step: Step[..., Any]) -> list[Job]:
         """Return the rolled-back steps to undo before ``step`` is called.
 
-        These are earlier calls of ``step`` or of a ``strict_order`` step, and all rolled-back steps after them. If
-        ``step`` itself has ``strict_order``, all rolled-back steps are returned.
+        If ``step`` has ``strict_order``, all rolled-back steps are returned. Otherwise the list starts at the first
+        rolled-back call of ``step`` or of any ``strict_order`` step.
         """
         own, known = list(self._own.values()), self._request.known
         related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
@@ -279,7 +288,7 @@ class StepCalls:
         numbers = [each.number for each in rolled_back if step._is_strict or each.number in related]
         return [each for each in rolled_back if numbers and each.number >= min(numbers)]
 
-    async def _undo(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
+    async def _undo_before_call(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
         """Undo ``jobs`` before a call of ``step``. Raise Unavailable if a required undo does not finish in time."""
         if not jobs:
             return
@@ -338,11 +347,11 @@ class StepCalls:
             ]
             if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
                 return left
-            threading.Event().wait(_POLL_S)  # a worker holds the lease
+            threading.Event().wait(_POLL_INTERVAL_S)  # a worker holds the lease
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
-    async def _load_or_call(self, store: Store, call: _Call, claim: Claim, intent: Job) -> Any:
+    async def _load_or_call(self, store: Store, call: _StepCall, claim: Claim, intent: Job) -> Any:
         request, step = self._request, call.step
         if intent.result is not None:
             try:
@@ -350,14 +359,14 @@ class StepCalls:
             except DoesNotFit as error:
                 raise LocalProtocolError(f"the result of step {step.name} cannot be restored: {error}") from None
         self._coordinator.check_can_commit()
-        sending = partial(self._send, store, call, claim, intent)
+        sending = partial(self._call_and_store_result, store, call, claim, intent)
         if inspect.iscoroutinefunction(step.function):
             return await sending(request.call)
         # Call and store in one thread, so that the result is stored even if the caller is cancelled.
         return await request.call(lambda: run_now(sending(_call_inline)))
 
-    async def _send(
-        self, store: Store, call: _Call, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
+    async def _call_and_store_result(
+        self, store: Store, call: _StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
     ) -> Any:
         """Call the step function, store its result or refusal in the intent, and return a copy of the result."""
         step, known, ended = call.step, self._request.known[intent.id], threading.Event()
@@ -391,7 +400,7 @@ class StepCalls:
     def _record_refusal(self, store: Store, intent: Job, refusal: BaseException) -> None:
         """Mark the step as refused, so that it needs no undo.
 
-        If the update fails, or a retry or worker has taken over the step, it stays unchanged.
+        Database errors are ignored. A step that a retry or worker has taken over is left unchanged.
         """
         untouched = store.steps.where_owned_by([intent.id], [self._txid])
         with suppress(SqlError, ConnectionLost):
@@ -400,7 +409,7 @@ class StepCalls:
 
 
 def _is_held_undo(job: Job) -> bool:
-    """Return whether ``job`` is held, and its undo must still precede a new call."""
+    """Return whether ``job`` is an undo that is on hold but must still run before a new call."""
     return job.is_paused or (job.needs_operator and is_strict(job.source))
 
 

@@ -27,7 +27,10 @@ _RECHECK_INTERVAL_S: Final = 60.0
 
 
 class Admission:
-    """Checks that a service's database has a resolver. It is thread-safe, and raises ConfigError if misconfigured."""
+    """Checks that a service's database has a resolver. This class is thread-safe.
+
+    The constructor raises ConfigError if the resource is named "default" or has no URL.
+    """
 
     def __init__(self, owner: Owner, resources: Sequence[ResourceConfig], side_channel: SideChannel) -> None:
         if owner.name == "default":
@@ -53,7 +56,10 @@ class Admission:
         return monotonic() < self._valid_until
 
     def check(self, seconds: float) -> None:
-        """Block until a resolver reports the database, or raise Unavailable. A name conflict raises ConfigError."""
+        """Block until a resolver reports that it serves the database.
+
+        Raises Unavailable on timeout. Raises ConfigError if resolvers use the same name for different databases.
+        """
         until = monotonic() + seconds
         while not self._has_resolver():
             if monotonic() + _POLL_S >= min(until, self._missing_since + _FIRST_REPORT_TIMEOUT_S):
@@ -103,14 +109,14 @@ class Admission:
         """
         found: list[Any] = []
 
-        def store(node: Any) -> bool:
+        def collect_reports(node: Any) -> bool:
             for each in node.get("reports", ()):
                 is_recent = each["branch"] == self._owner.name and each["ago_ms"] < limits.REPORT_SILENT_MS
                 if is_recent and each["reporter"].startswith(DATABASE_TAG):
                     found.append(each)
             return bool(found)
 
-        self._side_channel.ask_until(operations.NODE, store, _REPORT_INTERVAL_S / 2)
+        self._side_channel.broadcast_until(operations.NODE, collect_reports, _REPORT_INTERVAL_S / 2)
         return found.copy()
 
     def _refresh_identity(self) -> None:

@@ -1,4 +1,6 @@
-"""The caller's side of ``tx.http``. Only the receipt decides how a call ends, because a status code proves nothing.
+"""The caller's side of ``tx.http``.
+
+A status code does not show whether the service prepared, so the result of a call depends on its receipt:
 
 prepared                  the COMMIT must name its branches
 declined                  the transaction can continue
@@ -70,7 +72,7 @@ class ServiceCalls:
 
     @property
     def taken(self) -> set[str]:
-        """The branch names that services may have prepared, which therefore cannot be called again."""
+        """The branch names that services may have prepared. These names cannot be used for another call."""
         calls = (call for call in self._calls if call.state is not ReceiptState.DECLINED)
         return {name for call in calls for name in (call.ticket.resource, *call.branches)}
 
@@ -111,42 +113,49 @@ class ServiceCalls:
         status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)
         if not isinstance(status, int) or not hasattr(headers, "get"):
             got = type(response).__name__
-            raise self._fail(call, f"the function must return a response with status_code and headers, not {got}")
+            raise self._fail_call(call, f"the function must return a response with status_code and headers, not {got}")
         receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
         if receipt == (NO_CALL, ReceiptState.INVALID, ()):
-            raise self._fail(call, "the service received no ticket; the function and any gateway must send its header")
+            raise self._fail_call(
+                call, "the service received no ticket; the function and any gateway must send its header"
+            )
         if receipt is None or receipt.call_id != call.ticket.call_id:
             self.forbids_retry = True
             reason = f"status {status} without a receipt"
             if status in _GATEWAY_STATUSES:
-                raise self._fail(call, f"{reason}; the service may be down", AbortCause.NO_ANSWER)
-            raise self._fail(call, f"{reason}; a view that lacks join=True may have committed alone")
+                raise self._fail_call(call, f"{reason}; the service may be down", AbortCause.NO_ANSWER)
+            raise self._fail_call(call, f"{reason}; a view that lacks join=True may have committed alone")
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
             self._record_receipt_state(call, receipt.state)
             raise make_declined_error(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
             get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
-            raise self._fail(
+            raise self._fail_call(
                 call,
                 "no node of the service's cluster has the ticket's key. Unless a node has just stopped, give all "
                 "services the same cluster, or the same directory for the local node",
                 AbortCause.UNAVAILABLE,
             )
         if receipt.state not in (ReceiptState.PREPARED, ReceiptState.FAILED):
-            raise self._fail(call, f"the service cannot take part in this transaction (status {status}); see its log")
+            raise self._fail_call(
+                call, f"the service cannot take part in this transaction (status {status}); see its log"
+            )
         if receipt.state is ReceiptState.FAILED or status >= 400:
-            raise self._fail(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
+            raise self._fail_call(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
         self._record_receipt_state(call, receipt.state)
 
     def end_with_error(self, call: ServiceCall, error: Exception) -> RaftcoordError:
-        """Return the exception to raise when the HTTP client raised ``error``, for example in ``raise_for_status``."""
+        """Handle an ``error`` from the HTTP client, and return the exception to raise.
+
+        If the error carries a response, as after ``raise_for_status``, its receipt is processed.
+        """
         if (response := getattr(error, "response", None)) is not None:
             try:
                 self.end(call, response)
             except RaftcoordError as judged:
                 return judged
-        return self._fail(call, f"the service did not respond: {type(error).__name__}", AbortCause.NO_ANSWER)
+        return self._fail_call(call, f"the service did not respond: {type(error).__name__}", AbortCause.NO_ANSWER)
 
     def _record_receipt_state(self, call: ServiceCall, state: ReceiptState) -> None:
         with self._lock:
@@ -154,7 +163,7 @@ class ServiceCalls:
                 raise LocalProtocolError(ENDED)
             call.state = state
 
-    def _fail(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
+    def _fail_call(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
         """Mark ``call`` as failed and the transaction as rollback-only, and return the Aborted error to raise.
 
         A separate instance is stored, because a raised exception keeps its frames alive.
@@ -166,7 +175,10 @@ class ServiceCalls:
         return Aborted(self._txid, reason, call.ticket.resource, cause)
 
     def mark(self) -> Callable[[], None]:
-        """Return a savepoint rollback callback. It aborts the transaction if a service may have prepared since."""
+        """Return a callback to run when a savepoint set at this point is rolled back.
+
+        The callback makes the transaction rollback-only if a service may have prepared inside the savepoint.
+        """
         position = len(self._calls)
 
         def roll_back() -> None:
@@ -176,7 +188,7 @@ class ServiceCalls:
                         Aborted(self._txid, _ROLLED_BACK_MESSAGE, call.ticket.resource, AbortCause.REFUSED)
                     )
                 elif call.state is None:
-                    self._fail(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
+                    self._fail_call(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
 
         return roll_back
 
@@ -187,11 +199,13 @@ class ServiceCalls:
         names = [*others, *self.prepared]
         for call in self._calls:
             if call.state is None:
-                self._fail(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
+                self._fail_call(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
             elif any(names.count(name) > 1 for name in call.branches):
-                self._fail(call, "two databases in this transaction have the same name")
+                self._fail_call(call, "two databases in this transaction have the same name")
             elif len(names) > limits.TICKET_NAMES_MAX:
-                self._fail(call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches")
+                self._fail_call(
+                    call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches"
+                )
 
     async def finish(self, seconds: float) -> None:
         """Have the services' resolvers apply the decision immediately, and wait for them. Log a warning on timeout."""
@@ -212,9 +226,9 @@ class ServiceCalls:
             failures += 1
 
     def finish_later(self) -> None:
-        """Send a background request to finish the services' branches, which aborts the transaction if it is undecided.
+        """Ask the nodes, in the background, to finish the services' branches.
 
-        If the request fails, the resolvers' periodic sweeps finish the branches.
+        An undecided transaction is aborted. If the request fails, the resolvers' periodic sweeps finish the branches.
         """
         txid, names = self._txid, tuple(self.taken)
 

@@ -26,7 +26,7 @@ Hook = Callable[[bool | None], object]
 
 _log: Final = logging.getLogger("raftcoord.client")
 
-_THREADS: Final = 4
+_RUNNER_THREADS_MAX: Final = 4
 _POLL_S_MIN: Final = 0.02
 _POLL_S_MAX: Final = 2.0
 _REQUEST_TIMEOUT_S: Final = 1.0
@@ -54,7 +54,10 @@ class WaitingHooks:
         self._pid = os.getpid()
 
     def check_capacity(self) -> None:
-        """Raise Overloaded if the queue is full. Checking before a transaction avoids dropping its hooks later."""
+        """Raise Overloaded if the queue is full.
+
+        Callers check this before they do any work, so that no hook has to be dropped later.
+        """
         if len(self._waiting) + len(self._ready) >= limits.WAITING_HOOKS_MAX:
             raise Overloaded(
                 f"the hooks of {limits.WAITING_HOOKS_MAX} transactions are waiting in this process. Nothing was done; "
@@ -68,7 +71,7 @@ class WaitingHooks:
         """
         with self._changed:
             self._waiting.setdefault((txid, branch), _HookEntry()).hooks.append(hook)
-            self._is_watching = self._is_watching or _start_thread(self._watch)
+            self._is_watching = self._is_watching or _start_thread(self._poll_outcomes)
             if not self._is_registered:
                 self._is_registered = True
                 atexit.register(self.close)
@@ -84,11 +87,11 @@ class WaitingHooks:
         self._is_registered = False
         if os.getpid() == self._pid and not self.wait(_DRAIN_TIMEOUT_S):
             for key in self._waiting.copy():
-                self._drop(key, "the process is stopping")
+                self._drop_hooks(key, "the process is stopping")
             if self._ready or self._runners:
                 _log.warning("the process is stopping before all of its hooks have finished")
 
-    def _watch(self) -> None:
+    def _poll_outcomes(self) -> None:
         while True:
             sleep(_POLL_S_MIN)
             with self._changed:
@@ -100,9 +103,9 @@ class WaitingHooks:
                 age_s = monotonic() - each.since
                 each.ask_at = monotonic() + min(age_s / 4, _POLL_S_MAX)
                 if (is_committed := self._fetch_outcome(*key)) is not None:
-                    self._dispatch(key, is_committed)
+                    self._dispatch_hooks(key, is_committed)
                 elif age_s > limits.WAITING_HOOK_MS_MAX / 1000:
-                    self._drop(key, "it has not finished within an hour")
+                    self._drop_hooks(key, "it has not finished within an hour")
 
     def _fetch_outcome(self, txid: TxId, branch: str) -> bool | None:
         with suppress(RaftcoordError):
@@ -113,22 +116,22 @@ class WaitingHooks:
                 return None if row["outstanding"] else True
         return None
 
-    def _drop(self, key: tuple[TxId, str], why: str) -> None:
+    def _drop_hooks(self, key: tuple[TxId, str], why: str) -> None:
         _log.error("the hooks of transaction %s do not run, because %s. A task would not be lost", key[0], why)
-        self._dispatch(key, None)
+        self._dispatch_hooks(key, None)
 
-    def _dispatch(self, key: tuple[TxId, str], result: bool | None) -> None:
+    def _dispatch_hooks(self, key: tuple[TxId, str], result: bool | None) -> None:
         with self._changed:
             if (waiting := self._waiting.pop(key, None)) is None:
                 return
             self._ready.append(partial(_call_hooks, key[0], waiting.hooks, result))
-            if self._runners >= _THREADS:
+            if self._runners >= _RUNNER_THREADS_MAX:
                 return
             self._runners += 1
-        if not _start_thread(self._run):
-            self._run()
+        if not _start_thread(self._run_ready_hooks):
+            self._run_ready_hooks()
 
-    def _run(self) -> None:
+    def _run_ready_hooks(self) -> None:
         while True:
             with self._changed:
                 if not self._ready:

@@ -90,12 +90,12 @@ class Join:
 
     def headers(self, status: int) -> dict[str, str]:
         """Return the receipt headers for a final response with this HTTP status."""
-        call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._state(status)
+        call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._choose_receipt_state(status)
         unsure = () if self.nested is None else sorted(self.nested.taken)[: limits.TICKET_NAMES_MAX]
         receipt = Receipt(call_id, state, self.branches if state is ReceiptState.PREPARED else tuple(unsure))
         return {RECEIPT_HEADER: receipt.header, "Cache-Control": "no-store"}
 
-    def _state(self, status: int) -> ReceiptState:
+    def _choose_receipt_state(self, status: int) -> ReceiptState:
         error, has_nested = self._error, self.nested is not None and bool(self.nested.taken)
         if self.nested is not None and self.nested.forbids_retry:
             return ReceiptState.INVALID
@@ -124,6 +124,9 @@ def is_temporary(status: int) -> bool:
 
 
 def refuse(reason: str) -> InvalidTicket:
-    """Return an InvalidTicket and log the reason, because the caller's error refers to the service's log."""
+    """Log why a ticket was rejected, and return the InvalidTicket to raise.
+
+    The reason is logged because the caller's error message only points to the service's log.
+    """
     _log.warning("a request did not join its caller's transaction: %s", reason)
     return InvalidTicket(reason)

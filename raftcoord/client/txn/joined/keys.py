@@ -14,7 +14,7 @@ from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import ConfigError, LocalProtocolError
 
 _SIGNING_KEY_TTL_S: Final = 300.0
-"""How long a caller signs with one key. Its node accepts the key for at least an hour more (s)."""
+"""How long a caller signs with one key (s). The issuing node keeps the key valid for at least another hour."""
 _FETCH_INTERVAL_S_MIN: Final = 0.2
 """The minimum interval between key fetches, so that forged key ids cannot flood the nodes (s)."""
 _REQUEST_TIMEOUT_S: Final = 1.0
@@ -44,13 +44,16 @@ class TicketKeys:
                 ) from None
             if found["id"] == self._unknown_id:
                 each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
-                another = await requests.send(lambda nodes: nodes.ask_another(operations.TICKET_KEY, each_s))
+                another = await requests.send(lambda nodes: nodes.send_to_other_node(operations.TICKET_KEY, each_s))
                 found = another or found
             self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_KEY_TTL_S
         return self._signing
 
     def discard_signing_key(self, key_id: str = "") -> None:
-        """Discard a signing key that a service could not fetch, because its node is down, restarted or unreachable."""
+        """Discard the current signing key after a service failed to fetch it.
+
+        This happens if the node that issued the key is down, has restarted, or is unreachable.
+        """
         self._unknown_id, self._signing_until = key_id, -math.inf
 
     def get_cached(self, key_id: str) -> str | None:
@@ -63,7 +66,7 @@ class TicketKeys:
         This method blocks. The request is skipped if another thread has just fetched the keys.
         """
 
-        def store(answer: Any) -> bool:
+        def cache_keys(answer: Any) -> bool:
             now = monotonic()
             for each in answer["valid"]:
                 self._valid[each["id"]] = each["key"], now + each["left_ms"] / 1000
@@ -76,5 +79,5 @@ class TicketKeys:
                 for expired in [each for each in self._valid.copy() if self.get_cached(each) is None]:
                     del self._valid[expired]
                 self._fetched_at = monotonic()
-                self._side_channel.ask_until(operations.TICKET_KEY, store, _REQUEST_TIMEOUT_S)
+                self._side_channel.broadcast_until(operations.TICKET_KEY, cache_keys, _REQUEST_TIMEOUT_S)
         return self.get_cached(key_id)

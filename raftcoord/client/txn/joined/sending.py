@@ -27,7 +27,7 @@ class OutgoingRequest:
         self._headers = {name: value for name, value in given.items() if name.lower() != TICKET_HEADER.lower()}
 
     def with_ticket(self, ticket: Ticket) -> Callable[[], Any]:
-        options = {**self._call.keywords, "headers": {**self._headers, TICKET_HEADER: _Secret(ticket.header)}}
+        options = {**self._call.keywords, "headers": {**self._headers, TICKET_HEADER: _RedactedStr(ticket.header)}}
         package = (getattr(self._call.func, "__module__", None) or "").partition(".")[0]
         if redirects := _REDIRECT_OPTIONS.get(package):
             options.setdefault(redirects, False)
@@ -37,7 +37,7 @@ class OutgoingRequest:
         return partial(self._call.func, *self._call.args, **options)
 
 
-class _Secret(str):
+class _RedactedStr(str):
     """A string with a redacted repr, because error reports often include local variables."""
 
     __slots__ = ()
