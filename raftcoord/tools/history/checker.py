@@ -31,7 +31,7 @@ from itertools import pairwise
 from typing import Final
 
 from raftcoord.tools.history.operations import RecordedCall
-from raftcoord.tools.history.rules import Assumptions, Evidence, HistoryViolation, find_first_violation, first_writer
+from raftcoord.tools.history.rules import Assumptions, Evidence, HistoryViolation, first_violation, first_writer
 from raftcoord.types import State, TxId
 
 
@@ -73,7 +73,7 @@ def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_
     violations: list[HistoryViolation] = []
     valid: list[Evidence] = []
     for evidence in evidences.values():
-        found = find_first_violation(evidence, premises)
+        found = first_violation(evidence, premises)
         if found is None:
             valid.append(evidence)
         else:

@@ -330,7 +330,7 @@ ABSENCE_RULES: Final[dict[str, Rule]] = {
 """Additional rules for transactions that were reported as UNDECIDED or FORGOTTEN."""
 
 
-def find_first_violation(e: Evidence, p: Assumptions) -> HistoryViolation | None:
+def first_violation(e: Evidence, p: Assumptions) -> HistoryViolation | None:
     """Return the first rule violation in a transaction's responses, or None."""
     for kind, rule in RULES.items():
         if (found := rule(e, p)) is not None:
