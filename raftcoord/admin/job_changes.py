@@ -16,8 +16,10 @@ from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO
 
 CAN_COMMIT: Final = "does not need an undo yet, because its transaction or a retry can still commit it"
-_MAY_BE_COMMITTED: Final = "may have been committed; check its request, and use `raftcoord job retry ID` or give it up"
-_FINISHED: Final = "has finished in the meantime"
+_MAY_BE_COMMITTED_REASON: Final = (
+    "may have been committed; check its request, and use `raftcoord job retry ID` or give it up"
+)
+_FINISHED_REASON: Final = "has finished in the meantime"
 
 
 class Page(NamedTuple):
@@ -51,7 +53,7 @@ def hold(page: Page, changes: Changes) -> None:
     changes.count += page.jobs.apply(Transition.HOLD, page.jobs.table.where(id=ids))
     for job in page.read():
         if not job.is_pending:
-            changes.skipped[job.id] = _FINISHED
+            changes.skipped[job.id] = _FINISHED_REASON
         elif job.has_lease:
             changes.running.append(job.id)
 
@@ -64,7 +66,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
     jobs, is_step, ids = page.jobs, page.jobs is page.store.steps, []
     for job in (each for each in page.read() if each.state is JobState.HELD):
         if is_step and job.is_unproven and not is_forced:
-            changes.skipped[job.id] = _MAY_BE_COMMITTED
+            changes.skipped[job.id] = _MAY_BE_COMMITTED_REASON
         elif job.was_held_open or _ensure_undo_claim(page, job, changes):
             ids.append(job.id)
     held = jobs.table.where(id=ids, state=JobState.HELD)
@@ -75,7 +77,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
 def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
     """Mark the jobs as given up, recording ``who`` and ``why``. Steps that can still commit are skipped."""
 
-    def finish(rows: list[Job], transition: Transition, remark: str) -> None:
+    def mark_given_up(rows: list[Job], transition: Transition, remark: str) -> None:
         for error in {job.last_error for job in rows}:
             note = f"given up by {who}{remark}: {why}" + f" (last error: {error})" * bool(error)
             ids = [job.id for job in rows if job.last_error == error]
@@ -83,12 +85,12 @@ def give_up(page: Page, changes: Changes, *, who: str, why: str) -> None:
 
     rows = [job for job in page.read() if _ensure_undo_claim(page, job, changes)]
     page = page._replace(ids=[job.id for job in rows])
-    finish(rows, Transition.GIVE_UP_IDLE, "")
+    mark_given_up(rows, Transition.GIVE_UP_IDLE, "")
     leased = {job.id: job for job in page.read() if job.is_pending}
-    finish(list(leased.values()), Transition.GIVE_UP, " during a try")
+    mark_given_up(list(leased.values()), Transition.GIVE_UP, " during a try")
     for job in page.read():
         if job.state is not JobState.GIVEN_UP:
-            changes.skipped[job.id] = _FINISHED
+            changes.skipped[job.id] = _FINISHED_REASON
             continue
         changes.count += 1
         if job.id in leased:
@@ -100,9 +102,10 @@ def _is_in_grace_period(store: Store, job: Job) -> bool:
 
 
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
-    """Return whether ``job`` can be put on hold. If its transaction can still commit, record it as skipped.
+    """Return whether ``job`` can be put on hold.
 
-    No claim is committed, because that would exempt the step from the check against the ledger.
+    If its transaction can still commit, the job is added to ``changes.skipped``. The step is not claimed for undo,
+    because a claimed step is no longer checked against the ledger.
     """
     store = page.store
     if job.state is JobState.OPEN and (
@@ -113,7 +116,10 @@ def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
 
 
 def _ensure_undo_claim(page: Page, job: Job, changes: Changes) -> bool:
-    """Claim a step for undo if necessary. If it can still commit, record it as skipped and return False."""
+    """Claim a step for undo if necessary, and return whether the job may be changed.
+
+    If its transaction can still commit, the job is added to ``changes.skipped``.
+    """
     store, is_open = page.store, job.state is JobState.OPEN
     if page.jobs is store.tasks or not (is_open or (job.state is JobState.HELD and not job.failures)):
         return True

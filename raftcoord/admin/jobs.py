@@ -90,12 +90,13 @@ class Homes:
         return sorted(found, key=lambda each: (-each.total, each))
 
     def select(self, selection: Selection, *, allows_finished: bool = False) -> list[Page]:
-        """Return the ids of the matching jobs in pages, so that a later change affects only the jobs that match now.
+        """Return the ids of the matching jobs, grouped into pages.
 
-        Raises LocalProtocolError for an unknown id, and for a finished job's id unless ``allows_finished`` is true.
+        A later change to these pages affects only the jobs that match now. Raises LocalProtocolError for an unknown id.
+        A finished job's id is also rejected, unless ``allows_finished`` is true.
         """
         if selection.ids:
-            found = [self._find(each, allows_finished=allows_finished) for each in selection.ids]
+            found = [self._find_job(each, allows_finished=allows_finished) for each in selection.ids]
             return list({job.id: Page(store, jobs, [job.id]) for store, jobs, job in found}.values())
         pages, size = [], limits.JOB_PAGE_ROWS
         for store, jobs, condition in self._iter_matching_tables(selection):
@@ -125,7 +126,7 @@ class Homes:
 
     def find(self, job_id: str) -> JobRow:
         """Return an unfinished job. Raises LocalProtocolError if the job is unknown or finished."""
-        return make_job_row(*self._find(job_id))
+        return make_job_row(*self._find_job(job_id))
 
     def give_up(self, job_id: str, who: str, why: str) -> JobRow:
         """Give up a job without running it. Raises LocalProtocolError if its transaction can still commit."""
@@ -136,7 +137,7 @@ class Homes:
             raise LocalProtocolError(f"step {row.id} {job_changes.CAN_COMMIT}. Nothing was changed")
         return row._replace(running=bool(changes.running))
 
-    def _find(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
+    def _find_job(self, job_id: str, *, allows_finished: bool = False) -> tuple[Store, Jobs, Job]:
         for store, jobs, _ in self._iter_matching_tables(Selection()):
             with store.convert_errors():
                 if (job := jobs.get(job_id.strip().lower().removesuffix("-undo"))) is None:
@@ -202,7 +203,10 @@ def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
 
 
 def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
-    """Yield each job with its arguments and result (if stored) in JSON form and, for a step, its undo key."""
+    """Yield each job with a dict of its stored arguments and result, as JSON values.
+
+    For a step, the dict also contains the undo key.
+    """
     for page in pages:
         with page.store.convert_errors():
             found = page.read(has_values=True)

@@ -61,7 +61,7 @@ def insert(connection: Any, row: Row) -> bool:
     inserter = _RowInserter(session, row)
     if isinstance(session, DriverSession):
         with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
-            session.run(inserter.find())
+            session.run(inserter.locate_table())
     return inserter.insert(partial(_execute, connection))
 
 
@@ -84,9 +84,9 @@ async def insert_async(connection: Any, row: Row) -> bool:
     _check_transaction(session.commits_each_statement())
     inserter = _RowInserter(session, row)
     with suppress(SqlError, ConnectionLost):
-        await session.run(inserter.find())
+        await session.run(inserter.locate_table())
     with inserter.guard_insert() as statements:
-        return _is_new([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
+        return _was_inserted([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
     return False
 
 
@@ -103,7 +103,7 @@ class _RowInserter:
                 self._known = _schemas.setdefault(session.physical_connection, {})
         self._schema = self._known.get(row.table, self._dialect.home)
 
-    def find(self) -> SqlProgram[None]:
+    def locate_table(self) -> SqlProgram[None]:
         if self._row.table in self._known:
             return
         if found := (yield from self._dialect.places(self._row.table, found_by_name=True)):
@@ -113,12 +113,15 @@ class _RowInserter:
 
     def insert(self, execute: Callable[[str], _Rows]) -> bool:
         with self.guard_insert() as statements:
-            return _is_new([execute(sql) for sql in statements][-1])
+            return _was_inserted([execute(sql) for sql in statements][-1])
         return False
 
     @contextmanager
     def guard_insert(self) -> Iterator[Sequence[str]]:
-        """Yield the insert's SQL. Suppress an allowed duplicate-key error, and add advice to a missing-table error."""
+        """Yield the SQL statements for the insert, and handle errors from executing them.
+
+        A duplicate-key error is suppressed if ``row.may_exist`` is true. A missing-table error gets a note with advice.
+        """
         try:
             yield self._row.statements(self._database, self._dialect, f"{self._schema}{self._row.table}")
         except Exception as error:
@@ -134,7 +137,7 @@ class _RowInserter:
             raise
 
 
-def _is_new(rows: _Rows) -> bool:
+def _was_inserted(rows: _Rows) -> bool:
     return rows is None or bool(rows)
 
 
@@ -179,7 +182,7 @@ def _insert_with_sqlalchemy(given: Any, row: Row) -> bool:
             return list(result) if result.returns_rows else None
 
     inserter = _RowInserter(session, row)
-    run(inserter.find(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
+    run(inserter.locate_table(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
     return inserter.insert(execute)
 
 

@@ -15,8 +15,9 @@ from raftcoord.outbox.messages import OutboxMessage
 
 
 class NotDelivered(RaftcoordError):
-    """The target did not confirm that it accepted a message. The message is sent again after at least ``pause_s``
-    seconds.
+    """The target did not confirm that it accepted a message.
+
+    The message is sent again after at least ``pause_s`` seconds.
     """
 
     def __init__(self, why: str = "", pause_s: float = 0.0) -> None:
@@ -59,9 +60,10 @@ class BatchAdapter(abc.ABC):
 
     @abc.abstractmethod
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
-        """Send a batch, and return None or an error for each message. Raise NotDelivered if the whole batch fails.
+        """Send a batch, and return None or an error for each message.
 
-        The messages share a topic and have distinct keys, so a rejected message cannot be overtaken within its key.
+        All messages have the same topic. Their keys are distinct, so a partial failure cannot reorder a key's messages.
+        Raise NotDelivered if the whole batch fails.
         """
 
     def send(self, message: OutboxMessage) -> None:

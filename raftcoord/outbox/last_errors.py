@@ -64,7 +64,10 @@ class ErrorWriter:
         self._stored = None
 
     def update(self, session: DriverSession, text: str, now: float) -> None:
-        """Store ``text``, or delete the row if it is empty. Writes are rate-limited; ``now`` is monotonic (s)."""
+        """Store ``text`` as the topic's last error, or delete the error if ``text`` is empty.
+
+        Writes are rate-limited. ``now`` is the monotonic time in seconds.
+        """
         is_same = text == self._stored
         pause_ms = self._bounds.error_refresh_ms if is_same else self._bounds.error_write_ms
         if (is_same and not text) or now < self._written_at + pause_ms / 1000:

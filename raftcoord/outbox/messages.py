@@ -95,9 +95,10 @@ class PendingMessage:
         self.id = str(TxId.new())
 
     def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
-        """Return the SQL that locks the message's key, if the database needs that, and inserts it into ``table``.
+        """Return the SQL statements that insert the message into ``table``.
 
-        If a ``dialect`` is given, it may combine both statements into one.
+        If the database needs it, the first statement locks the message's key. A ``dialect`` may combine the lock and
+        the insert into one statement.
         """
         outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
         where = f"'{self._topic}', {literal(database, self._key)}"
@@ -289,7 +290,7 @@ def _validate_key(key: object) -> str:
     )
 
 
-def _check_items(body: Payload) -> None:
+def _check_item_count(body: Payload) -> None:
     """Raise ValueError if ``body`` expands to too many items.
 
     A small list can repeat its sublists millions of times, and ``json.dumps`` would expand them all.
@@ -304,7 +305,7 @@ def _check_items(body: Payload) -> None:
 
 def _encode_json(body: Payload) -> str:
     try:
-        _check_items(body)
+        _check_item_count(body)
         encoded = json.dumps(body, allow_nan=False)
     except (TypeError, ValueError, RecursionError) as error:
         raise LocalProtocolError(f"JSON cannot represent the message: {error}. Nothing was written") from None

@@ -22,10 +22,13 @@ from raftcoord.outbox.messages import OutboxMessage, literal
 _INITIAL_PAGE_ROWS: Final = 16
 """Size of the first page, in rows. Later pages adapt to the message size."""
 _REREAD_DELAY_FACTOR: Final = 20
-"""The delay before repeating a read that reached the end of the table, as a multiple of the read's duration."""
+"""Limits how often a read that reached the end of the table is repeated.
+
+The delay before the next read is this factor times the previous read's duration.
+"""
 _REREAD_DELAY_S_MAX: Final = 5.0
 _FLOOR_UPDATE_INTERVAL_S: Final = 0.5
-"""How often the floor is raised (s)."""
+"""Seconds between attempts to advance the floor, the position after which pages start."""
 
 
 class RowId(NamedTuple):
@@ -50,8 +53,9 @@ class MessagePager:
         self._below: dict[str, int] = {}
         """The keys that can have messages below the floor, with the number of their first message."""
         self._newest: tuple[int, int] | None = None
-        """The highest number that the floor can rise to next, and the bound on the writers that were open when it was
-        read (see ``OutboxSql.writers``).
+        """The next candidate for the floor, as ``(message number, writer bound)``.
+
+        The bound covers the transactions that were open when the number was read; see ``OutboxSql.writers``.
         """
         self._raise_at = 0.0
         self._exhausted: frozenset[str] = frozenset()
@@ -91,7 +95,10 @@ class MessagePager:
             self.rows = max(1, min(fitting, 2 * self.rows, self._bounds.page_rows))
 
     def delete(self, accepted: list[RowId]) -> None:
-        """Delete the ``accepted`` messages from the table, removing each page from the list once it is deleted."""
+        """Delete the ``accepted`` messages from the table, one page at a time.
+
+        Deleted entries are removed from the list, so the call can be repeated after an error.
+        """
         delete = self._sql.delete.format(self._table)
         while some := accepted[: self._bounds.page_rows]:
             numbers, ids = ", ".join([str(each.number) for each in some]), "', '".join([each.id for each in some])
@@ -147,7 +154,10 @@ class MessagePager:
         self._floor = RowId(int(rows[0][0]), text_of(rows[0][1])) if rows and self._has_floor_row() else None
 
     def _has_floor_row(self) -> bool:
-        """Return False if the message at the floor was deleted manually. New messages may then have lower numbers."""
+        """Return whether the message at the floor still exists, or True if there is no floor.
+
+        If that message was deleted manually, new messages may get numbers below the floor.
+        """
         if self._floor is None:
             return True
         rows = self._query(f"SELECT id FROM {self._table} WHERE number = {self._floor.number}")

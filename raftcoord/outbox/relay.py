@@ -141,21 +141,21 @@ class OutboxRelay:
                 try:
                     with TopicLock(self._url, self.topic, self._bounds.lock_idle_s) as lock:
                         if lock.is_held:
-                            self._take_over(lock, stop)
+                            self._serve_as_lock_holder(lock, stop)
                         elif not self._waits_for_lock:
                             self._waits_for_lock = True
                             log.info("outbox topic %s: another relay serves it; this relay is on standby", self.topic)
                 except (SqlError, ConnectionLost, OSError) as error:
                     self._waits_for_database = True
                     self._limited_log.warning("outbox topic %s is waiting for its database: %s", self.topic, str(error))
-                    self._handle_progress()
+                    self._apply_queued_progress()
                     if self._sending and not self._is_closed:
                         self._adapter.cancel()
                 stop.wait(_RETRY_DELAY_S)
         finally:
             self._close()
 
-    def _take_over(self, lock: TopicLock, stop: threading.Event) -> None:
+    def _serve_as_lock_holder(self, lock: TopicLock, stop: threading.Event) -> None:
         if self._waits_for_lock:
             self._waits_for_lock = False
             log.info("outbox topic %s: this relay is taking over", self.topic)
@@ -163,14 +163,14 @@ class OutboxRelay:
         self._errors.reset()
         try:
             pages = MessagePager(lock.session, self._find_table(lock.session), self.topic, self._bounds)
-            self._serve(lock, pages, stop)
-            self._finish(lock, pages)
+            self._send_until_stopped(lock, pages, stop)
+            self._drain_and_close(lock, pages)
         except SqlError as error:
             if error.code in lock.session.database.statements.steps.denied:
                 self._errors.update(lock.session, f"the relay's user lacks a privilege: {error}", time.monotonic())
             raise
 
-    def _serve(self, lock: TopicLock, pages: MessagePager, stop: threading.Event) -> None:
+    def _send_until_stopped(self, lock: TopicLock, pages: MessagePager, stop: threading.Event) -> None:
         while not stop.is_set():
             lock.check()
             has_more = self._send_page(lock, pages)
@@ -179,16 +179,16 @@ class OutboxRelay:
                 log.info("outbox topic %s: the database is available again", self.topic)
             now = time.monotonic()
             self._errors.update(lock.session, self._last_error(), now)
-            self._report(lock.session, now)
+            self._log_backlog(lock.session, now)
             self._prune_keys(lock.session, now)
             if not has_more or self._adapter.has_batches:  # a read during a batch would have to leave out all its keys
-                self._wait()
+                self._wait_for_progress()
 
-    def _finish(self, lock: TopicLock, pages: MessagePager) -> None:
+    def _drain_and_close(self, lock: TopicLock, pages: MessagePager) -> None:
         self._stopping.set()
         until = time.monotonic() + self._end_s
         while self._sending and time.monotonic() < until:
-            self._wait()
+            self._wait_for_progress()
             lock.check()
             pages.delete(self._accepted)
         if self._sending:
@@ -200,7 +200,7 @@ class OutboxRelay:
                 self._end_s,
             )
         self._close()
-        self._handle_progress()
+        self._apply_queued_progress()
         pages.delete(self._accepted)
 
     def _close(self) -> None:
@@ -233,12 +233,12 @@ class OutboxRelay:
         return table
 
     def _send_page(self, lock: TopicLock, pages: MessagePager) -> bool:
-        """Delete accepted messages, read a page, and pass it to the sender. Returns whether there may be more to read.
+        """Delete accepted messages, read a page, and pass it to the sender.
 
-        A message that is accepted after the deletion is not read again: its key stays in ``_sending`` until the next
-        call.
+        Returns whether there may be more to read. Messages that are accepted during this call are not read again,
+        because their keys are still in ``_sending``.
         """
-        self._handle_progress()
+        self._apply_queued_progress()
         pages.delete(self._accepted)
         now, rows = time.monotonic(), pages.rows
         if now < self._sender.throttle.paused_until or sum(self._sending.values()) >= self._bounds.held_bytes_max:
@@ -271,9 +271,9 @@ class OutboxRelay:
         return [found[key] for key in due if key in found]
 
     def _prune_keys(self, session: DriverSession, now: float) -> None:
-        """Delete unused key rows once a minute.
+        """Delete a page of unused key-lock rows, normally once a minute.
 
-        A full page is followed by the next without delay, because every message may have its own key.
+        After a full page, the next call deletes another. Pruning then keeps up even if every message has a new key.
         """
         if now < self._prune_at or not session.database.statements.outbox.in_turn:
             return
@@ -284,32 +284,32 @@ class OutboxRelay:
 
     # -- the target ---------------------------------------------------------------------------------------------------
 
-    def _wait(self) -> None:
+    def _wait_for_progress(self) -> None:
         """Process the sender's results for up to _POLL_S, returning early once the last key in flight completes."""
         until = time.monotonic() + _POLL_S
         while (left_s := until - time.monotonic()) > 0:
             try:
-                self._handle(self._sender.progress.get(timeout=left_s))
+                self._apply_progress(self._sender.progress.get(timeout=left_s))
             except Empty:
                 return
             if not self._sending:
                 return
 
-    def _handle_progress(self) -> None:
+    def _apply_queued_progress(self) -> None:
         while not self._sender.progress.empty():
-            self._handle(self._sender.progress.get())
+            self._apply_progress(self._sender.progress.get())
 
-    def _handle(self, progress: Progress) -> None:
+    def _apply_progress(self, progress: Progress) -> None:
         self._accepted += progress.accepted
         for key in (*progress.finished, *progress.stopped):
             del self._sending[key]
         for failure in progress.failed:
             del self._sending[failure.key]
-            self._hold(failure)
+            self._hold_back_key(failure)
         if recovered := [key for key in progress.finished if key in self._held]:
-            self._release(recovered)
+            self._release_keys(recovered)
 
-    def _hold(self, failure: Failure) -> None:
+    def _hold_back_key(self, failure: Failure) -> None:
         before = self._held.pop(failure.key, None)
         failures, now = before.failures if before else 0, time.monotonic()
         pause_s = backoff(failures, self._bounds.retry_ms_min, self._bounds.retry_ms_max) / 1000
@@ -331,7 +331,7 @@ class OutboxRelay:
                 "outbox topic %s holds back key %s while other keys continue: %s", self.topic, failure.key, failure.why
             )
 
-    def _release(self, recovered: list[str]) -> None:
+    def _release_keys(self, recovered: list[str]) -> None:
         for key in recovered:
             del self._held[key]
         now = time.monotonic()
@@ -351,7 +351,7 @@ class OutboxRelay:
     def _last_error(self) -> str:
         return next((held.why for held in reversed(self._held.values())), "")
 
-    def _report(self, session: DriverSession, now: float) -> None:
+    def _log_backlog(self, session: DriverSession, now: float) -> None:
         """Log once a minute how many messages wait after a failure, and which topics have no relay."""
         if now < self._report_at:
             return

@@ -41,7 +41,11 @@ class Failure(NamedTuple):
 
 
 class Progress(NamedTuple):
-    """The result of one round. ``finished`` keys had all messages accepted, and ``stopped`` keys have unsent ones."""
+    """The result of one round of sends.
+
+    ``finished`` lists the keys whose messages were all accepted. ``stopped`` lists the keys that still had unsent
+    messages when sending was stopped.
+    """
 
     accepted: Sequence[RowId] = ()
     finished: Sequence[str] = ()
@@ -65,8 +69,11 @@ class Throttle:
         self._refusals = 0
         """Number of times that the topic was paused since the last success."""
 
-    def enter(self, can_send: Callable[[], bool]) -> float | None:
-        """Wait until an adapter call may start, and return the monotonic time, or None if ``can_send()`` is false."""
+    def begin_call(self, can_send: Callable[[], bool]) -> float | None:
+        """Wait until an adapter call may start, and return its monotonic start time.
+
+        Returns None if ``can_send()`` becomes false first.
+        """
         with self._changed:
             while can_send():
                 now = time.monotonic()
@@ -76,7 +83,7 @@ class Throttle:
                 self._changed.wait(_STOP_CHECK_INTERVAL_S)
         return None
 
-    def leave(self, began: float, progress: Progress) -> None:
+    def end_call(self, began: float, progress: Progress) -> None:
         """Record the result of the call that was admitted at ``began``."""
         with self._changed:
             self._running -= 1
@@ -109,20 +116,20 @@ class Sender:
         stacks = [messages[::-1] for messages in by_key]
         for job in [stacks] if self._adapter.has_batches else [[each] for each in stacks]:
             if job:
-                self._threads.submit(self._run, deque(job), can_send)
+                self._threads.submit(self._send_in_rounds, deque(job), can_send)
 
     def join(self) -> None:
         """Shut down the thread pool, and wait for all submitted sends to finish."""
         self._threads.shutdown()
 
-    def _run(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
+    def _send_in_rounds(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
         """Send ``job`` in rounds. It holds a stack of messages for each key, with the next message on top."""
         while job:
-            if (began := self.throttle.enter(can_send)) is None:
+            if (began := self.throttle.begin_call(can_send)) is None:
                 self.progress.put(Progress(stopped=[stack[0].key for stack in job]))
                 return
             progress = self._send_round(job)
-            self.throttle.leave(began, progress)
+            self.throttle.end_call(began, progress)
             self.progress.put(progress)
 
     def _send_round(self, job: deque[list[OutboxMessage]]) -> Progress:
@@ -132,7 +139,7 @@ class Sender:
             size += len(stacks[-1][-1].body)
         messages = [stack.pop() for stack in stacks]
         accepted, finished, failed = [], [], []
-        for stack, message, error in zip(stacks, messages, self._call(messages), strict=True):
+        for stack, message, error in zip(stacks, messages, self._call_adapter(messages), strict=True):
             row = RowId(message.number, message.id)
             if error is not None:
                 why, is_busy = str(error) or "no reason was given", isinstance(error, TargetBusy)
@@ -146,7 +153,7 @@ class Sender:
                 finished.append(message.key)
         return Progress(accepted, finished, failed)
 
-    def _call(self, messages: list[OutboxMessage]) -> Sequence[NotDelivered | None]:
+    def _call_adapter(self, messages: list[OutboxMessage]) -> Sequence[NotDelivered | None]:
         try:
             return self._adapter.send_many(messages)
         except NotDelivered as error:

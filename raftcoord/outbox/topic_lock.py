@@ -21,11 +21,13 @@ if portable.IS_UNIX:
 
 
 class TopicLock:
-    """Connects to the database at ``url`` and tries to lock ``topic``. ``is_held`` is true if that succeeded.
+    """A context manager that connects to the database at ``url`` and tries to lock ``topic``.
 
-    PostgreSQL and MariaDB release the lock when the session ends. A connection pooler keeps the session, and with it
-    the lock. So behind a pooler, a second connection holds the lock in an open transaction: the pooler reserves a
-    session for that, and ends it if the connection breaks. For SQLite the lock is a file next to the database.
+    ``is_held`` is true if the lock was acquired. PostgreSQL and MariaDB use a session-level lock. SQLite uses a lock
+    file next to the database.
+
+    A connection pooler would keep a session-level lock after the relay disconnects. Behind a pooler, a second
+    connection therefore holds the lock in an open transaction. The pooler ends that session if the connection breaks.
     """
 
     session: DriverSession

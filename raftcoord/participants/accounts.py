@@ -172,7 +172,7 @@ class AccountsFile:
                 raise CorruptionError(_corruption_message(self.path, what)) from None
         return self._read_value("SELECT amount FROM accounts WHERE key = ?", key, int, "the amount of account {!r}")
 
-    def find_old_names(self, locked_keys: Iterable[str]) -> None:
+    def index_unnormalized_names(self, locked_keys: Iterable[str]) -> None:
         """Index the account and fence names that an earlier release stored without NFC normalization."""
         locked = set(locked_keys)
         self._db.create_function(
@@ -189,10 +189,10 @@ class AccountsFile:
             self._old_names[name] = name
 
     def stored_name(self, key: str) -> str:
-        """Return the name under which the account ``key`` is stored: normalized to NFC, or as an earlier release stored
-        it.
+        """Return the name under which the account ``key`` is stored.
 
-        If an earlier release stored two accounts whose names differ only in their normalization, both still exist.
+        New names are normalized to NFC. Names stored by an earlier release keep their original form. Two such accounts
+        remain separate even if their names differ only in normalization.
         """
         if key.isascii():
             return key
@@ -207,7 +207,7 @@ class AccountsFile:
             raise CorruptionError(_corruption_message(self.path, f"{what.format(txid)} is {found}"))
         return None if found is None else Verdict(found)
 
-    def finished_before(self, txid: bytes, at_ms: int, limit: int) -> list[bytes]:
+    def list_finished_before(self, txid: bytes, at_ms: int, limit: int) -> list[bytes]:
         """Return up to ``limit`` of the oldest txids that are below ``txid`` and finished before ``at_ms``."""
         rows = self._read("SELECT txid, at_ms FROM finished WHERE txid < ? ORDER BY txid LIMIT ?", (txid, limit))
         if any(type(raw) is not bytes or type(ended_ms) is not int for raw, ended_ms in rows):
@@ -256,7 +256,7 @@ class AccountsFile:
         return value
 
     @contextlib.contextmanager
-    def reading(self) -> Iterator[None]:
+    def read_transaction(self) -> Iterator[None]:
         """Run the block's reads in one transaction, so that SQLite does not lock the file for each statement."""
         self._read("BEGIN")
         try:
@@ -283,19 +283,19 @@ class AccountsFile:
     def write(self, changes: Changes) -> None:
         """Commit the changes.
 
-        Raises WriteRefused if nothing was written; after any other StorageError, open the file again.
+        Raises WriteRefused if nothing was written. After any other StorageError, the file must be reopened.
         """
         db = self._db
         try:
             db.execute("BEGIN IMMEDIATE")
-            self._execute(changes)
+            self._execute_changes(changes)
             db.execute("COMMIT")
         except sqlite3.Error as error:
             if _primary_error_code(error) in (sqlite3.SQLITE_FULL, sqlite3.SQLITE_BUSY) and self._roll_back():
                 raise WriteRefused(_write_refused_message(self.path, error)) from None
             raise StorageError(_write_failed_message(self.path, error)) from None
 
-    def _execute(self, changes: Changes) -> None:
+    def _execute_changes(self, changes: Changes) -> None:
         many = self._db.executemany
         if changes.meta:
             many("INSERT OR REPLACE INTO meta VALUES (?, ?)", changes.meta.items())

@@ -27,7 +27,10 @@ from raftcoord.types import Payload, TxId, Vote
 _log: Final = logging.getLogger("raftcoord.participants")
 
 _POLL_MS: Final = 10
-"""Interval at which a part polls for deferred replies. Another cluster's batch can produce one by releasing a lock."""
+"""The polling interval for deferred replies.
+
+Polling is needed because another cluster's batch can release a lock and complete a waiting request.
+"""
 
 
 class SeveralClusters(Participant):
@@ -53,17 +56,17 @@ class SeveralClusters(Participant):
         """Return the number of prepared branches for each cluster id."""
 
     @abc.abstractmethod
-    def _use(self, name: str) -> None:
+    def _select_cluster(self, name: str) -> None:
         """Make this thread's calls apply to the cluster ``name``. "" selects the cluster stored by ``join``."""
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
         """Select the branches of the cluster ``name`` for the duration of a ``with`` block."""
-        self._use(name)
+        self._select_cluster(name)
         try:
             yield self
         finally:
-            self._use("")
+            self._select_cluster("")
 
 
 class ClusterPart(Participant):
@@ -156,7 +159,10 @@ class ClusterPart(Participant):
         return replies
 
     def due_ms(self) -> int | None:
-        """Return when to call ``run`` next. Pending requests are polled, unless the participant has its own threads."""
+        """Return the Unix time (ms) at which to call ``run`` next, or None.
+
+        Pending requests are polled, unless the participant has its own threads.
+        """
         if self._replies:
             return wall_ms()
         with self._whole.using(self._require_part()) as whole:
@@ -195,7 +201,7 @@ def describe_cluster(name: str, cluster: str) -> str:
 def warn_of_unserved_clusters(participant: Participant, name: str, clusters: Collection[str]) -> None:
     """Warn if participant ``name`` has prepared branches from a cluster that is not in ``clusters``.
 
-    Single-cluster state has no cluster name and needs no warning, because it refuses any other cluster.
+    A participant that has only ever served one cluster needs no warning, because it refuses to join any other.
     """
     if not isinstance(participant, SeveralClusters):
         return

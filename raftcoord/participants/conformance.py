@@ -136,7 +136,7 @@ class ParticipantConformance:
 
     def test_a_yes_is_listed_as_prepared_until_its_outcome(self, tmp_path: Path) -> None:
         """Obligation 1: ``prepared`` lists a branch from its yes vote until its outcome."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.must_prepare(undone, self.good_payload(2))
@@ -147,7 +147,7 @@ class ParticipantConformance:
 
     def test_a_prepared_branch_does_not_end_with_time(self, tmp_path: Path) -> None:
         """Obligations 1 and 2: a prepared branch does not expire."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid, before = TxId.new(), subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             prepared = subject.observe()
@@ -162,7 +162,7 @@ class ParticipantConformance:
 
     def test_a_commit_takes_effect_and_lasts(self, tmp_path: Path) -> None:
         """Obligation 3: the effect is visible after the commit, and survives a crash."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid, before = TxId.new(), subject.observe()
             subject.must_prepare(txid, self.good_payload(1))
             is_visible = subject.observe() != before
@@ -179,7 +179,7 @@ class ParticipantConformance:
 
     def test_an_abort_leaves_no_trace(self, tmp_path: Path) -> None:
         """Obligation 2: an abort undoes the branch, and releases its locks."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             before = subject.observe()
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
@@ -191,7 +191,7 @@ class ParticipantConformance:
 
     def test_commit_of_an_unknown_txid_raises_not_prepared(self, tmp_path: Path) -> None:
         """Obligation 4: committing an unknown txid raises NotPrepared."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             before = subject.observe()
             with require_raises(NotPrepared, 4, "commit of a txid that was never prepared"):
                 subject.commit(TxId.new())
@@ -199,7 +199,7 @@ class ParticipantConformance:
 
     def test_commit_of_an_aborted_txid_raises_not_prepared(self, tmp_path: Path) -> None:
         """Obligation 4: committing an aborted txid raises NotPrepared."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
             subject.abort(txid)
@@ -212,7 +212,7 @@ class ParticipantConformance:
 
     def test_an_abort_refuses_the_prepare_that_comes_late(self, tmp_path: Path) -> None:
         """Obligation 5: a prepare that arrives after the abort gets a no vote."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid = TxId.new()
             subject.abort(txid)
             vote = subject.prepare(txid, self.good_payload(1))
@@ -222,7 +222,7 @@ class ParticipantConformance:
 
     def test_a_repeated_prepare_gets_the_same_yes(self, tmp_path: Path) -> None:
         """Obligation 6: a repeated prepare returns the same vote and result."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid = TxId.new()
             first = subject.must_prepare(txid, self.good_payload(1))
             again = subject.must_prepare(txid, self.good_payload(1))
@@ -234,7 +234,7 @@ class ParticipantConformance:
 
     def test_a_prepared_txid_with_another_payload_is_refused(self, tmp_path: Path) -> None:
         """Obligation 6: a repeated prepare with a different payload gets a no vote."""
-        for number, subject in enumerate(self._subjects(tmp_path)):
+        for number, subject in enumerate(self._iter_participants_under_test(tmp_path)):
             txid, alone = TxId.new(), self._observe_single_commit(tmp_path / f"alone{number}")
             subject.must_prepare(txid, self.good_payload(1))
             vote = subject.prepare(txid, self.good_payload(2))
@@ -248,7 +248,7 @@ class ParticipantConformance:
 
     def test_repeated_outcomes_change_nothing(self, tmp_path: Path) -> None:
         """Obligation 6: ``commit`` and ``abort`` are idempotent."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.must_prepare(undone, self.good_payload(2))
@@ -261,7 +261,7 @@ class ParticipantConformance:
 
     def test_a_finished_txid_never_runs_again(self, tmp_path: Path) -> None:
         """Obligation 6: preparing a finished txid gets a no vote."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             done, undone = TxId.new(), TxId.new()
             subject.must_prepare(done, self.good_payload(1))
             subject.commit(done)
@@ -275,7 +275,7 @@ class ParticipantConformance:
 
     def test_a_bad_payload_is_a_no_with_a_reason(self, tmp_path: Path) -> None:
         """Obligation 7: an invalid payload gets a no vote with a reason."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid, before = TxId.new(), subject.observe()
             try:
                 vote = subject.prepare(txid, self.bad_payload())
@@ -290,7 +290,7 @@ class ParticipantConformance:
 
     def test_no_payload_whatever_raises(self, tmp_path: Path) -> None:
         """Obligation 7: ``prepare`` returns a vote for any payload, instead of raising."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             for junk in _MALFORMED_PAYLOADS:
                 txid = TxId.new()
                 try:
@@ -307,7 +307,7 @@ class ParticipantConformance:
 
     def test_abort_of_a_committed_txid_raises_and_changes_nothing(self, tmp_path: Path) -> None:
         """Obligation 8: aborting a committed txid raises AlreadyCommitted."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             txid = TxId.new()
             subject.must_prepare(txid, self.good_payload(1))
             subject.commit(txid)
@@ -320,7 +320,7 @@ class ParticipantConformance:
 
     def test_the_first_cluster_is_remembered_and_any_other_refused(self, tmp_path: Path) -> None:
         """Obligation 9: ``join`` stores the first cluster id and refuses any other."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             with require_raises(WrongCluster, 9, "join of another cluster"):
                 subject.join(OTHER_CLUSTER)
             subject.join(CLUSTER)
@@ -329,7 +329,7 @@ class ParticipantConformance:
 
     def test_the_identity_stays_with_the_state(self, tmp_path: Path) -> None:
         """Obligation 10: the identity is stored with the state. Older participants without one still work."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             identity = subject.identity()
             if identity == "":
                 raise Skipped(
@@ -352,7 +352,9 @@ class ParticipantConformance:
 
     def test_another_state_has_another_identity(self, tmp_path: Path) -> None:
         """Obligation 10: separate states have different identities."""
-        identities = [identity for subject in self._subjects(tmp_path) if (identity := subject.identity())]
+        identities = [
+            identity for subject in self._iter_participants_under_test(tmp_path) if (identity := subject.identity())
+        ]
         require(len(set(identities)) == len(identities), 10, "two states have the same identity: use random digits")
 
     # -- 11: outages of the store ---------------------------------------------------------------------------------
@@ -391,7 +393,7 @@ class ParticipantConformance:
 
     def test_a_batch_answers_each_request_once_and_lets_none_spoil_another(self, tmp_path: Path) -> None:
         """``run`` returns one reply to each request, and a failed one does not affect the others."""
-        for subject in self._subjects(tmp_path):
+        for subject in self._iter_participants_under_test(tmp_path):
             good, bad, unknown, dead = TxId.new(), TxId.new(), TxId.new(), TxId.new()
             deadline_ms = int((time.time() + self.patience_s) * 1000)
             prepare, other = (
@@ -448,7 +450,7 @@ class ParticipantConformance:
         run_and_kill(self.importable, directory, [("join", CLUSTER.encode(), None), *steps])
         return ParticipantUnderTest(self, directory, crashing=False)
 
-    def _subjects(self, tmp_path: Path) -> Iterator[ParticipantUnderTest]:
+    def _iter_participants_under_test(self, tmp_path: Path) -> Iterator[ParticipantUnderTest]:
         for crashing in (False, True):
             directory = tmp_path / ("crashing" if crashing else "plain")
             directory.mkdir()

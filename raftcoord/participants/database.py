@@ -91,15 +91,18 @@ class DatabaseBacked(ManagedParticipant):
         super().__init__(name, retention_ms)
         is_quick = self._first_parameter != "connection"
         self._sessions = ThreadSessions(name, url, self._is_transient, is_quick=is_quick)
-        self._sessions.retry(self._create)
+        self._sessions.retry(self._create_tables)
 
     @abc.abstractmethod
-    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
-        """Do the work of a branch, in the transaction that records it as prepared. Returns its result."""
+    def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        """Run the branch's work and return its result.
+
+        The same local transaction also records the branch as prepared.
+        """
 
     @abc.abstractmethod
-    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        """Apply the outcome, in the transaction that records it."""
+    def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        """Commit or undo the branch's work, in the same local transaction that records the outcome."""
 
     # -- the interface --------------------------------------------------------------------------------------------
 
@@ -149,7 +152,7 @@ class DatabaseBacked(ManagedParticipant):
             self._records.forget(session, clock_ms() - self._retention_ms)
             return self._records.prepared(session)
 
-        return self._known.refresh(lambda: self._sessions.retry(read), self.state_trouble)
+        return self._prepared_cache.refresh(lambda: self._sessions.retry(read), self.state_trouble)
 
     def state_trouble(self) -> str:
         """Return the reason why the database is unavailable, or ""."""
@@ -163,14 +166,16 @@ class DatabaseBacked(ManagedParticipant):
     # -- batches --------------------------------------------------------------------------------------------------
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
-        """Serve the batch's first requests in one local transaction, so that they share one disk sync.
+        """Serve several requests in one local transaction, so that they share one disk sync.
 
-        If one request fails the transaction, only its reply is returned. After any other error, the requests are served
-        one at a time.
+        Requests that do not fit into the group commit window get no reply yet. If a request causes the transaction to
+        fail, only that request gets a reply. After any other error, the requests are served one at a time.
         """
         if len(batch) > 1:
             try:
-                return self._sessions.retry(lambda session: self._transaction(session, batch), RETRY_DELAYS_S[:1])
+                return self._sessions.retry(
+                    lambda session: self._serve_in_transaction(session, batch), RETRY_DELAYS_S[:1]
+                )
             except TransactionEnded as error:
                 # Only the other requests are retried. This request's function may have committed some of its work, or
                 # may be slow.
@@ -183,16 +188,18 @@ class DatabaseBacked(ManagedParticipant):
         return self._sessions.retry(lambda session: self._records.find(session, txid))
 
     def _serve_single(self, request: Request, delays_s: Sequence[float] = RETRY_DELAYS_S) -> Reply:
-        """Serve one request. Raises the reply if it is an error."""
+        """Serve one request and return its reply. An error is raised instead of returned."""
         try:
-            ((_, reply),) = self._sessions.retry(lambda session: self._transaction(session, [request]), delays_s)
+            ((_, reply),) = self._sessions.retry(
+                lambda session: self._serve_in_transaction(session, [request]), delays_s
+            )
         except TransactionEnded as error:
             reply = error.reply
         if isinstance(reply, RaftcoordError):
             raise reply
         return reply
 
-    def _transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
+    def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
         execute(session, session.database.statements.own.begin)
         replies: Replies = []
@@ -209,9 +216,9 @@ class DatabaseBacked(ManagedParticipant):
         commit_durably(session, max(self._time_limit_s(request) for request, _ in replies))
         for request, reply in replies:
             if isinstance(reply, Vote) and reply.kind is VoteKind.YES:
-                self._known.add(request.txid)
+                self._prepared_cache.add(request.txid)
             elif reply is None:
-                self._known.discard(request.txid)
+                self._prepared_cache.discard(request.txid)
         return replies
 
     def _serve_in_savepoint(self, session: DriverSession, request: Request) -> Reply:
@@ -222,9 +229,9 @@ class DatabaseBacked(ManagedParticipant):
         reply: Reply = None
         try:
             if isinstance(request, Prepare):
-                reply = self._reserve(session, request)
+                reply = self._handle_prepare(session, request)
             else:
-                self._end(session, request)
+                self._handle_outcome(session, request)
         except (NotPrepared, AlreadyCommitted) as error:
             reply = error
         is_no = isinstance(reply, Vote) and reply.kind is VoteKind.NO
@@ -241,9 +248,9 @@ class DatabaseBacked(ManagedParticipant):
 
     # -- one branch, inside a transaction -------------------------------------------------------------------------
 
-    def _reserve(self, session: DriverSession, request: Prepare) -> Vote:
+    def _handle_prepare(self, session: DriverSession, request: Prepare) -> Vote:
         txid, now_ms = request.txid, clock_ms()
-        state, text = self._enter(session, txid, now_ms)
+        state, text = self._set_savepoint_and_read_branch(session, txid, now_ms)
         if (vote := vote_from_record(request, state, text)) is not None:
             if vote.kind is VoteKind.YES:
                 self._touch_branch(session, txid, state)
@@ -252,8 +259,8 @@ class DatabaseBacked(ManagedParticipant):
             stored, payload = self._new_branch(request)
             if request.deadline_ms <= now_ms:
                 return votes.late_vote()
-            self._add(session, txid, BranchState.PREPARED, now_ms, stored.text)
-            returned = self._perform(session, request, payload)
+            self._insert_branch(session, txid, BranchState.PREPARED, now_ms, stored.text)
+            returned = self._run_branch_work(session, request, payload)
             if returned is not None:
                 stored = self._with_result(stored, returned)
         except VoteNo as refused:
@@ -266,30 +273,37 @@ class DatabaseBacked(ManagedParticipant):
             self._records.store_result(session, txid, stored.text)
         return Vote.yes(stored.plain_result())
 
-    def _end(self, session: DriverSession, request: Commit | Abort) -> None:
+    def _handle_outcome(self, session: DriverSession, request: Commit | Abort) -> None:
         txid, now_ms = request.txid, clock_ms()
-        state, text = self._enter(session, txid, now_ms)
+        state, text = self._set_savepoint_and_read_branch(session, txid, now_ms)
         action, after = outcome_rule(request, state)
         match action:
             case Action.TOMBSTONE:
-                self._add(session, txid, after, now_ms)
+                self._insert_branch(session, txid, after, now_ms)
             case Action.DONE:
                 self._touch_branch(session, txid, state)
             case Action.COMMIT | Action.UNDO:
                 if not self._records.end(session, txid, after, now_ms):
                     raise _ConcurrentChange
-                self._finish(session, request, StoredBranch.parse(text))
+                self._apply_outcome(session, request, StoredBranch.parse(text))
 
     def _touch_branch(self, session: DriverSession, txid: TxId, state: BranchState) -> None:
-        """Rewrite the branch's row before repeating a reply, in case its first commit never reached the standby."""
+        """Rewrite the branch's row, so that the next commit waits for the standby.
+
+        This is needed before a reply is repeated, because the original commit may not have been replicated.
+        """
         if not self._records.touch(session, txid, state):
             raise _ConcurrentChange
 
-    def _enter(self, session: DriverSession, txid: TxId, now_ms: int) -> tuple[BranchState, str]:
+    def _set_savepoint_and_read_branch(
+        self, session: DriverSession, txid: TxId, now_ms: int
+    ) -> tuple[BranchState, str]:
         """Set the request's savepoint, and return the branch's state and stored text."""
         return self._records.find(session, txid, now_ms, self._retention_ms, f"SAVEPOINT {_SAVEPOINT}")
 
-    def _add(self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str = "") -> None:
+    def _insert_branch(
+        self, session: DriverSession, txid: TxId, state: BranchState, now_ms: int, text: str = ""
+    ) -> None:
         try:
             self._records.add(session, txid, state, now_ms, text)
         except SqlError as error:
@@ -302,7 +316,7 @@ class DatabaseBacked(ManagedParticipant):
         is_known = isinstance(error, _ConcurrentChange | CommitUnconfirmed | SqlError | ConnectionLost)
         return is_known or transient_cause(error) is not None or session.is_closed()
 
-    def _create(self, session: DriverSession) -> None:
+    def _create_tables(self, session: DriverSession) -> None:
         self._records.create(session)
         with statement_timeout(session, None):  # CREATE INDEX can take any time
             for sql in self.schema:
@@ -357,8 +371,8 @@ class DatabaseParticipant(DatabaseBacked):
     def cancel(self, connection: Any, payload: Any) -> None:
         """Release the reservation after the transaction aborts. The parameters are the same as for ``confirm``."""
 
-    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
-        return self._validate_reserve_result(self._call(session, request, session.connection, payload))
+    def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        return self._validate_reserve_result(self._call_user_function(session, request, session.connection, payload))
 
-    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+    def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         self._finish_with_connection(session, request, session.connection, stored)

@@ -20,7 +20,10 @@ from raftcoord.types import TxId
 Replies = list[tuple[Request, Reply]]
 
 _FAILED_OUTCOMES_MAX: Final = 10_000
-"""Maximum number of failed outcomes to track. An entry is never cleared if another instance finishes the branch."""
+"""Maximum number of failed commits and aborts to track.
+
+Without a limit, entries would accumulate for branches that another instance has finished.
+"""
 
 
 class FailedOutcomes:
@@ -79,13 +82,13 @@ class Dispatcher:
                 waiting = source.branches.setdefault(request.txid, deque())
                 waiting.append(request)
                 if len(waiting) == 1:
-                    self._queue(source, request)
-            self._start()
+                    self._enqueue(source, request)
+            self._start_queued_requests()
 
     def collect(self, source: RequestSource, wait_s: float = 0.0) -> Replies:
-        """Return the replies since the last call. If there is none yet, wait up to ``wait_s`` for one.
+        """Return the replies produced since the last call, waiting up to ``wait_s`` if there are none.
 
-        Raises an exception that has escaped from ``serve``, such as SystemExit.
+        Re-raises any exception that ``source.serve`` raised, such as SystemExit.
         """
         with self._changed:
             if wait_s:
@@ -118,19 +121,19 @@ class Dispatcher:
             self._changed.notify_all()
         self._executor.shutdown(wait=wait, cancel_futures=True)
 
-    def _queue(self, source: RequestSource, request: Request) -> None:
+    def _enqueue(self, source: RequestSource, request: Request) -> None:
         (self._retries if request in source.failed else self._new).append((source, request))
 
-    def _start(self) -> None:
+    def _start_queued_requests(self) -> None:
         while self._free and not self._is_closed:
             is_retry = bool(self._retries and self._free_for_retries)
             if not is_retry and not self._new:
                 return
             self._free -= 1
             self._free_for_retries -= is_retry
-            self._executor.submit(self._run, *(self._retries if is_retry else self._new).popleft(), is_retry)
+            self._executor.submit(self._run_request, *(self._retries if is_retry else self._new).popleft(), is_retry)
 
-    def _run(self, source: RequestSource, request: Request, is_retry: bool) -> None:
+    def _run_request(self, source: RequestSource, request: Request, is_retry: bool) -> None:
         replies: Replies = []
         try:
             replies = source.serve(request)
@@ -141,13 +144,13 @@ class Dispatcher:
             with self._changed:
                 self._free += 1
                 self._free_for_retries += is_retry
-                self._finish(source, request, replies)
-                self._start()
+                self._complete_request(source, request, replies)
+                self._start_queued_requests()
                 self._changed.notify_all()
                 if source.on_reply is not None:  # under the lock, so that it is not called after ``wait`` has returned
                     source.on_reply()
 
-    def _finish(self, source: RequestSource, request: Request, replies: Replies) -> None:
+    def _complete_request(self, source: RequestSource, request: Request, replies: Replies) -> None:
         waiting = source.branches[request.txid]
         waiting.popleft()
         for _, reply in replies:
@@ -156,6 +159,6 @@ class Dispatcher:
             while waiting and not isinstance(request, Prepare) and type(waiting[0]) is type(request):
                 source.replies.append((waiting.popleft(), reply))
         if waiting:
-            self._queue(source, waiting[0])
+            self._enqueue(source, waiting[0])
         else:
             del source.branches[request.txid]

@@ -1,9 +1,11 @@
 """Commits a participant's transactions durably, including on a synchronous standby.
 
-PostgreSQL makes a commit visible on the primary even if the wait for the standby is cut short by a terminated session
-or a cancellation. After a cancellation, COMMIT succeeds with a warning. A failover would lose a vote based on such a
-commit. The participant therefore retries the request and rewrites the branch's row, because that commit also waits for
-all earlier ones.
+PostgreSQL stops waiting for the standby if the session is terminated or the statement is cancelled. The commit is still
+visible on the primary. After a cancellation, COMMIT even succeeds, with a warning. A failover could lose a vote that
+relies on such a commit.
+
+The participant therefore retries the request and rewrites the branch's row. Once the standby confirms the new commit,
+it also has all earlier commits.
 """
 
 from __future__ import annotations
@@ -20,7 +22,10 @@ _COMMIT_SETTINGS_SQL: Final = (
     "SELECT set_config('client_min_messages', 'warning', true), CASE WHEN current_setting('synchronous_commit') IN "
     "('off', 'local') THEN set_config('synchronous_commit', 'on', true) END"
 )
-"""Enables warnings and synchronous commit in PostgreSQL. It runs per transaction, as poolers drop session settings."""
+"""SQL that enables warnings and synchronous commit in PostgreSQL.
+
+It runs in every transaction, because connection poolers drop session settings.
+"""
 
 
 def commit_durably(session: DriverSession, seconds: float) -> None:
@@ -37,8 +42,8 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
                 execute(session, _COMMIT_SETTINGS_SQL, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
-    # The warning has no specific code. An unrelated warning from a deferred trigger costs only one retry, which does
-    # not fire the trigger again.
+    # The cancellation warning has no specific code, so any warning causes a retry. A warning from a deferred trigger
+    # cannot cause a loop, because the retry does not fire the trigger.
     if warnings:
         raise CommitUnconfirmed(
             "PostgreSQL returned a warning for COMMIT; the wait for a synchronous standby may have been cancelled"

@@ -67,7 +67,10 @@ class FileLock:
             )
 
     def _lock_file(self) -> None:
-        """Lock the file itself, so that no process can use it under another path or after removing ``<file>.lock``."""
+        """Lock the database file itself (Linux only).
+
+        This lock still applies if another process uses a different path or removes ``<file>.lock``.
+        """
         if sys.platform != "linux":
             return
         with contextlib.suppress(OSError):  # SQLite reports the problem

@@ -12,16 +12,19 @@ _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSIT
 
 
 def check_parameters(function: object, parameters: Sequence[str], keywords: Sequence[str] = ()) -> None:
-    """Like ``check_signature``, but a decorated function is accepted: its decorator may add arguments."""
+    """Check that ``function`` accepts these arguments, or raise LocalProtocolError.
+
+    Decorated functions are not checked, because the decorator may add arguments.
+    """
     if not hasattr(function, "__wrapped__"):
         check_signature(function, parameters, keywords)
 
 
 def result_arguments(function: Callable[..., Any], result: Any, *, always: bool) -> tuple[list[Any], dict[str, Any]]:
-    """Return the extra positional and keyword arguments that pass ``result`` to a function such as ``confirm``.
+    """Return the extra ``(args, kwargs)`` that pass ``result`` to a function such as ``confirm``.
 
-    A parameter named ``result`` receives it. Otherwise, the third parameter does if it is required or defaults to None.
-    With ``always``, so does any third positional parameter, including ``*args``.
+    The value is passed to a parameter named ``result``, or to a third parameter that is required or defaults to None.
+    If ``always`` is true, any third positional parameter qualifies, including ``*args``.
     """
     parameters = _parameters(function)[2:]
     for at, each in enumerate(parameters):

@@ -36,15 +36,16 @@ QUERY_TIMEOUT_S: Final = 5.0
 BACKOFF_S_MIN: Final = 0.2
 BACKOFF_S_MAX: Final = 5.0
 RUNNING_BACKOFF_S_MAX: Final = 1.0
-"""Backoff limit while a node reports the transaction as running. It is short because the queries rotate over all nodes,
-and only that node can end the wait.
+"""Maximum backoff while a node reports the transaction as running, in seconds.
+
+It is short because queries rotate over all nodes, so only some of them reach the coordinator.
 """
 
 COORDINATOR_TIMEOUT_S: Final = 60.0
-"""Seconds to wait after a coordinator last reported a transaction as running.
+"""How long a coordinator's "running" response postpones ``resolve``, in seconds.
 
-The coordinator is queried every few seconds. A suspended process stays connected without responding, and must not keep
-the branch's locks held.
+The coordinator is queried every few seconds. A suspended coordinator stays connected but does not respond. Without this
+timeout, the branch would hold its locks indefinitely.
 """
 
 PROGRAM: Final = object()
@@ -76,7 +77,7 @@ class _InDoubtBranch:
     last_error: str = ""
 
     @property
-    def may_run_anywhere(self) -> bool:
+    def is_searching_for_coordinator(self) -> bool:
         """Whether the coordinator is unknown and could be a node that has not been queried yet."""
         return self.coordinator is None and self.query_count <= limits.MEMBERS_MAX
 
@@ -109,7 +110,7 @@ class InDoubtBranches:
         """
         if txid not in self._doubts:
             self._doubts[txid] = _InDoubtBranch(resolve_at, query_at, coordinator)
-            self._push(query_at, txid)
+            self._schedule_query(query_at, txid)
 
     def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
         """Bring the deadlines of a disconnected coordinator's branches forward to ``resolve_at``."""
@@ -120,7 +121,7 @@ class InDoubtBranches:
                     branch.coordinator, branch.runs, branch.query_count = None, False, 0
                 if branch.query_at > resolve_at and not branch.open:
                     branch.query_at = resolve_at
-                    self._push(resolve_at, txid)
+                    self._schedule_query(resolve_at, txid)
 
     def coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
         """Record that ``coordinator`` is running the transaction, and extend the wait for its decision."""
@@ -140,7 +141,10 @@ class InDoubtBranches:
             branch.failed_at, branch.last_error = min(branch.failed_at, now), error
 
     def overdue(self, now: float) -> dict[TxId, str]:
-        """Return the last error of each branch whose deadline or first failure is at least limits.OVERDUE_MS old."""
+        """Return the last error of each overdue branch, keyed by txid.
+
+        A branch becomes overdue limits.OVERDUE_MS after its deadline or its first failure, whichever is earlier.
+        """
         before = now - limits.OVERDUE_MS / 1000
         return {
             txid: each.last_error
@@ -178,8 +182,10 @@ class InDoubtBranches:
     def _start_query(self, txid: TxId, branch: _InDoubtBranch, now: float) -> OutcomeQuery:
         branch.query_count += 1
         branch.query_at = now + QUERY_TIMEOUT_S
-        self._push(branch.query_at, txid)
-        return OutcomeQuery(txid, now >= branch.resolve_at and not branch.may_run_anywhere, branch.query_count)
+        self._schedule_query(branch.query_at, txid)
+        return OutcomeQuery(
+            txid, now >= branch.resolve_at and not branch.is_searching_for_coordinator, branch.query_count
+        )
 
     def retry(self, txid: TxId, now: float, delay_s_min: float = 0.0) -> None:
         """Schedule another query with backoff, because the outcome is still unknown or could not be applied."""
@@ -189,13 +195,13 @@ class InDoubtBranches:
         if branch.open:
             branch.open = False
             self._open -= 1
-        attempt = 0 if branch.may_run_anywhere else branch.query_count
+        attempt = 0 if branch.is_searching_for_coordinator else branch.query_count
         longest_s = BACKOFF_S_MAX if not branch.runs else RUNNING_BACKOFF_S_MAX
         delay_s = backoff(attempt, BACKOFF_S_MIN, longest_s) * (0.5 + self._rng.random() / 2)
         branch.query_at = now + max(delay_s, delay_s_min)
         if now < branch.resolve_at < branch.query_at:
             branch.query_at = branch.resolve_at
-        self._push(branch.query_at, txid)
+        self._schedule_query(branch.query_at, txid)
 
     def next_at(self) -> float | None:
         """Return when to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
@@ -209,7 +215,7 @@ class InDoubtBranches:
             heapq.heappop(self._heap)
         return None
 
-    def _push(self, query_at: float, txid: TxId) -> None:
+    def _schedule_query(self, query_at: float, txid: TxId) -> None:
         heapq.heappush(self._heap, (query_at, txid))
         if len(self._heap) > 2 * len(self._doubts) + _HEAP_SLACK:
             due = set(self._due)

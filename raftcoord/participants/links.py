@@ -78,8 +78,8 @@ class IncomingRequest:
     def reply_from_participant(self, reply: Reply) -> None:
         """Validate and send the participant's reply.
 
-        A failed prepare is reported as ParticipantFailed, because the branch may be prepared. After Overloaded or
-        Unavailable, the node would assume that the participant never received the request.
+        A failed prepare is always reported as ParticipantFailed, because the branch may be prepared. The node would
+        interpret Overloaded or Unavailable as a request that never reached the participant.
         """
         if isinstance(reply, Vote) and reply.result is not None:
             try:

@@ -63,7 +63,7 @@ GROUP_COMMIT_S: Final = 0.05
 class TransactionEnded(Exception):
     """Raised when ``request`` makes the local transaction unusable.
 
-    The request is answered with ``reply``, instead of calling the user's function again.
+    ``reply`` is sent as the response. The user's function is not retried for this request.
     """
 
     def __init__(self, request: Request, reply: Vote | RaftcoordError) -> None:
@@ -107,8 +107,9 @@ class ManagedParticipant(SeveralClusters):
     """
 
     concurrency: ClassVar[int] = 1
-    """How many transactions run at a time, each on its own connection. With more than 1, your functions run in several
-    threads, and their statements must be safe to run at the same time.
+    """The number of transactions that run concurrently, each on its own connection.
+
+    With more than 1, your functions run in several threads. Their statements must be safe to run at the same time.
     """
 
     outcome_timeout: ClassVar[float] = 60.0
@@ -152,7 +153,7 @@ class ManagedParticipant(SeveralClusters):
 
     @abc.abstractmethod
     def _serve_single(self, request: Request, delays_s: Sequence[float] = RETRY_DELAYS_S) -> Reply:
-        """Serve one request, and raise the reply if it is an error.
+        """Serve one request and return its reply. An error is raised instead of returned.
 
         Raises DatabaseBusy if other writers still interfere after the backoffs in ``delays_s``.
         """
@@ -164,7 +165,7 @@ class ManagedParticipant(SeveralClusters):
                 "participant to its original cluster, or use another database"
             )
 
-    def _use(self, name: str) -> None:
+    def _select_cluster(self, name: str) -> None:
         if name not in self._parts:
             self._parts.setdefault(name, _ClusterBranches(partial(self._serve_for_cluster, name)))
         self._current_call.cluster = name
@@ -174,7 +175,7 @@ class ManagedParticipant(SeveralClusters):
         return self._parts[self._current_call.cluster]
 
     @property
-    def _known(self) -> PreparedCache:
+    def _prepared_cache(self) -> PreparedCache:
         return self._current_branches.known
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -224,9 +225,12 @@ class ManagedParticipant(SeveralClusters):
         return self._request_dispatcher.collect(part.source)
 
     def due_ms(self) -> int | None:
-        """Return the current time if requests are queued, and otherwise the next retry time of a blocked prepare."""
+        """Return the Unix time (ms) at which to call ``run`` next, or None.
+
+        Queued requests are due immediately. A blocked prepare is due when its backoff expires.
+        """
         part = self._current_branches
-        return clock_ms() if part.backlog else part.blocked.next_ms()
+        return clock_ms() if part.backlog else part.blocked.next_retry_ms()
 
     # -- batches --------------------------------------------------------------------------------------------------
 
@@ -252,22 +256,25 @@ class ManagedParticipant(SeveralClusters):
         return replies
 
     def _serve_each(self, requests: Iterable[Request]) -> Replies:
-        """Serve requests with one commit each until the group commit window ends. Blocked prepares get no reply yet."""
+        """Serve requests one at a time, each with its own commit.
+
+        No further request is started after GROUP_COMMIT_S. A blocked prepare gets no reply until it is retried.
+        """
         replies: Replies = []
         until = monotonic() + GROUP_COMMIT_S
         for request in requests:
             if not isinstance(request, Prepare):
                 replies.append((request, self._serve(request)))
-            elif (reply := self._attempt(request)) is not None:
+            elif (reply := self._attempt_prepare(request)) is not None:
                 replies.append((request, reply))
             if monotonic() >= until:
                 break
         return replies
 
-    def _attempt(self, request: Prepare) -> Reply:
+    def _attempt_prepare(self, request: Prepare) -> Reply:
         """Serve one prepare. If another program blocks it, schedule a retry and return None."""
         blocked = self._current_branches.blocked
-        last = blocked.take(request)
+        last = blocked.pop_previous_attempt(request)
         try:
             if last and request.deadline_ms - limits.LOCK_REFUSAL_MS <= clock_ms():
                 return self._reply_to_blocked(request.txid, last.error)
@@ -283,14 +290,14 @@ class ManagedParticipant(SeveralClusters):
     def _reply_to_blocked(self, txid: TxId, error: DatabaseBusy) -> Vote | RaftcoordError:
         """Return the reply to a prepare that stayed blocked until its deadline.
 
-        The vote is no only if the branch is certainly not prepared, because no abort follows a no vote.
+        The coordinator sends no abort after a no vote. If the branch may be prepared, the reply is therefore an error.
         """
         if error.may_be_done or self._find_branch(txid)[0] is BranchState.PREPARED:
             return error
         return votes.busy_vote(str(error))
 
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
-        """Serve the batch's first requests, each with its own commit. A subclass can use one commit for all."""
+        """Serve requests from the start of the batch. Subclasses can override this to implement group commit."""
         return self._serve_each(batch)
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
@@ -305,8 +312,13 @@ class ManagedParticipant(SeveralClusters):
             return max(request.deadline_ms - clock_ms(), 0) / 1000
         return self.outcome_timeout
 
-    def _call(self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any) -> Any:
-        """Call the user's function for ``request``. A timeout is logged, and closes ``session``'s socket, if any."""
+    def _call_user_function(
+        self, session: DriverSession | None, request: Request, /, *arguments: Any, **keywords: Any
+    ) -> Any:
+        """Call the user's function for ``request``, and return its result.
+
+        If the function exceeds its time limit, a warning is logged and the session's socket, if any, is closed.
+        """
         name, limit_s = self._functions[type(request)], self._time_limit_s(request)
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
@@ -337,7 +349,7 @@ class ManagedParticipant(SeveralClusters):
         name = self._functions[type(request)]
         more, keywords = result_arguments(getattr(self, name), result, always=self._always_passes_result)
         try:
-            return self._call(session, request, first, payload, *more, **keywords)
+            return self._call_user_function(session, request, first, payload, *more, **keywords)
         except VoteNo as refused:
             raise ParticipantFailed(
                 f"{name}() raised VoteNo for transaction {request.txid} ({refused}), but only "

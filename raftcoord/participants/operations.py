@@ -32,7 +32,10 @@ _FIELDS_BY_OPERATION: Final[dict[str, tuple[frozenset[str], frozenset[str]]]] = 
 _EXAMPLE: Final = '[{"op": "add", "key": "alice", "amount": -10, "min": 0}]'
 
 FENCE_PREFIX: Final = "\x1f"
-"""The key prefix for fences, which store their token as the amount. It is unprintable, unlike any account key."""
+"""The prefix that distinguishes fence keys from account keys.
+
+It is unprintable, so no account key can contain it. A fence stores its token as its amount.
+"""
 
 
 class PayloadRefused(Exception):

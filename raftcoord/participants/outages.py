@@ -24,7 +24,10 @@ class StoreUnavailable(ParticipantFailed):
 
 
 class RestartNeeded(Exception):
-    """The participant must be created again, because it may have failed to reconnect or its store was replaced."""
+    """The participant must be recreated.
+
+    Either its store was replaced, or it may be unable to reconnect after an outage.
+    """
 
 
 def is_outage(error: BaseException) -> bool:

@@ -33,7 +33,10 @@ if TYPE_CHECKING:
 CLUSTER: Final = "00000000000000c1"
 
 Step = tuple[str, bytes, Payload]
-"""("join", cluster, None), ("prepare", txid, payload), ("commit", txid, None) or ("abort", txid, None)."""
+"""A call for the child process to make: ``(method, cluster id or txid, payload)``.
+
+The method is "join", "prepare", "commit" or "abort". Only "prepare" uses the payload.
+"""
 
 _POLL_S: Final = 0.01
 _TIMEOUT_S: Final = 60
@@ -125,7 +128,7 @@ class ParticipantUnderTest:
         return run_to_end(self._suite.observe, self._participant_for_call())
 
     def run(self, batch: list[Request]) -> dict[int, Reply]:
-        """Run a batch until every request has its reply. Returns the replies by the id() of their request."""
+        """Run a batch and wait for all replies. Return them keyed by ``id(request)``."""
         participant = self._participant_for_call()
         replies = list(run_to_end(participant.run, batch))
         polls = int(self._suite.patience_s / _POLL_S) + 2

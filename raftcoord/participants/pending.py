@@ -42,10 +42,10 @@ class PreparedCache:
         self._txids.discard(txid)
 
     def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
-        """Update the cache from ``read``, and return the cached txids. If the store fails, the cache is unchanged.
+        """Update the cache from ``read``, and return the cached txids.
 
-        ``trouble`` is the participant's ``state_trouble``. If it returns a reason, the worker logs the failure instead
-        of this method.
+        If the store fails, the cache is unchanged and a warning is logged. ``trouble`` is the participant's
+        ``state_trouble`` method. The warning is omitted if it returns a reason, because the worker logs that reason.
         """
         try:
             before = self._txids.copy()  # other threads may add branches while the list is read
@@ -61,9 +61,9 @@ class PreparedCache:
 
 
 class BlockedPrepare(NamedTuple):
-    """A prepare that failed with ``error``, and is retried at ``due_ms`` (Unix time). ``attempt`` counts from 0.
+    """A prepare request that failed with ``error`` and will be retried.
 
-    ``due_ms`` is None while it waits for a thread.
+    ``due_ms`` is the Unix time of the retry, or None once the retry is queued. ``attempt`` counts from 0.
     """
 
     request: Prepare
@@ -90,14 +90,14 @@ class BlockedPrepares:
         return request in self and self._blocked[id(request)].due_ms is not None
 
     def add(self, request: Prepare, error: DatabaseBusy, now_ms: int, last: BlockedPrepare | None) -> None:
-        """Schedule a retry of ``request``. ``last`` is its previous attempt, as returned by ``take``."""
+        """Schedule a retry of ``request``. ``last`` is the result of ``pop_previous_attempt``."""
         attempt = last.attempt + 1 if last else 0
         delay_ms = backoff(attempt, _BACKOFF_MS_MIN, _BACKOFF_MS_MAX)
         due_ms = min(now_ms + delay_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
         error.may_be_done |= bool(last and last.error.may_be_done)
         self._blocked[id(request)] = BlockedPrepare(request, due_ms, attempt, error)
 
-    def take(self, request: Prepare) -> BlockedPrepare | None:
+    def pop_previous_attempt(self, request: Prepare) -> BlockedPrepare | None:
         """Remove and return the record of ``request``'s previous attempt, or None if this is its first."""
         return self._blocked.pop(id(request), None)
 
@@ -108,6 +108,6 @@ class BlockedPrepares:
             self._blocked[id(each.request)] = each._replace(due_ms=None)
         return [each.request for each in due]
 
-    def next_ms(self) -> int | None:
+    def next_retry_ms(self) -> int | None:
         """Return the Unix time (ms) of the next retry, or None."""
         return min((each.due_ms for each in tuple(self._blocked.values()) if each.due_ms is not None), default=None)

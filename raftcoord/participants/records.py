@@ -45,17 +45,20 @@ _DELETE_BATCHES_MAX: Final = 30
 """Maximum DELETE statements per ``forget`` call. At one call per 30 s, this sustains 1,000 transactions a second."""
 
 _LOCK_WAIT_MS: Final = 250
-"""Lock timeout in milliseconds. It is short because other transactions queue behind the statement, which is retried
-anyway. MariaDB supports only whole seconds, and waits for one.
+"""The database lock timeout, in milliseconds.
+
+It is short because a blocked statement delays other transactions. A statement that times out is retried. MariaDB rounds
+the timeout up to one second.
 """
 
 RETRY_DELAYS_S: Final = (0.0, 0.02, 0.1, 0.3)
 """The delay before each attempt, in seconds. Attempts fail on deadlocks, locks, and races with other instances."""
 
 STATEMENT_TIMEOUT_S: Final = 10.0
-"""Timeout for raftcoord's own statements, in seconds. COMMIT and user functions have separate limits.
+"""Timeout for raftcoord's own statements, in seconds.
 
-After a timeout the connection is replaced, which finds the new primary if the old one hangs.
+COMMIT and user functions have separate limits. After a timeout the participant reconnects, so that it reaches the new
+primary after a failover.
 """
 
 _T = TypeVar("_T")
@@ -118,7 +121,7 @@ class ThreadSessions:
         if session is not None and not session.is_closed():
             return session
         if session is not None:
-            self._drop(session)
+            self._discard_session(session)
         try:
             session = drivers.connect(self._url)
             session.answer_s = STATEMENT_TIMEOUT_S
@@ -155,15 +158,15 @@ class ThreadSessions:
                 may_be_done |= isinstance(error, CommitUnconfirmed)
             finally:  # also after Ctrl-C
                 if not succeeded:
-                    self._drop(session)
+                    self._discard_session(session)
         busy = DatabaseBusy(f"the database of participant {self._name} is temporarily unavailable: {last}")
         busy.may_be_done = may_be_done
         raise busy from last
 
-    def _drop(self, session: DriverSession) -> None:
-        """Close this thread's connection after an error or interruption, which rolls back its transaction.
+    def _discard_session(self, session: DriverSession) -> None:
+        """Close this thread's connection after an error or interruption.
 
-        A ROLLBACK is not enough, because the driver would mistake an unread response for that of the next statement.
+        Closing rolls back the transaction. The connection cannot be reused, because it may have an unread response.
         """
         session.close()
         if session in self._open:
@@ -247,9 +250,10 @@ class Records:
     def find(
         self, session: DriverSession, txid: TxId, now_ms: int = 0, retention_ms: int = 0, *ahead: str
     ) -> tuple[BranchState, str]:
-        """Run the statements ``ahead``, then return the branch's state and, if it is prepared, its payload and result.
+        """Return the branch's state and its encoded payload and result.
 
-        Without ``now_ms`` and ``retention_ms``, a txid without a record is UNKNOWN however old it is.
+        The encoded text is "" unless the branch is prepared. The SQL statements in ``ahead`` run before the query. If
+        ``now_ms`` and ``retention_ms`` are omitted, a txid without a record is UNKNOWN regardless of its age.
         """
         sql = (
             "SELECT p.forgotten, b.state, b.payload FROM raftcoord_participants p LEFT JOIN raftcoord_branches b "
@@ -268,7 +272,8 @@ class Records:
 
     def store_result(self, session: DriverSession, txid: TxId, text: str) -> bool:
         """Replace a prepared branch's stored payload and result. Returns False if it is no longer prepared."""
-        # MariaDB does not count a row whose values stay the same, as when another instance has stored this result.
+        # Increment at_ms, because MariaDB does not count unchanged rows. Another instance may have stored the same
+        # result.
         change = f"UPDATE raftcoord_branches SET payload = '{text}', at_ms = at_ms + 1"
         return (
             execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'prepared'").touched == 1
@@ -280,9 +285,9 @@ class Records:
         return execute(session, f"UPDATE raftcoord_branches SET at_ms = at_ms + 1 WHERE {which}").touched == 1
 
     def reopen(self, session: DriverSession, txid: TxId, text: str) -> None:
-        """Mark an aborted branch as prepared again, because there may be more to undo.
+        """Mark an aborted branch as prepared again, so that it is undone once more.
 
-        Other states stay as they are.
+        A branch in any other state is unchanged.
         """
         change = f"UPDATE raftcoord_branches SET state = 'prepared', payload = '{text}'"
         execute(session, f"{change} WHERE {self._filter} AND txid = '{txid}' AND state = 'aborted'")

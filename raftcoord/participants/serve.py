@@ -49,14 +49,14 @@ __all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
-_AMOUNT: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
-_SEVERAL_ACCOUNTS: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
+_AMOUNT_PATTERN: Final = re.compile(r"-?[0-9]{1,19}", re.ASCII)
+_SEVERAL_ACCOUNTS_PATTERN: Final = re.compile(r"=\s*-?[0-9]+\s*[,; ]")
 _RESTART_DELAY_S: Final = 1.0
 _STOP_TIMEOUT_S: Final = 10.0
 """Seconds to wait at exit for a participant thread's running requests."""
 
 
-class _Cluster(NamedTuple):
+class _ClusterSettings(NamedTuple):
     """How to connect to a cluster. ``name`` is empty if only a URL is known."""
 
     name: str
@@ -65,7 +65,7 @@ class _Cluster(NamedTuple):
     allow_remote: bool
 
 
-def _print(ready: str) -> None:
+def _print_ready_line(ready: str) -> None:
     print(ready, flush=True)
 
 
@@ -83,7 +83,7 @@ def serve(
     participant: Participant | Callable[[], Participant],
     name: str,
     config: Config | Iterable[Config] | None = None,
-    on_ready: Callable[[str], None] = _print,
+    on_ready: Callable[[str], None] = _print_ready_line,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -116,7 +116,7 @@ def run(
     participant: Participant | Callable[[], Participant],
     name: str,
     config: Config | Iterable[Config] | None = None,
-    on_ready: Callable[[str], None] = _print,
+    on_ready: Callable[[str], None] = _print_ready_line,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -129,7 +129,7 @@ def run(
         StorageError: The participant's storage failed.
     """
     check_parameters(on_ready, ["line"])
-    _run(participant, name, _resolve_clusters(name, config), on_ready, metrics)
+    _run_with_restarts(participant, name, _resolve_clusters(name, config), on_ready, metrics)
 
 
 def serve_in_thread(
@@ -197,30 +197,33 @@ def serve_in_thread(
 
 
 def run_until(stop: threading.Event, given: Participant | Callable[[], Participant], name: str, config: Config) -> None:
-    """Like ``run``, for a thread: serve until ``stop`` is set, and then close the participant."""
+    """Serve the participant until ``stop`` is set, and then close it. This can be called from any thread."""
     _run_until(stop, given, name, _resolve_clusters(name, config))
 
 
 def _run_until(
-    stop: threading.Event, given: Participant | Callable[[], Participant], name: str, clusters: Sequence[_Cluster]
+    stop: threading.Event,
+    given: Participant | Callable[[], Participant],
+    name: str,
+    clusters: Sequence[_ClusterSettings],
 ) -> None:
     try:
         source = given if isinstance(given, Participant) else partial(given)  # `raftcoord worker` accepts a class
-        _run(source, name, clusters, partial(_log.info, "%s"), None, stop)
+        _run_with_restarts(source, name, clusters, partial(_log.info, "%s"), None, stop)
     finally:
         if isinstance(given, Participant):
             run_to_end(given.close)
 
 
-def _run(
+def _run_with_restarts(
     given: Participant | Callable[[], Participant],
     name: str,
-    clusters: Sequence[_Cluster],
+    clusters: Sequence[_ClusterSettings],
     on_ready: Callable[[str], None],
     metrics: Address | None,
     stop: threading.Event | None = None,
 ) -> None:
-    """Serve the participant until ``stop`` is set or, if ``stop`` is None, until SIGTERM or SIGINT."""
+    """Serve the participant until ``stop`` is set. Without ``stop``, serve until SIGTERM or SIGINT."""
     _check_participant(given)
     store, names = f"the database of participant {name}", [each.name for each in clusters]
     created = ExitStack()
@@ -238,7 +241,9 @@ def _run(
     with created:
         while parts := daemon.wait_for(store, start, lambda error: describe(error) if is_outage(error) else "", stop):
             try:
-                loops.run(_serve(parts, name, clusters, on_ready, metrics, stop, not isinstance(given, Participant)))
+                loops.run(
+                    _run_workers(parts, name, clusters, on_ready, metrics, stop, not isinstance(given, Participant))
+                )
                 return
             except Exception as error:
                 # After an exception from ``run``, the object's memory may differ from its store.
@@ -257,14 +262,14 @@ def _check_participant(given: Participant | Callable[[], Participant]) -> None:
 
 def _resolve_clusters(
     name: str, config: Config | Iterable[Config] | None, credentials: str | Path | None = None
-) -> list[_Cluster]:
+) -> list[_ClusterSettings]:
     """Return the clusters in ``config``, or the one in the environment. Raises ConfigError."""
     principal = Principal(Role.PARTICIPANT, checked_name(name, "participant"))
     if config is None:
         url, file = environment.cluster_source()
         if url:
             keyring = keyring_for(None, credentials or environment.credentials_file(), principal)
-            return [_Cluster("", [NodeAddress(each.host, each.port) for each in parse_url(url)], keyring, True)]
+            return [_ClusterSettings("", [NodeAddress(each.host, each.port) for each in parse_url(url)], keyring, True)]
         if file is None:
             raise ConfigError(
                 f"no cluster is configured for participant {name}; set RAFTCOORD_URL=raftcoord://HOST or "
@@ -272,8 +277,8 @@ def _resolve_clusters(
             )
         config = Config.load(file)
     return [
-        _Cluster(
-            each.cluster, _addresses(each), keyring_for(each.tls, credentials, principal), each.allows_remote_nodes
+        _ClusterSettings(
+            each.cluster, _node_addresses(each), keyring_for(each.tls, credentials, principal), each.allows_remote_nodes
         )
         for each in load_clusters(config)
     ]
@@ -284,7 +289,7 @@ def serve_accounts(
     name: str,
     config: Config | Iterable[Config],
     accounts: Mapping[str, int],
-    on_ready: Callable[[str], None] = _print,
+    on_ready: Callable[[str], None] = _print_ready_line,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -307,7 +312,7 @@ def serve_http(
     secret: bytes,
     name: str,
     config: Config | Iterable[Config],
-    on_ready: Callable[[str], None] = _print,
+    on_ready: Callable[[str], None] = _print_ready_line,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -357,23 +362,23 @@ def accounts_of(options: Iterable[str]) -> dict[str, int]:
 
 
 def _parse_account(text: str) -> tuple[str, int]:
-    if _SEVERAL_ACCOUNTS.search(text):
+    if _SEVERAL_ACCOUNTS_PATTERN.search(text):
         raise ConfigError(
             f"--open {text}: only one account is allowed per option; repeat the option for each account, such as "
             "--open alice=5 --open bob=6"
         )
     key, equals, amount = text.rpartition("=")
-    if not key or not equals or _AMOUNT.fullmatch(amount) is None:
+    if not key or not equals or _AMOUNT_PATTERN.fullmatch(amount) is None:
         raise ConfigError(
             f"--open {text}: expected KEY=AMOUNT with an integer amount (cents), such as --open alice=10000"
         )
     return key, int(amount)
 
 
-async def _serve(
+async def _run_workers(
     parts: Sequence[Participant],
     name: str,
-    clusters: Sequence[_Cluster],
+    clusters: Sequence[_ClusterSettings],
     on_ready: Callable[[str], None],
     metrics: Address | None,
     stopping: threading.Event | None,
@@ -419,11 +424,11 @@ async def _serve(
 
             stack.enter_context(served(metrics, [worker.tally for worker in workers]))
 
-        async def announce(worker: Worker, cluster: str) -> None:
+        async def announce_ready(worker: Worker, cluster: str) -> None:
             await worker.ready.wait()
             await await_result(on_ready, ready_line(name, cluster if are_several else ""))
 
-        announcing = [loop.create_task(announce(*each)) for each in zip(workers, names, strict=True)]
+        announcing = [loop.create_task(announce_ready(*each)) for each in zip(workers, names, strict=True)]
         running = [loop.create_task(worker.run()) for worker in workers]
         try:
             await asyncio.wait(running, return_when=asyncio.FIRST_EXCEPTION)
@@ -437,7 +442,7 @@ async def _serve(
                 raise error
 
 
-def _addresses(config: Config) -> list[NodeAddress]:
+def _node_addresses(config: Config) -> list[NodeAddress]:
     if is_grown(config):
         return [NodeAddress(node.client.host, node.client.port, node.name) for node in members_of(config)]
     return [NodeAddress(*endpoint) for endpoint in config.endpoints]

@@ -100,7 +100,7 @@ class SqliteParticipant(SeveralClusters):
         self._lock_wait_ms = lock_wait_ms
         self._lock_waiters_max = lock_waiters_max
         self._suffix = b""
-        """The suffix of the selected cluster's branch keys; see ``_use``."""
+        """The suffix of the selected cluster's branch keys; see ``_select_cluster``."""
         self._failure: RaftcoordError | None = None
         self._changes = Changes()
         self._replies: list[tuple[Request, Reply]] = []  # replies from the current batch
@@ -110,7 +110,7 @@ class SqliteParticipant(SeveralClusters):
         self._waiting: dict[TxId, _WaitingPrepare] = {}
         try:
             self._load()
-            self._file.find_old_names(key for branch in self._prepared.values() for key in branch.keys)
+            self._file.index_unnormalized_names(key for branch in self._prepared.values() for key in branch.keys)
         except BaseException:
             self._file.close()
             raise
@@ -239,13 +239,13 @@ class SqliteParticipant(SeveralClusters):
         """Return the number of prepared branches for each cluster id."""
         return Counter(self._cluster_of(key) for key in self._prepared)
 
-    def _use(self, name: str) -> None:
+    def _select_cluster(self, name: str) -> None:
         self._suffix = bytes.fromhex(self._file.cluster_named(name)) if name else b""
 
     def _cluster_of(self, key: TxId) -> str:
         return key[16:].hex() or self._cluster
 
-    def _key(self, txid: TxId) -> TxId:
+    def _branch_key(self, txid: TxId) -> TxId:
         return BranchKey(txid + self._suffix) if self._suffix else txid
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -285,7 +285,7 @@ class SqliteParticipant(SeveralClusters):
         return replies
 
     def _serve_batch(self, batch: Sequence[Request], now_ms: int) -> None:
-        with self._file.reading():
+        with self._file.read_transaction():
             for request in batch:
                 self._stage_request(request, now_ms)
             self._expire_waiters(now_ms)
@@ -302,12 +302,12 @@ class SqliteParticipant(SeveralClusters):
         own = [reply for other, reply in replies if other is request]
         self._deferred_replies = [(other, reply) for other, reply in replies if other is not request]
         if not own:  # the request is blocked on a lock, but this call cannot wait
-            key = self._key(request.txid)
+            key = self._branch_key(request.txid)
             vote = votes.busy_vote(f"{self._describe_blocker(key)}: try again later")
             others = self._waiting[key].requests
             others[:] = [other for other in others if other is not request]
             if not others:
-                self._release(key)
+                self._release_locks(key)
             return vote
         if isinstance(own[0], RaftcoordError):
             raise own[0]
@@ -316,15 +316,15 @@ class SqliteParticipant(SeveralClusters):
     # -- a batch, in memory ---------------------------------------------------------------------------------------
 
     def _stage_request(self, request: Request, now_ms: int) -> None:
-        key = self._key(request.txid)
-        state = self._state(key, now_ms)
+        key = self._branch_key(request.txid)
+        state = self._branch_state(key, now_ms)
         if isinstance(request, Prepare):
-            self._prepare(request, key, TABLE[state, Ask.PREPARE].action, state, now_ms)
+            self._stage_prepare(request, key, TABLE[state, Ask.PREPARE].action, state, now_ms)
         else:
             ask = Ask.COMMIT if isinstance(request, Commit) else Ask.ABORT
-            self._finish(request, key, TABLE[state, ask].action, state, now_ms)
+            self._stage_outcome(request, key, TABLE[state, ask].action, state, now_ms)
 
-    def _state(self, txid: TxId, now_ms: int) -> BranchState:
+    def _branch_state(self, txid: TxId, now_ms: int) -> BranchState:
         if txid in self._prepared:
             return BranchState.PREPARED
         staged = self._changes.finished.get(txid)
@@ -332,7 +332,7 @@ class SqliteParticipant(SeveralClusters):
             return _STATE_BY_VERDICT[ended]
         return table.state_without_record(txid, self._forgotten, now_ms, self._retention_ms)
 
-    def _prepare(self, request: Prepare, txid: TxId, action: Action, state: BranchState, now_ms: int) -> None:
+    def _stage_prepare(self, request: Prepare, txid: TxId, action: Action, state: BranchState, now_ms: int) -> None:
         if action is Action.REFUSE:
             self._reply(request, votes.already_finished_vote(state, txid))
             return
@@ -354,12 +354,12 @@ class SqliteParticipant(SeveralClusters):
         elif request.deadline_ms <= now_ms:
             self._reply(request, votes.late_vote("nothing was done"))
         elif self._locks.acquire(txid, [operation.key for operation in parsed]):
-            if not self._vote(txid, [request], digest, parsed):
-                self._release(txid)
+            if not self._evaluate_and_vote(txid, [request], digest, parsed):
+                self._release_locks(txid)
         else:
-            self._wait(request, txid, digest, parsed, now_ms)
+            self._queue_for_locks(request, txid, digest, parsed, now_ms)
 
-    def _wait(
+    def _queue_for_locks(
         self, request: Prepare, txid: TxId, digest: bytes, parsed: tuple[AccountOperation, ...], now_ms: int
     ) -> None:
         if len(self._waiting) >= self._lock_waiters_max:
@@ -374,10 +374,12 @@ class SqliteParticipant(SeveralClusters):
         latest_ms = max(now_ms, request.deadline_ms - limits.LOCK_REFUSAL_MS)
         self._waiting[txid] = _WaitingPrepare([request], digest, parsed, min(now_ms + wait_ms, latest_ms))
 
-    def _vote(self, txid: TxId, requests: list[Prepare], digest: bytes, parsed: tuple[AccountOperation, ...]) -> bool:
+    def _evaluate_and_vote(
+        self, txid: TxId, requests: list[Prepare], digest: bytes, parsed: tuple[AccountOperation, ...]
+    ) -> bool:
         """Run the operations of a transaction that has its locks, and vote. Returns whether it keeps the locks."""
         try:
-            writes = operations.evaluate(parsed, self._amount)
+            writes = operations.evaluate(parsed, self._current_amount)
         except PayloadRefused as refused:
             vote = Vote.no(str(refused))
         else:
@@ -389,13 +391,15 @@ class SqliteParticipant(SeveralClusters):
             self._reply(request, vote)
         return txid in self._prepared
 
-    def _finish(self, request: Commit | Abort, txid: TxId, action: Action, state: BranchState, now_ms: int) -> None:
+    def _stage_outcome(
+        self, request: Commit | Abort, txid: TxId, action: Action, state: BranchState, now_ms: int
+    ) -> None:
         match action:
             case Action.COMMIT:
                 self._changes.amounts.update(self._prepared[txid].writes)
-                self._end(txid, Verdict.COMMIT, now_ms)
+                self._mark_finished(txid, Verdict.COMMIT, now_ms)
             case Action.UNDO | Action.TOMBSTONE:
-                self._end(txid, Verdict.ABORT, now_ms)
+                self._mark_finished(txid, Verdict.ABORT, now_ms)
             case Action.NOT_PREPARED:
                 self._reply(request, NotPrepared(table.not_prepared_message(state, txid)))
                 return
@@ -404,23 +408,23 @@ class SqliteParticipant(SeveralClusters):
                 return
         self._reply(request, None)
 
-    def _end(self, txid: TxId, verdict: Verdict, now_ms: int) -> None:
+    def _mark_finished(self, txid: TxId, verdict: Verdict, now_ms: int) -> None:
         if self._prepared.pop(txid, None) is not None and self._changes.prepared.pop(txid, None) is None:
             self._changes.prepared[txid] = None  # an earlier batch has written the branch
         self._changes.finished[txid] = (verdict, now_ms)
         if txid in self._waiting:
             for request in self._waiting[txid].requests:
                 self._reply(request, votes.already_finished_vote(_STATE_BY_VERDICT[verdict], txid))
-        self._release(txid)
+        self._release_locks(txid)
 
-    def _release(self, txid: TxId) -> None:
+    def _release_locks(self, txid: TxId) -> None:
         """Release the locks of ``txid``, and vote on the transactions that this unblocks."""
         self._waiting.pop(txid, None)
         granted = deque(self._locks.release(txid))
         while granted:
             txid = granted.popleft()
             waiting = self._waiting.pop(txid)
-            if not self._vote(txid, waiting.requests, waiting.digest, waiting.operations):
+            if not self._evaluate_and_vote(txid, waiting.requests, waiting.digest, waiting.operations):
                 granted.extend(self._locks.release(txid))
 
     def _expire_waiters(self, now_ms: int) -> None:
@@ -430,7 +434,7 @@ class SqliteParticipant(SeveralClusters):
             vote = votes.busy_vote(f"{self._describe_blocker(txid)}: try again later")
             for request in waiting.requests:
                 self._reply(request, vote)
-            self._release(txid)
+            self._release_locks(txid)
 
     def _describe_blocker(self, txid: TxId) -> str:
         key, holder = self._locks.blocker(txid)
@@ -440,7 +444,7 @@ class SqliteParticipant(SeveralClusters):
         cluster = self._cluster_of(holder)
         return f"{reason} of {describe_cluster(self._file.name_of(cluster), cluster)}"
 
-    def _amount(self, key: str) -> int | None:
+    def _current_amount(self, key: str) -> int | None:
         amounts = self._changes.amounts
         return amounts[key] if key in amounts else self._file.amount(key)
 
@@ -454,7 +458,7 @@ class SqliteParticipant(SeveralClusters):
         bound_ms = now_ms - self._retention_ms
         if bound_ms <= 0:
             return
-        self._changes.forget = self._file.finished_before(first_txid_of(bound_ms), bound_ms, limit)
+        self._changes.forget = self._file.list_finished_before(first_txid_of(bound_ms), bound_ms, limit)
         if self._changes.forget and self._changes.forget[-1] > self._forgotten:
             self._forgotten = self._changes.forget[-1]
             self._changes.meta["forgotten"] = self._forgotten

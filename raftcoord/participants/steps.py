@@ -93,10 +93,10 @@ class DatabaseStep(_Step):
         If this method raises an exception, the exception is logged and the call is retried.
         """
 
-    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
-        return self._call(session, request, session.connection, payload)
+    def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> Any:
+        return self._call_user_function(session, request, session.connection, payload)
 
-    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+    def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         if isinstance(request, Abort):
             self._finish_with_connection(session, request, session.connection, stored)
 
@@ -162,7 +162,7 @@ class RemoteStep(_Step):
     def _run_step_and_store_result(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
         txid, place = request.txid, (self._current_call.cluster, request.txid)
         try:
-            returned = self._call(None, request, key, self._stored_arguments(request, begun)[0])
+            returned = self._call_user_function(None, request, key, self._stored_arguments(request, begun)[0])
             self._unstored_results[place] = returned
             done = self._with_result(begun, returned, in_list=True)  # the list distinguishes None from no result
         except VoteNo as refused:
@@ -178,7 +178,7 @@ class RemoteStep(_Step):
         if self._write_record(lambda session: self._records.store_result(session, txid, done.text)):
             self._unstored_results.pop(place, None)
             return Vote.yes(done.plain_result()[0])
-        # Another instance has aborted it, and may have called undo before do took effect. So undo is called once more.
+        # Another instance aborted the branch, possibly before do() took effect. Call undo() again.
         self._write_record(lambda session: self._records.reopen(session, txid, done.text))
         run_to_end(self.abort, txid)
         why = "the saga was aborted while the step was running; the step is undone"
@@ -212,7 +212,7 @@ class RemoteStep(_Step):
                 self._unstored_results.pop(place, None)
         return found
 
-    def _attempt(self, request: Prepare) -> Reply:
+    def _attempt_prepare(self, request: Prepare) -> Reply:
         """Serve one prepare, unless its deadline passed while it was queued."""
         if request.deadline_ms <= wall_ms():
             return self._reply_to_expired(request.txid)
@@ -223,7 +223,11 @@ class RemoteStep(_Step):
             self._current_call.deadline_ms = None
 
     def _reply_to_expired(self, txid: TxId) -> Reply:
-        """Reply to an expired prepare. Vote no only if the step never started, because no abort follows a no vote."""
+        """Return the reply to a prepare whose deadline has passed.
+
+        The coordinator sends no abort after a no vote. If the step has already started, the reply is therefore an
+        error.
+        """
         try:
             is_begun = self._find_branch(txid)[0] is BranchState.PREPARED
         except RaftcoordError as error:
@@ -258,14 +262,17 @@ class RemoteStep(_Step):
             lambda session: self._records.end(session, txid, BranchState.ABORTED, wall_ms(), text)
         )
         if is_ended:
-            self._known.discard(txid)
+            self._prepared_cache.discard(txid)
         return is_ended
 
-    def _perform(self, session: DriverSession, request: Prepare, payload: Any) -> None:
+    def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> None:
         """Do nothing. This transaction only records the branch, and ``prepare`` calls ``do`` afterwards."""
 
-    def _finish(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        """Do nothing for a commit. For an abort, raise so that ``abort`` calls ``undo`` outside this transaction."""
+    def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
+        """Raise _ConcurrentStart for an abort. A commit needs no work.
+
+        ``abort`` catches the exception, and calls ``undo`` outside the local transaction.
+        """
         if isinstance(request, Abort):
             raise _ConcurrentStart
 

@@ -50,7 +50,7 @@ _NON_WIRE_TYPE_ERRORS: Final = frozenset(
     {"is_instance_of", "dataclass_exact_type"}
     | {f"{name}_type" for name in ("datetime", "date", "time", "time_delta", "tuple", "set", "frozen_set")}
 )
-"""The error types that a strict pydantic model reports for types that the wire format lacks."""
+"""Pydantic's strict-mode error codes for values that MessagePack cannot represent, such as dates and sets."""
 
 Reader = Callable[[Payload, str], Any]
 """A function that converts a value. Its second argument is the value's path in the payload, for error messages."""
@@ -80,7 +80,9 @@ def reader_of(kind: type) -> Callable[[Payload], Any]:
 def _make_struct_reader(kind: Any) -> Callable[[Payload], Any]:
     import msgspec
 
-    _check_strict(kind, kind.__struct_config__.forbid_unknown_fields, "forbid_unknown_fields=True after msgspec.Struct")
+    _require_unknown_fields_forbidden(
+        kind, kind.__struct_config__.forbid_unknown_fields, "forbid_unknown_fields=True after msgspec.Struct"
+    )
 
     def read(payload: Payload) -> Any:
         try:
@@ -94,7 +96,9 @@ def _make_struct_reader(kind: Any) -> Callable[[Payload], Any]:
 def _make_model_reader(kind: Any) -> Callable[[Payload], Any]:
     from pydantic import ValidationError
 
-    _check_strict(kind, kind.model_config.get("extra") == "forbid", 'model_config = {"extra": "forbid"}')
+    _require_unknown_fields_forbidden(
+        kind, kind.model_config.get("extra") == "forbid", 'model_config = {"extra": "forbid"}'
+    )
 
     def validate(payload: Payload) -> Any:
         try:
@@ -119,7 +123,7 @@ def _make_model_reader(kind: Any) -> Callable[[Payload], Any]:
     return read
 
 
-def _check_strict(kind: type, is_strict: bool, what: str) -> None:
+def _require_unknown_fields_forbidden(kind: type, is_strict: bool, what: str) -> None:
     if not is_strict:
         raise LocalProtocolError(
             f"{kind.__name__} must reject unknown fields, so that misspelled names are detected; configure the class "

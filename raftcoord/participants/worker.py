@@ -75,13 +75,19 @@ __all__ = ["Worker"]
 _log = logging.getLogger("raftcoord.participants")
 
 RESOLVE_GRACE_S: Final = 2.0
-"""Seconds after its deadline at which a branch is resolved. This gives the outcome time to arrive."""
+"""Seconds to wait for the outcome after a branch's deadline, before sending ``resolve``."""
 
 ORPHANED_GRACE_S: Final = 0.1
-"""Seconds before a branch is resolved once its coordinator disconnects. No other node collects the votes."""
+"""Seconds to wait after a branch's coordinator disconnects, before sending ``resolve``.
+
+The wait is short because no other node takes over collecting the votes.
+"""
 
 RESTORED_GRACE_S: Final = 5.0
-"""Seconds before a prepared branch is resolved after a restart. Its original deadline is not stored."""
+"""Seconds to wait before sending ``resolve`` for a branch that was found in the store.
+
+The branch's original deadline is not stored.
+"""
 
 SWEEP_INTERVAL_S: Final = 30.0
 """Seconds between calls of ``prepared()``, which find branches that another instance has left behind."""
@@ -90,7 +96,10 @@ OUTAGE_SWEEP_INTERVAL_S: Final = 5.0
 """The sweep interval during a store outage, in seconds. It is shorter, so that recovery is detected soon."""
 
 RESTART_AFTER_S: Final = 30.0
-"""Seconds of outage after which a custom participant is recreated. Older participants may never reconnect."""
+"""How long an outage can last before a custom participant is recreated, in seconds.
+
+Participants written for older releases may not reconnect by themselves.
+"""
 
 DISCONNECT_WARNING_S: Final = 5.0
 """Seconds without any node connection before a warning is logged. An election takes less time."""
@@ -214,7 +223,7 @@ class Worker:
                 loop.call_soon_threadsafe(self._request_run)
 
         has_threads = self._participant._start_threads(on_reply)
-        # With a separate thread for the batches, they do not wait for a sweep or for the join of another cluster.
+        # Give batches their own thread, so that a sweep or another cluster's join cannot block them.
         batches = ThreadPoolExecutor(1, f"participant {self._name} batches") if has_threads else executor
         try:
             while not await self._load_identity(executor):
@@ -285,7 +294,7 @@ class Worker:
             )
 
     def _report_unconnected(self) -> None:
-        """Warn while no node is connected. Nothing else would show why the participant gets no transactions."""
+        """Log a periodic warning while no node is connected, with the reason for each node."""
         if any(link.conn for link in self._links):
             return
         why = "; ".join(dict.fromkeys(f"{link.address}: {link.why_down}" for link in self._links))
@@ -380,7 +389,7 @@ class Worker:
                 self._check_cluster_name(cluster_name)
                 await self._check_cluster(executor, cluster)
             except (WrongCluster, LocalProtocolError) as error:
-                self._refuse(link, conn, error)
+                self._refuse_node(link, conn, error)
             except Exception as error:  # the link dials again, and the participant's other clusters are still served
                 self._report_outage_or_raise(error)
                 conn.close(f"the participant cannot use its state now: {error}")
@@ -419,7 +428,7 @@ class Worker:
                 f"cluster {cluster or '(none)'}; correct the addresses in cluster.yaml"
             )
 
-    def _refuse(self, link: WorkerLink, conn: Connection, error: Exception) -> None:
+    def _refuse_node(self, link: WorkerLink, conn: Connection, error: Exception) -> None:
         if not link.refused:
             _log.error(
                 "participant %s refused the connection to node %s at %s: %s",
@@ -532,8 +541,8 @@ class Worker:
     def _report_outage_or_raise(self, error: Exception) -> None:
         """Report ``error`` as a store outage, or raise it if it is fatal.
 
-        A ConfigError is always fatal. Until the participant has joined a cluster, so is any error that is unrelated to
-        its store. Raises RestartNeeded if a restartable custom participant has failed for RESTART_AFTER_S.
+        A ConfigError is always fatal. Errors unrelated to the store are also fatal until the participant has joined a
+        cluster. Raises RestartNeeded if a restartable custom participant has been failing for RESTART_AFTER_S.
         """
         can_wait = self._cluster or isinstance(error, StorageError) or is_outage(error)
         if isinstance(error, ConfigError) or not (can_wait or self._participant.state_trouble()):
@@ -552,13 +561,13 @@ class Worker:
             _log.warning("participant %s is waiting for its store: %s", self._label, sanitize(trouble))
             self._outage_since = now
             self._set_timer("sweep", now + OUTAGE_SWEEP_INTERVAL_S, self._request_sweep)
-            self._report()
+            self._send_health_report()
         elif not trouble and self._outage_since is not None:
             _log.warning("participant %s can use its store again, after %.0f s", self._label, now - self._outage_since)
             self._outage_since = None
-            self._report()
+            self._send_health_report()
 
-    def _report(self) -> None:
+    def _send_health_report(self) -> None:
         report, now = ReportRequest(self._name, 2 * self._hello["instance"]), asyncio.get_running_loop().time()
         if self._outage_since is not None:
             why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
@@ -570,7 +579,7 @@ class Worker:
             report = report._replace(overdue=(work,))
         self._send_to_all(REPORT, report._replace(prepared=len(self._doubts)))
         if self._doubts or self._outage_since is not None:
-            self._set_timer("report", now + _REPORT_INTERVAL_S, self._report)
+            self._set_timer("report", now + _REPORT_INTERVAL_S, self._send_health_report)
 
     def _send_to_all(self, operation: Operation[R, None], request: R) -> None:
         """Send an informational request to every connected node, ignoring responses and failures."""
@@ -597,7 +606,7 @@ class Worker:
         self._store_error, now = "", loop.time()
         for txid in sorted(before - prepared):
             self._doubts.drop(txid)
-        # Skip steps that are listed while their call is still running. Their deadline is set when they reply.
+        # Skip branches whose prepare is still running. Their deadline is set when the prepare completes.
         running = {each.request.txid for each in self._running.values() if isinstance(each.request, Prepare)}
         for txid in sorted(prepared - running):
             self._doubts.add(txid, now + RESTORED_GRACE_S, now)
@@ -624,7 +633,7 @@ class Worker:
 
     def _schedule_queries(self) -> None:
         if self._doubts and "report" not in self._timers:
-            self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_INTERVAL_S, self._report)
+            self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_INTERVAL_S, self._send_health_report)
         at = self._doubts.next_at()
         if at is not None and any(link.conn for link in self._links):
             self._set_timer("queries", at, self._send_queries)

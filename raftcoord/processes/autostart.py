@@ -38,9 +38,9 @@ _YAML_LIST_TEMPLATE: Final = r"^{}:.*?(?=(?:^(?:#[^\n]*)?\n)*(?:^[^\s#-]|\Z))"
 
 The items may start in the first column, with comments between them.
 """
-_RESOURCES: Final = re.compile(_YAML_LIST_TEMPLATE.format("resources"), re.M | re.S)
-_NODES: Final = re.compile(_YAML_LIST_TEMPLATE.format("nodes"), re.M | re.S)
-_LIST_ITEM: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
+_RESOURCE_LIST_PATTERN: Final = re.compile(_YAML_LIST_TEMPLATE.format("resources"), re.M | re.S)
+_NODE_LIST_PATTERN: Final = re.compile(_YAML_LIST_TEMPLATE.format("nodes"), re.M | re.S)
+_LIST_ITEM_PATTERN: Final = re.compile(r"(?:[ ]*(?:#[^\n]*)?\n)*([ ]*)- ")
 
 _lock_descriptors: Final[set[int]] = set()
 """File descriptors of the directories that this process has locked."""
@@ -88,7 +88,11 @@ def find_unsaved_urls(config: Config, urls: Mapping[str, str]) -> dict[str, str]
 
 
 def update_resolver_login(directory: Path, urls: Mapping[str, str]) -> Config:
-    """Save the ``urls`` that can log in to cluster.yaml, and restart a running resolver if its credentials changed."""
+    """Save the working ``urls`` to cluster.yaml, and return the updated Config.
+
+    An existing URL is replaced only if a test login succeeds. A running resolver is restarted if its credentials have
+    changed.
+    """
     with locked_directory(directory):
         Config.load(directory)  # raises if cluster.yaml was deleted, so that it is not recreated
         cluster = LocalCluster(_write_config(directory, urls, logins.can_log_in))
@@ -115,8 +119,8 @@ def start_another_node(config: Config, name: str) -> Config:
     peer, client, http = free_ports(3)
     page = f", http: '127.0.0.1:{http}'" if any(node.http for node in config.nodes) else ""
     line = f"- {{name: {_quote_yaml(name)}, peer: '127.0.0.1:{peer}', client: '127.0.0.1:{client}'{page}}}\n"
-    nodes = _NODES.search(before)
-    margin = nodes and _LIST_ITEM.match(nodes[0].partition("\n")[2])
+    nodes = _NODE_LIST_PATTERN.search(before)
+    margin = nodes and _LIST_ITEM_PATTERN.match(nodes[0].partition("\n")[2])
     if not nodes or not margin:  # the list is written in one line
         raise ConfigError(f"add this line to the nodes in {path}, start the node, and leave out --here: {line.strip()}")
     text = f"{before[: nodes.end()].rstrip()}\n{margin[1]}{line}{before[nodes.end() :]}"
@@ -153,7 +157,10 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
 
 
 def _close_inherited_locks() -> None:
-    """Close the lock descriptors in a forked child, which would otherwise keep the lock if its parent is killed."""
+    """Close the inherited lock descriptors in a forked child.
+
+    Otherwise, the child would keep the directory locked if its parent is killed.
+    """
     while _lock_descriptors:
         os.close(_lock_descriptors.pop())
 
@@ -186,7 +193,7 @@ def _write_config(
     if changed:
         written = {name: each.written for name, each in known.items()} | changed
         lines = [f"  - {{name: {_quote_yaml(name)}, url: {_quote_yaml(url)}}}\n" for name, url in written.items()]
-        text = _RESOURCES.sub("", path.read_text(encoding="utf-8").rstrip("\n") + "\n").rstrip("\n")
+        text = _RESOURCE_LIST_PATTERN.sub("", path.read_text(encoding="utf-8").rstrip("\n") + "\n").rstrip("\n")
         text = f"{text}\nresources:\n{''.join(lines)}"
         Config.parse(text, path)  # validate before writing
         permissions.replace_file(path, text)  # it may contain passwords
@@ -223,7 +230,7 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
     # The comparison does not need the login, whose variables may not be set in this program.
     login = dict.fromkeys(strict_yaml.variables(known.written.rpartition("@")[0]), "unset")
     environ = login | {name: value for name, value in os.environ.items() if value}
-    if _locations(known, environ).isdisjoint(_locations(given, environ)):
+    if _database_locations(known, environ).isdisjoint(_database_locations(given, environ)):
         directory = shlex.quote(str(path.parent))
         raise ConfigError(
             f"the resource '{known.name}' is {known.shown(environ)} in {path}, and this program gives {given.shown()}. "
@@ -235,7 +242,7 @@ def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Pat
         )
 
 
-def _locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
+def _database_locations(resource: ResourceConfig, environ: Mapping[str, str]) -> set[object]:
     url = resource.url(environ)
     kind = registry.database_for_url(url)
     assert kind is not None

@@ -41,7 +41,7 @@ def check_installed() -> None:
 def authority_of(config: Config, *, may_found: bool = False) -> Authority:
     """Load the cluster's certificate authority, creating a missing one if ``may_found`` is true. Raises ConfigError."""
     authority_class = _import_authority()
-    directory = _directory(config)
+    directory = _tls_directory(config)
     if is_authority_elsewhere(config):
         raise ConfigError(
             f"{directory} has no authority, and the cluster already has one. Nothing was changed. Run this command in "
@@ -54,7 +54,7 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
 
 def is_authority_elsewhere(config: Config) -> bool:
     """Return whether the cluster has a certificate authority whose key is not in the local TLS directory."""
-    directory = _directory(config)
+    directory = _tls_directory(config)
     has_one = is_grown(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
     return has_one and not (directory / issued.AUTHORITY).exists()
 
@@ -64,7 +64,7 @@ def replace_lost_authority(config: Config) -> list[Path]:
     authority_class = _import_authority()
     if joined_name(config):
         raise ConfigError(f"the authority must not be in a node's directory. Nothing was changed; {NEW_AUTHORITY}")
-    authority = authority_class.init(_directory(config), config.cluster)
+    authority = authority_class.init(_tls_directory(config), config.cluster)
     return [
         *authority.renew(MAX_VALIDITY_DAYS, only_due=False),
         *prepare(config, days=MAX_VALIDITY_DAYS, nodes=members_of(config)),
@@ -78,9 +78,10 @@ def prepare(
     days: int = DEFAULT_VALIDITY_DAYS,
     nodes: Iterable[NodeConfig] | None = None,
 ) -> list[Path]:
-    """Issue certificates for the nodes, resolvers, ``participants``, and this user as operator. Returns the new files.
+    """Issue the certificates that the cluster needs, and return the new files.
 
-    A certificate is issued if there is none, or if it has expired, expires soon or was revoked.
+    They cover the nodes, the resolvers, ``participants``, and this user as an operator. An existing certificate is
+    replaced only if it has expired, expires soon or was revoked.
     """
     authority = authority_of(config, may_found=True)
     wanted = [
@@ -149,7 +150,7 @@ def enable_tls(config: Config) -> Config:
     return made
 
 
-def _directory(config: Config) -> Path:
+def _tls_directory(config: Config) -> Path:
     if config.tls is None:
         raise ConfigError(
             f"{config.path or 'cluster.yaml'} does not say where certificates are; write 'tls: {DIRECTORY}' into it, "

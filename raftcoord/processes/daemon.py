@@ -55,9 +55,10 @@ def stop_event() -> threading.Event:
 
 @contextmanager
 def run_in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Event, join_s: float) -> Iterator[None]:
-    """Run each function in a named thread. On exit, set ``stop`` and wait up to ``join_s`` for each thread.
+    """Run each function in a named thread for the duration of the block.
 
-    A function that fails sets ``stop`` too, and its error is raised. Otherwise the process would look healthy.
+    On exit, ``stop`` is set and each thread gets ``join_s`` seconds to finish. If a function raises, ``stop`` is set so
+    that the process shuts down. The exception is re-raised when the block exits.
     """
     failed: list[Exception] = []
 
@@ -84,16 +85,23 @@ def run_in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Eve
 def wait_for(
     what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str], stop: threading.Event | None = None
 ) -> _T | None:
-    """Call ``attempt`` every second until it succeeds, and return its result. Return None if ``stop`` is set first.
+    """Call ``attempt`` every second until it succeeds, and return its result.
 
-    ``outage`` returns the reason to log if waiting can fix an exception, or "" to raise it. Without ``stop``, SIGTERM
-    and SIGINT end the wait, and the caller must be the main thread.
+    ``outage`` classifies each exception. It returns a message to log for a temporary error, or "" to have the exception
+    re-raised.
+
+    Returns None if ``stop`` is set first. Without ``stop``, SIGTERM and SIGINT end the wait, and the caller must be the
+    main thread.
     """
 
-    def end(*_: object) -> NoReturn:
+    def interrupt_wait(*_: object) -> NoReturn:
         raise KeyboardInterrupt  # also interrupts an attempt that hangs
 
-    handlers = {signal.SIGTERM: end, signal.SIGINT: end, signal.SIGHUP: lambda *_: logs.on_hangup(end)}
+    handlers = {
+        signal.SIGTERM: interrupt_wait,
+        signal.SIGINT: interrupt_wait,
+        signal.SIGHUP: lambda *_: logs.on_hangup(interrupt_wait),
+    }
     earlier = {number: signal.signal(number, handler) for number, handler in handlers.items() if stop is None}
     log_at = 0.0
     try:

@@ -42,7 +42,7 @@ def locate_data(path: Path) -> None:
     if used == beside:
         corrected = generated_config.with_data_dir(text, DATA)
     elif has_ledger(beside):
-        # The copy falls behind, so it must not take over when the original is deleted.
+        # Point to the original explicitly, so that the stale copy is not used if the original is deleted.
         corrected = generated_config.with_data_dir(text, str(used), "the folder next to this file is an unused copy")
         log.warning(
             "%s is a copy, and raftcoord keeps using the ledger in %s. Before you delete the original, run `raftcoord "
@@ -56,10 +56,13 @@ def locate_data(path: Path) -> None:
 
 
 def _find_active_data_dir(config: Config) -> Path:
-    """Return the data directory recorded by a running node, or else ``data_dir``. They differ after a copy."""
+    """Return the data directory that a running node uses, falling back to ``config.data_dir``.
+
+    The two differ if the cluster's directory was copied while the node was running.
+    """
     cluster = LocalCluster(config)
     for node in config.nodes:
-        directory = cluster.process(node.name).noted("directory")
+        directory = cluster.process(node.name).read_pid_file_field("directory")
         if isinstance(directory, str) and has_ledger(Path(directory)) and not config.data_dir.samefile(directory):
             return Path(directory)
     return config.data_dir

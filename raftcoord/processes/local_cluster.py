@@ -63,7 +63,7 @@ class LocalCluster:
             )
         self.resolver = self._make_process("resolver", commands.resolver(self._file), "resolver.1", ())
         """The resolver process. It receives database credentials in its environment, never as arguments."""
-        self.resolver.notes = partial(_login_notes, config, is_tested=False)
+        self.resolver.notes = partial(_login_pid_file_fields, config, is_tested=False)
 
     def start(self, name: str, *, wait_ready: bool = True, on_reading: ProgressCallback = ignore_progress) -> None:
         """Start node ``name``. If it fails to start, raise ConfigError or RaftcoordError with the node's message.
@@ -71,7 +71,7 @@ class LocalCluster:
         Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
         such as Ctrl-C, stops the node.
         """
-        process = self._node(name)
+        process = self._node_process(name)
         was_idle = process.pid is None
         try:
             process.start()
@@ -98,7 +98,7 @@ class LocalCluster:
                 readiness.wait_ready([self._nodes[name] for name in started], on_reading=on_reading)
         except BaseException as error:  # also Ctrl-C
             # Nodes that another command started concurrently keep running.
-            stopped = _stop(self._nodes[name] for name in started if self._nodes[name].is_ours)
+            stopped = _stop_processes(self._nodes[name] for name in started if self._nodes[name].is_ours)
             if isinstance(error, KeyboardInterrupt):
                 error.add_note(f"stopped: {', '.join(stopped)}" if stopped else "nothing was started")
             raise
@@ -106,7 +106,7 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """Stop a current or former node with SIGTERM, then SIGKILL after 10 s. Returns False if it was not running."""
-        return bool(_stop_without_restart([self._find_former_nodes().get(name) or self._node(name)]))
+        return bool(_stop_without_restart([self._find_former_nodes().get(name) or self._node_process(name)]))
 
     def former(self) -> list[str]:
         """Return the nodes that are still running on this machine but are no longer in cluster.yaml."""
@@ -119,15 +119,15 @@ class LocalCluster:
 
     def kill(self, name: str) -> bool:
         """Kill the node with SIGKILL and wait for it to exit. Returns False if it was not running."""
-        return self._node(name).kill()
+        return self._node_process(name).kill()
 
     def pause(self, name: str) -> bool:
         """Suspend the node with SIGSTOP. Returns False if it is not running."""
-        return self._node(name).pause()
+        return self._node_process(name).pause()
 
     def resume(self, name: str) -> bool:
         """Resume the node with SIGCONT. Returns False if it is not running."""
-        return self._node(name).resume()
+        return self._node_process(name).resume()
 
     def reload(self) -> list[str]:
         """Signal the running nodes to reload certificates and tokens, and return their names. Each logs its result."""
@@ -135,28 +135,28 @@ class LocalCluster:
 
     def files_of(self, name: str) -> list[Path]:
         """Return the pid file and the logs of node ``name``, whether or not they exist."""
-        process = self._node(name)
+        process = self._node_process(name)
         return [process.pid_path, *logs.files(process.log_path)]
 
     def process(self, name: str) -> LocalProcess:
         """Return the process handle for node ``name``, whether or not it is running."""
-        return self._node(name)
+        return self._node_process(name)
 
     def pid(self, name: str) -> int | None:
         """Return the node's pid, or None if it is not running."""
-        return self._node(name).pid
+        return self._node_process(name).pid
 
     def paused(self, name: str) -> bool:
         """Return whether the node is paused."""
-        return self._node(name).paused
+        return self._node_process(name).paused
 
     def log_path(self, name: str) -> Path:
         """Return the path of the node's log, which may not exist yet."""
-        return self._node(name).log_path
+        return self._node_process(name).log_path
 
     def start_participant(self, name: str, db: Path, *, arguments: Sequence[str] = (), wait_ready: bool = True) -> None:
         """Start the SQLite participant ``name`` on the file ``db``, with extra command-line ``arguments``."""
-        process = self._participant(name)
+        process = self._participant_process(name)
         process.command = commands.participant(self._file, name, db, arguments)
         process.start()
         if wait_ready:
@@ -164,11 +164,11 @@ class LocalCluster:
 
     def kill_participant(self, name: str) -> bool:
         """Kill the participant with SIGKILL and wait for it to exit. Returns False if it was not running."""
-        return self._participant(name).kill()
+        return self._participant_process(name).kill()
 
     def participant_pid(self, name: str) -> int | None:
         """Return the participant's pid, or None if it is not running."""
-        return self._participant(name).pid
+        return self._participant_process(name).pid
 
     def participants(self) -> list[str]:
         """Return the names of all participants that were started on this machine."""
@@ -176,13 +176,16 @@ class LocalCluster:
 
     def stop_nodes(self, names: Iterable[str]) -> list[str]:
         """Stop the nodes concurrently, and return the labels (``node n1``) of those that were running."""
-        return _stop_without_restart([self._node(name) for name in names])
+        return _stop_without_restart([self._node_process(name) for name in names])
 
     def start_resolver(self) -> bool:
         """Start the resolver if any resource is configured, and return whether it was started. Raises ConfigError.
 
-        A running resolver is replaced if cluster.yaml has changed since it started, it runs an older release, it is
-        marked as stopped, or this process's environment has different credentials that can log in.
+        A running resolver is replaced in these cases:
+
+        - cluster.yaml has changed since the resolver started.
+        - The resolver runs an older release, or is marked as stopped.
+        - This process's environment has different database credentials that work.
         """
         if not self.config.resources:
             return False
@@ -191,10 +194,10 @@ class LocalCluster:
         if self.resolver.pid is not None:
             has_read_file = self.resolver.pid_path.stat().st_mtime_ns > self._file.stat().st_mtime_ns
             is_current = has_read_file and not self.resolver.is_outdated and not self.resolver.was_stopped
-            is_tested = self.has_other_login and all(map(logins.can_log_in, self.config.resources))
+            is_tested = self.resolver_credentials_differ and all(map(logins.can_log_in, self.config.resources))
             if is_current and not is_tested:
                 return False
-            self.resolver.notes = partial(_login_notes, self.config, is_tested=is_tested)
+            self.resolver.notes = partial(_login_pid_file_fields, self.config, is_tested=is_tested)
             commands.check_interpreter(self.resolver.what)  # the old resolver is better than none
             self.resolver.stop()
         try:
@@ -209,22 +212,25 @@ class LocalCluster:
         return True
 
     @property
-    def has_other_login(self) -> bool:
+    def resolver_credentials_differ(self) -> bool:
         """Whether the credentials in the resolver's environment differ from this process's."""
-        return self.resolver.noted("login") not in (None, logins.environment_digest(self.config.resources))
+        return self.resolver.read_pid_file_field("login") not in (
+            None,
+            logins.environment_digest(self.config.resources),
+        )
 
     def stop_all(self) -> list[str]:
         """Stop the resolver, all participants and all nodes.
 
         Returns the labels of those that were running, such as ``node n1`` and ``participant bank-a``.
         """
-        participants = [self._participant(name) for name in self.participants()]
+        participants = [self._participant_process(name) for name in self.participants()]
         return _stop_without_restart([self.resolver, *participants, *self._nodes.values()])
 
-    def _node(self, name: str) -> LocalProcess:
+    def _node_process(self, name: str) -> LocalProcess:
         return self._nodes[self.config.node(name).name]
 
-    def _participant(self, name: str) -> LocalProcess:
+    def _participant_process(self, name: str) -> LocalProcess:
         checked_name(name, "participant")
         process = self._participants.get(name)
         if process is None:
@@ -245,7 +251,7 @@ class LocalCluster:
         )
 
 
-def _login_notes(config: Config, *, is_tested: bool) -> dict[str, object]:
+def _login_pid_file_fields(config: Config, *, is_tested: bool) -> dict[str, object]:
     return {"login": logins.environment_digest(config.resources), "tested": is_tested}
 
 
@@ -265,7 +271,7 @@ def _resolver_only_variables(config: Config, text: str) -> frozenset[str]:
     return frozenset(filter(is_optional, named))
 
 
-def _stop(processes: Iterable[LocalProcess]) -> list[str]:
+def _stop_processes(processes: Iterable[LocalProcess]) -> list[str]:
     stopping = [process for process in processes if process.terminate()]
     for process in stopping:
         process.wait_stopped(STOP_TIMEOUT_S)
@@ -276,7 +282,7 @@ def _stop_without_restart(processes: Sequence[LocalProcess]) -> list[str]:
     """Stop the processes and mark them as stopped, so that no local client restarts them."""
     for process in processes:
         process.keep_stopped()
-    return _stop(processes)
+    return _stop_processes(processes)
 
 
 def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:

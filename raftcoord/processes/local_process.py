@@ -38,9 +38,10 @@ PID_LOCK_TIMEOUT_S: Final = 5.0
 _POLL_S: Final = 0.02
 
 _spawn_lock = threading.RLock()
-"""Held while a process is spawned and its pid is written. Forks and program exit wait for this lock.
+"""Held while a process is spawned and its pid file is written.
 
-A forked child would inherit the pipe on which Popen waits, and an exit would leave a process without a pid file.
+A fork waits for this lock, because the child would inherit Popen's pipe and block the spawn. Program exit also waits,
+so that no process is left without a pid file.
 """
 
 
@@ -63,7 +64,10 @@ atexit.register(_wait_for_spawning)
 
 
 class ProcessState(NamedTuple):
-    """A process's start time, as an opaque string for comparisons, and whether SIGSTOP has suspended it."""
+    """A running process's state.
+
+    ``started`` is its start time, as an opaque string. ``paused`` is true if SIGSTOP has suspended it.
+    """
 
     started: str
     paused: bool
@@ -104,7 +108,7 @@ class LocalProcess:
     @property
     def pid(self) -> int | None:
         """The pid while the process runs (or is paused), else None."""
-        return self._find()[0]
+        return self._read_pid_and_state()[0]
 
     @property
     def is_ours(self) -> bool:
@@ -114,7 +118,7 @@ class LocalProcess:
     @property
     def paused(self) -> bool:
         """Whether the process is suspended by SIGSTOP."""
-        seen = self._find()[1]
+        seen = self._read_pid_and_state()[1]
         return seen is not None and seen.paused
 
     @property
@@ -137,7 +141,7 @@ class LocalProcess:
         is_known = isinstance(recorded, list) and all(type(part) is int for part in recorded)
         return not is_known or list(recorded or ()) < _installed_release()
 
-    def noted(self, name: str) -> object:
+    def read_pid_file_field(self, name: str) -> object:
         """Return a field from the pid file ("directory" or one of ``notes``), or None if the process is not running."""
         with self._open_pid_file() as file:
             return None if file is None or self._find_live_process(file)[0] is None else _read_pid_file(file).get(name)
@@ -159,8 +163,9 @@ class LocalProcess:
         self._start(only_if_died=False)
 
     def restart(self) -> bool:
-        """Restart the process if it exited without being stopped, and wait until it is ready. Returns True if
-        restarted.
+        """Restart the process if it has died, and wait until it is ready.
+
+        Returns False if the process is still running or was stopped deliberately.
         """
         if not self._start(only_if_died=True):
             return False
@@ -270,7 +275,7 @@ class LocalProcess:
         ending = self._signalled_pid or self.pid
         return ending is None or wait(lambda: self.pid != ending, timeout_s)
 
-    def _find(self) -> tuple[int | None, ProcessState | None]:
+    def _read_pid_and_state(self) -> tuple[int | None, ProcessState | None]:
         with self._open_pid_file() as file:
             return (None, None) if file is None else self._find_live_process(file)
 
@@ -370,7 +375,7 @@ def _write_pid_file(file: IO[str], record: dict[str, Any]) -> None:
 @contextmanager
 def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
     with path.open(mode) as file:
-        if not wait(lambda: _flock(file, lock), PID_LOCK_TIMEOUT_S):
+        if not wait(lambda: _try_flock(file, lock), PID_LOCK_TIMEOUT_S):
             raise ConfigError(
                 f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` "
                 "names it; end that one"
@@ -381,7 +386,7 @@ def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
             fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if another thread has forked
 
 
-def _flock(file: IO[str], lock: int) -> bool:
+def _try_flock(file: IO[str], lock: int) -> bool:
     try:
         fcntl.flock(file, lock | fcntl.LOCK_NB)
     except OSError as error:

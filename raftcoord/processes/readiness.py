@@ -24,7 +24,7 @@ log.setLevel(logging.INFO)  # regardless of the configured level, because the pa
 EVERY_S: Final = 1.0
 
 _PROGRESS_CPU_S_MIN: Final = 0.02
-"""CPU time (s) within EVERY_S that counts as progress. A waiting process uses a tenth of it."""
+"""The CPU seconds per reporting interval that count as progress. An idle process uses about a tenth of this."""
 
 
 class ProgressReporter:
@@ -37,7 +37,7 @@ class ProgressReporter:
         self.reading = ReadProgress()
         self._on_progress = on_progress
         self._stopped = threading.Event()
-        self._thread = threading.Thread(target=self._watch, name="progress", daemon=True)
+        self._thread = threading.Thread(target=self._log_progress_until_stopped, name="progress", daemon=True)
 
     def __enter__(self) -> Self:
         self._thread.start()
@@ -49,7 +49,7 @@ class ProgressReporter:
     def stop(self) -> None:
         self._stopped.set()
 
-    def _watch(self) -> None:
+    def _log_progress_until_stopped(self) -> None:
         seconds, last_message, cpu_s, blocks = 0.0, "", *_resource_usage()
         while not self._stopped.wait(EVERY_S):
             seconds += EVERY_S

@@ -32,7 +32,10 @@ class SharedDatabaseMonitor:
         self._cluster = ""
         self._is_private = all(node.client.loopback for node in config.nodes)
         self.needs_ledger = len(resources) > 1
-        """Whether the program has several databases or one that always prepares, or has used a lock."""
+        """Whether the program depends on the ledger.
+
+        It does if it uses locks, several databases, or a database that always needs two-phase commit.
+        """
         self._other: tuple[str, str, int] | None = None  # resource, cluster, and when it was found
         self._former = ""  # the warning about a new ledger, deferred until the program needs the ledger
         self._warned: set[bool] = set()  # each of the two warnings is logged once

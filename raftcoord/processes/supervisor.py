@@ -51,7 +51,10 @@ DATABASE_CHECK_INTERVAL_S: Final = 60.0
 
 
 class _Restart(NamedTuple):
-    """When a process's last restart finished (monotonic seconds), and how many consecutive restarts preceded it."""
+    """A process's most recent restart.
+
+    ``at`` is the monotonic time at which it finished. ``attempt`` counts consecutive restarts, starting at 0.
+    """
 
     at: float
     attempt: int
@@ -147,7 +150,7 @@ class LocalSupervisor:
         Tested credentials are kept, or two programs with different valid logins would keep replacing the resolver.
         """
         cluster = self._load_cluster()
-        return cluster.has_other_login and not cluster.resolver.noted("tested")
+        return cluster.resolver_credentials_differ and not cluster.resolver.read_pid_file_field("tested")
 
     def _share_login_with_resolver(self) -> None:
         with suppress(RaftcoordError, OSError):
@@ -171,7 +174,7 @@ class LocalSupervisor:
             for process in died:
                 if process in data and not data[process].is_dir():  # it would start with an empty ledger
                     self._problem = f"the data of {process.what} is missing: {data[process]}"
-                elif self._is_due(process, now):
+                elif self._is_restart_due(process, now):
                     self._restart(process, now)
         except (RaftcoordError, OSError) as error:  # for example, the directory was removed
             self._problem = sanitize(str(error))
@@ -183,7 +186,7 @@ class LocalSupervisor:
             self._cluster, self._changed_ns = LocalCluster(Config.load(self._path)), changed_ns
         return self._cluster
 
-    def _is_due(self, process: LocalProcess, now: float) -> bool:
+    def _is_restart_due(self, process: LocalProcess, now: float) -> bool:
         last = self._restarts.get(process.what)
         if last is not None and now < last.at + last.backoff_s:
             return False

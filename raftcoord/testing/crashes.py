@@ -111,24 +111,29 @@ class CrashTest:
             )
         self._recovery.record_held_locks()
         try:
-            self._start("program", action, "" if fault == _NO_FAULT else fault)
+            self._run_process("program", action, "" if fault == _NO_FAULT else fault)
             for event in (*events, "settle"):
                 if event == "retry":
-                    self._start("retry", action, "")
+                    self._run_process("retry", action, "")
                 else:
-                    self._start("worker", self._settle, "" if event == "settle" else event.removeprefix("worker "))
+                    self._run_process(
+                        "worker", self._run_pending_jobs, "" if event == "settle" else event.removeprefix("worker ")
+                    )
             self._run_user_check()
         finally:
             self._processes.release()
 
-    def _settle(self) -> None:
-        """Run the pending jobs. As with worker=True, coroutines use the application's event loop and its pools."""
+    def _run_pending_jobs(self) -> None:
+        """Run the pending jobs, and raise AssertionError if any remain unfinished.
+
+        Coroutines run in the application's event loop, as with ``worker=True``, so that they can use its pools.
+        """
         loop = next((each for each in self._history[0][1].transactions.values() if each and each.is_running()), None)
         with user_code.use_runner(partial(user_code.run_in_loop, loop)) if loop else nullcontext():
             if left := self._recovery.run_jobs():
                 raise AssertionError(_describe_unfinished(left))
 
-    def _start(self, role: str, function: Callable[[], Any], fault: str) -> None:
+    def _run_process(self, role: str, function: Callable[[], Any], fault: str) -> None:
         """Run ``function`` as a simulated process with ``fault`` injected, and then recover its transactions."""
         self._history.append((role, process := Process(fault, self._recovery.check_clients)))
         try:
@@ -153,7 +158,7 @@ class CrashTest:
             raise LocalProtocolError(
                 f"the run {self._runs[-1]!r} did not reach its fault; the {role} reached {reached}. {advice}"
             )
-        # An action that only stores a task in its framework's transaction has its failure points in the worker.
+        # Check only after the worker has run. An action that merely enqueues a task reaches no failure point itself.
         if role == "worker" and not any(each.visits for _, each in self._history):
             raise LocalProtocolError(
                 "the action reached no failure point, so nothing was tested. It must run a transaction block in this "

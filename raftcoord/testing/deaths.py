@@ -39,7 +39,10 @@ def _timeout_error(seconds: float) -> TimeoutError:
 
 
 class _Died(asyncio.CancelledError):
-    """Unwinds a dead process. It is a CancelledError, because other BaseExceptions stop a test client's shared loop."""
+    """Raised to unwind a simulated process after its crash.
+
+    It derives from CancelledError, because any other BaseException would stop a test client's shared event loop.
+    """
 
 
 class Visit(NamedTuple):
@@ -106,7 +109,7 @@ class Process:
             if isinstance(each.home, HomeBranch):
                 each.home.request.wait_for_calls(list(each.home.request.known), monotonic() + _PROCESS_TIMEOUT_S)
 
-    async def reach(self, point: Point, coordinator: ClientCoordinator | None) -> None:
+    async def on_failure_point(self, point: Point, coordinator: ClientCoordinator | None) -> None:
         """Record a visit to ``point``, and inject the fault if it is scheduled there."""
         with self._lock:
             was_dead = self.is_dead
@@ -187,9 +190,10 @@ async def _disconnect(coordinator: ClientCoordinator) -> None:
 
 
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
-    """Close the driver connections, and yield their SQLAlchemy wrappers.
+    """Close the pooled driver connections, and yield their SQLAlchemy Connection objects.
 
-    The wrappers are left alone, because extensions keep them and fail if one is invalidated but still open.
+    Those objects are invalidated later. Extensions keep references to them, and fail on an invalidated Connection that
+    is still open.
     """
     for branch in coordinator._branches:
         session: Any = branch.session
@@ -228,7 +232,10 @@ def closing_django_connections() -> Iterator[None]:
 
 
 class ProcessRunner(Hook):
-    """Routes failure points to simulated processes. One runs at a time, and none during the test's setup and check."""
+    """Runs simulated processes one at a time, and routes failure points to them.
+
+    No process is active during the test's setup and check.
+    """
 
     is_repeatable = True
 
@@ -298,7 +305,7 @@ class ProcessRunner(Hook):
         except ReferenceError:  # a step's thread has outlived a transaction that no process owns
             return
         if (process := self._owners.get(txid)) is not None:
-            await process.reach(point, coordinator)
+            await process.on_failure_point(point, coordinator)
 
     async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
         process = self._current
@@ -311,7 +318,7 @@ class ProcessRunner(Hook):
 
     def in_job(self, point: Point) -> None:
         if (process := self._current) is not None:
-            run_now(process.reach(point, None))
+            run_now(process.on_failure_point(point, None))
 
     def times_out(self, point: Point) -> bool:
         return (process := self._current) is not None and process.times_out(point)

@@ -170,7 +170,11 @@ async def _forward(
     instead: Callable[[bytes], bytes | None],
     to_client: asyncio.StreamWriter,
 ) -> None:
-    """Copy frames from ``source`` to ``sink``. If ``instead(body)`` returns a frame, send only that, to the client."""
+    """Copy frames from ``source`` to ``sink``.
+
+    ``instead`` can intercept a frame by returning a replacement. The original is then dropped, and the replacement is
+    sent to the client.
+    """
     try:
         while True:
             header = await source.readexactly(_HEADER_BYTES)

@@ -34,7 +34,7 @@ def with_faults(provider: _T, *, error: Callable[[str], Exception] = TimeoutErro
     Example:
         gateway = raftcoord.testing.with_faults(MyFakeGateway(), error=requests.Timeout)
     """
-    return cast("_T", _Proxy(provider, getattr(provider, "__name__", "call"), error))
+    return cast("_T", _TimeoutInjectingProxy(provider, getattr(provider, "__name__", "call"), error))
 
 
 def can_time_out(method: Callable[_P, _T]) -> Callable[_P, _T]:
@@ -43,14 +43,18 @@ def can_time_out(method: Callable[_P, _T]) -> Callable[_P, _T]:
     return functools.wraps(method)(lambda *args, **kwargs: proxy(*args, **kwargs))
 
 
-class _Proxy:
+class _TimeoutInjectingProxy:
     def __init__(self, target: Any, name: str, error: Callable[[str], Exception]) -> None:
         vars(self).update(_target=target, _name=name, _error=error)
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(object.__getattribute__(self, "_target"), name)
         is_exception = isinstance(found, type) and issubclass(found, BaseException)
-        return _Proxy(found, name, self._error) if callable(found) and not (is_exception or name[0] == "_") else found
+        return (
+            _TimeoutInjectingProxy(found, name, self._error)
+            if callable(found) and not (is_exception or name[0] == "_")
+            else found
+        )
 
     def __setattr__(self, name: str, value: Any) -> None:
         setattr(self._target, name, value)
@@ -66,11 +70,11 @@ class _Proxy:
         with _mark_provider_call():
             result = self._target(*args, **kwargs)
         if inspect.iscoroutine(result):
-            return self._finish(result)
+            return self._await_call(result)
         self._maybe_time_out("after")
         return result
 
-    async def _finish(self, call: Awaitable[Any]) -> Any:
+    async def _await_call(self, call: Awaitable[Any]) -> Any:
         with _mark_provider_call():
             result = await call
         self._maybe_time_out("after")

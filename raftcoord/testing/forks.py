@@ -61,14 +61,14 @@ def block_thread(submit: Callable[[Callable[[], None]], object], stack: ExitStac
     paused.wait(_PAUSE_TIMEOUT_S)
 
 
-def _pause() -> None:
+def _pause_before_fork() -> None:
     _forking.stack = ExitStack()
     for pause in tuple(_pauses):
         pause(_forking.stack)
 
 
-def _resume() -> None:
+def _resume_after_fork() -> None:
     _forking.stack.close()
 
 
-os.register_at_fork(before=_pause, after_in_parent=_resume, after_in_child=_pauses.clear)
+os.register_at_fork(before=_pause_before_fork, after_in_parent=_resume_after_fork, after_in_child=_pauses.clear)

@@ -196,7 +196,7 @@ class OneNodeCluster:
         """
         self._check_open()
         self.heal()
-        if any(map(_has_prepared, self.config.resources)):
+        if any(map(_has_prepared_branches, self.config.resources)):
             self._resolve_prepared_branches()
         for resource, prefix in find_homes(self.config.resources)[0].items():
             with closing(Store(resource, prefix, 0)) as store, store.convert_errors():
@@ -322,7 +322,7 @@ class OneNodeCluster:
             self.config = self._write_config(port)
             if self.config.resources:
                 self._resolving = self._open.enter_context(_run_resolver(self.config))
-            self._open.enter_context(forks.pause_during_forks(self._pause))
+            self._open.enter_context(forks.pause_during_forks(self._pause_sqlite_threads))
         except BaseException:
             self.__exit__()
             raise
@@ -342,8 +342,11 @@ class OneNodeCluster:
         if self._halted is not None:
             raise Halt(f"the node of the test cluster halted: {self._halted}") from self._halted
 
-    def _pause(self, stack: ExitStack) -> None:
-        """Pause the threads that use SQLite. The order matters, because a thread may wait for those paused after it."""
+    def _pause_sqlite_threads(self, stack: ExitStack) -> None:
+        """Pause the threads that use SQLite until ``stack`` is closed.
+
+        Each thread is paused before the threads that it depends on.
+        """
         if self._halted is not None:
             return
         files = {each.name for each in self._resources if each.database().dialect.name == "sqlite"}
@@ -371,7 +374,10 @@ class OneNodeCluster:
             raise LocalProtocolError("this cluster is closed; create a new one with raftcoord.testing.cluster()")
 
     def _check_owner_process(self) -> None:
-        """Raise LocalProtocolError if the cluster is closed, or in a forked child, which lacks the node's thread."""
+        """Raise LocalProtocolError if the cluster is closed or the caller is a forked child.
+
+        The node's thread exists only in the parent process.
+        """
         self._check_open()
         if os.getpid() != self._pid:
             raise LocalProtocolError(
@@ -466,7 +472,7 @@ def _make_resource(name: str, url: str) -> ResourceConfig:
     return resource if kind is None or kind.place.has_login else ResourceConfig.from_url(name, resource.url())
 
 
-def _has_prepared(resource: ResourceConfig) -> bool:
+def _has_prepared_branches(resource: ResourceConfig) -> bool:
     with setup.open_session(resource) as session:
         return any(each.here for each in session.run(session.dialect.list_prepared(None)))
 

@@ -22,8 +22,10 @@ from raftcoord.testing.deaths import Process
 
 _TIMEOUT_S: Final = 20.0
 _NO_SETTLE_DIALECTS: Final = ("postgresql", "sqlite")
-"""Databases whose branches can be finished immediately. Others can lose a branch that is finished while its session is
-closing (resolver/holds.py).
+"""Databases whose branches can be finished immediately after a crash.
+
+Other databases need a delay. They can lose a branch that is finished while its session is still closing; see
+resolver/holds.py.
 """
 
 
@@ -101,7 +103,10 @@ class Recovery:
         return [job for home in self._find_homes() for job in StepWorker(home).run_pending()]
 
     def finish_earlier_jobs(self) -> list[Job]:
-        """Run the jobs left by earlier runs, so that they add no failure points to the next. Return any unfinished."""
+        """Run the jobs left by earlier runs, and return those that remain unfinished.
+
+        Leftover jobs would add failure points to the next run.
+        """
         stores, until = [home.open() for home in self._find_homes()], monotonic() + _TIMEOUT_S
         for store in stores:
             with store.convert_errors():  # a lookup that has found nothing is repeated until its key expires

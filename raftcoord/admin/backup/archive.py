@@ -34,8 +34,8 @@ from raftcoord.storage.schema import sync_file
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
 
 FORMAT: Final = 1
-_MANIFEST: Final = "backup.json"
-_LEDGER: Final = "ledger.db"
+_MANIFEST_FILE: Final = "backup.json"
+_LEDGER_FILE: Final = "ledger.db"
 _MANIFEST_BYTES_MAX: Final = 64 << 10
 
 
@@ -83,7 +83,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
     try:
         _check_free_space(directory / files.DB_FILE, target.absolute().parent)
         with scratch_directory(target.absolute().parent, f".raftcoord-backup-{owner.uuid.hex()}-") as place:
-            copy = place / _LEDGER
+            copy = place / _LEDGER_FILE
             info = write_snapshot(directory / files.DB_FILE, copy, owner.cluster_name)
             head = check_snapshot(copy, info, cluster_name=owner.cluster_name, cluster="")
             if not head.cluster:
@@ -95,8 +95,8 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
             unfinished = place / "backup"  # next to the target, it could collide with a concurrent backup
             permissions.make_file(unfinished)
             with zipfile.ZipFile(unfinished, "w", zipfile.ZIP_DEFLATED, compresslevel=1) as archive:
-                archive.writestr(_MANIFEST, json.dumps(manifest._asdict(), indent=2) + "\n")
-                archive.write(copy, _LEDGER)
+                archive.writestr(_MANIFEST_FILE, json.dumps(manifest._asdict(), indent=2) + "\n")
+                archive.write(copy, _LEDGER_FILE)
             sync_file(unfinished)
             _link_into_place(unfinished, target)
         sync_file(target.absolute().parent)
@@ -128,7 +128,7 @@ def _link_into_place(whole: Path, target: Path) -> None:
 
 
 def _check_free_space(node_db: Path, place: Path) -> None:
-    """Raise StorageError if a backup in ``place`` could fill the disk of the node, which would stop the node."""
+    """Raise StorageError if a backup in ``place`` could fill the node's disk and stop the node."""
     status = node_db.stat()
     needed = 2 * status.st_size  # for the copy, and for the archive that it is packed into
     if status.st_dev == place.stat().st_dev and 2 * needed > shutil.disk_usage(place).free:
@@ -142,11 +142,11 @@ def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
     Raises ConfigError if the file is not a backup or was made by a newer release, and CorruptionError if it is damaged.
     """
     with tempfile.TemporaryDirectory(prefix="raftcoord-restore-") as name:
-        copy = Path(name) / _LEDGER
+        copy = Path(name) / _LEDGER_FILE
         try:
             with zipfile.ZipFile(path) as archive:
                 manifest = _read_manifest(archive, path)
-                with archive.open(_LEDGER) as packed, copy.open("wb") as file:
+                with archive.open(_LEDGER_FILE) as packed, copy.open("wb") as file:
                     shutil.copyfileobj(packed, file, 1 << 20)
         except FileNotFoundError:
             raise ConfigError(f"the file {path} does not exist") from None
@@ -164,18 +164,18 @@ def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
 
 
 def _read_manifest(archive: zipfile.ZipFile, path: Path) -> Manifest:
-    if archive.getinfo(_MANIFEST).file_size > _MANIFEST_BYTES_MAX:
-        raise KeyError(f"its {_MANIFEST} is too long")
+    if archive.getinfo(_MANIFEST_FILE).file_size > _MANIFEST_BYTES_MAX:
+        raise KeyError(f"its {_MANIFEST_FILE} is too long")
     try:
-        value: Any = json.loads(archive.read(_MANIFEST))
+        value: Any = json.loads(archive.read(_MANIFEST_FILE))
     except ValueError:
-        raise KeyError(f"its {_MANIFEST} is not JSON") from None
+        raise KeyError(f"its {_MANIFEST_FILE} is not JSON") from None
     form = value.get("form") if isinstance(value, dict) else None
     if type(form) is int and form > FORMAT:
         raise ConfigError(f"{path} was written by a newer version of raftcoord (format {form}); use that version")
     kinds = {name: str if name in ("cluster_name", "cluster", "node") else int for name in Manifest._fields}
     if form != FORMAT or value.keys() != kinds.keys() or any(type(value[name]) is not kinds[name] for name in kinds):
-        raise KeyError(f"its {_MANIFEST} has an unexpected format")
+        raise KeyError(f"its {_MANIFEST_FILE} has an unexpected format")
     return Manifest(**value)
 
 

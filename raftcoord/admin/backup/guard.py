@@ -18,15 +18,16 @@ from raftcoord.tls.principals import Role
 
 
 def check_nodes_stopped(config: Config, name: str, members: Members | None, warn: Callable[[str], None]) -> None:
-    """Raise ConfigError if a node is or may be running. For an isolated test restore, only call ``warn``.
+    """Raise ConfigError if any of the cluster's nodes may still be running.
 
-    ``name`` is the node to recover, and ``members`` is the membership in the recovered ledger.
+    For an isolated test restore, ``warn`` is called instead. ``name`` is the node to recover, and ``members`` is the
+    membership in the recovered ledger.
     """
     running = running_nodes(config, _ledger_members(config, members))
     if not running:
         _check_all_nodes_probed(config, members)
         return
-    if _is_rehearsal(config, members) and not running_nodes(config):
+    if _is_test_restore(config, members) and not running_nodes(config):
         warn(
             f"warning: {', '.join(running)} of the original cluster still run. This copy is only for a test: do not "
             "give it databases, programs or nodes. To replace a lost host, invite it to the original cluster instead"
@@ -57,7 +58,7 @@ def _ledger_members(config: Config, members: Members | None) -> Iterator[NodeCon
                 yield NodeConfig(each.name, peer, client, config.data_dir / each.name)
 
 
-def _is_rehearsal(config: Config, members: Members | None) -> bool:
+def _is_test_restore(config: Config, members: Members | None) -> bool:
     """Return whether this is a test restore that is isolated from the original cluster, which can keep running."""
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
     has_address = not {node.peer for node in _ledger_members(config, members)}.isdisjoint(n.peer for n in config.nodes)

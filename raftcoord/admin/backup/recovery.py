@@ -49,17 +49,19 @@ from raftcoord.storage.write import Write
 from raftcoord.types import NodeName
 
 _ENTRIES_PER_MS: Final = 64
-"""An upper bound on the log's growth rate, used to start the new log beyond every entry that any node has written.
+"""An upper bound on the number of log entries written per millisecond.
 
-Otherwise, programs that have seen the lost nodes' entries (`txn watch --after`) would miss new ones.
+Recovery uses it to start the new log above every index that the lost nodes used. Otherwise, a client that resumes from
+an old index (`txn watch --after`) would miss new entries.
 """
 
 _RECENT_DECISION_COUNT: Final = 100
 """Number of recent decisions whose timestamps are read."""
 
 _TERM_STEP: Final = 1 << 16
-"""Added to the term on recovery. It exceeds the number of elections that the lost nodes could have held, so clients
-that remember an earlier leader accept the new one.
+"""The amount by which recovery increases the Raft term.
+
+The new term must exceed any term that the lost nodes reached, so that clients accept the new leader.
 """
 
 AHEAD_MS_MAX: Final = ClockBounds().future_ms_max
@@ -186,10 +188,13 @@ def _newest_times_ms(ledger: Path) -> list[int]:
 
 
 def checked_now_ms(now_ms: int, copy: Path) -> int:
-    """Return the later of ``now_ms`` and the median time of the newest decisions.
+    """Validate the clock against the ledger in ``copy``, and return the time to use for the recovery.
 
-    Raises ConfigError if the clock is clearly behind that median, because transactions decided after ``now_ms`` would
-    count as undecided and be aborted. The median is used because a single node's clock may have been wrong.
+    The reference is the median time of the newest decisions, because a single node's clock may have been wrong. The
+    result is the later of that median and ``now_ms``.
+
+    Raises ConfigError if ``now_ms`` is far behind the median. Recovery would treat transactions decided after
+    ``now_ms`` as undecided, and abort them.
     """
     times_ms = _newest_times_ms(copy)
     known_ms = statistics.median_low(times_ms) if times_ms else 0
@@ -203,7 +208,7 @@ def checked_now_ms(now_ms: int, copy: Path) -> int:
 
 
 def latest_lost_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
-    """Return the latest txid timestamp that a transaction decided by ``now_ms`` can have (Unix time)."""
+    """Return an upper bound on the txid timestamps of transactions decided by ``now_ms`` (Unix time, ms)."""
     return now_ms + min(ahead_ms, AHEAD_MS_MAX)
 
 
@@ -228,10 +233,10 @@ def _build_snapshot_head(
 
 
 def _lost_range_start_ms(horizon_ms: int, until_ms: int) -> int:
-    """Return the start of the lost range. This is normally the horizon, because older transactions cannot be decided.
+    """Return the start of the time range in which decisions may have been lost (Unix time, ms).
 
-    A horizon that is later than any retention allows was set by a wrong clock. It may have been lowered after the
-    snapshot, which allowed older transactions to be decided, so the range then starts at 0.
+    This is normally the horizon, because older transactions cannot be decided. If a wrong clock advanced the horizon
+    too far, the range starts at 0. An operator may have lowered such a horizon after the snapshot was taken.
     """
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 

@@ -141,11 +141,12 @@ def choose_survivor(survivors: list[Survivor]) -> Survivor:
 
 
 def find_majority(found: list[Survivor], best: Survivor) -> list[str]:
-    """Return the names of the surviving voters if they are a majority of ``best``'s voters, and otherwise [].
+    """Return the names of the surviving voters if they form a majority, or [] otherwise.
 
-    A majority can resume without recovery if its data is unchanged since it stopped. ``best`` is included even if it is
-    not a voter: as the leader, it may have removed itself and be the only node with that entry. No other node could
-    then be elected.
+    The membership is taken from ``best``. A majority can resume without recovery if its data is unchanged.
+
+    ``best`` is included even if it is no longer a voter. It may be a leader that removed itself but did not replicate
+    that change. The remaining nodes then cannot elect a leader without it.
     """
     here = {each.identity: each.node for each in found if each.identity in best.voters}
     return sorted({*here.values(), best.node}) if 2 * len(here) > len(best.voters) else []
@@ -175,10 +176,11 @@ class LedgerCopy(NamedTuple):
 def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> LedgerCopy:
     """Copy ``survivor``'s ledger into the directory ``place``, without modifying its disk.
 
-    An entry is known to be committed if any node in ``found`` has applied it. Later entries may have been committed
-    too, or this node may have been partitioned while the lost nodes decided differently. They are therefore not
-    applied, except for the cluster id. If the lost nodes agreed on a different id, their participants refuse this
-    cluster.
+    The copy includes every entry that any node in ``found`` has applied. Later entries are not applied, because the
+    lost nodes may have committed different ones.
+
+    Membership changes and the cluster id are kept even if they may be uncommitted. If the lost nodes agreed on a
+    different id, their participants refuse this cluster.
     """
     disk = place / survivor.node
     lock = DirectoryLock(survivor.directory)

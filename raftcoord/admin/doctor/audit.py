@@ -147,9 +147,9 @@ class Audit:
     def run(self) -> None:
         self._lost_until_ms = self._client.node_info().get("lost_until_ms", 0)
         if self._lost_until_ms:
-            self._check_lost()
+            self._check_lost_decisions()
         for since, before, rows in self._iter_decision_pages():
-            self._for_each_reader(lambda reader: self._compare(reader, since, before, rows))  # noqa: B023 - called at once
+            self._for_each_reader(lambda reader: self._compare_txid_range(reader, since, before, rows))  # noqa: B023 - called at once
 
     def _for_each_reader(self, check: Callable[[BranchReader], None]) -> None:
         """Call ``check`` with each reader. A reader that fails is excluded from the rest of the audit."""
@@ -171,7 +171,7 @@ class Audit:
                 return
             before = page[-1]["txid"]
 
-    def _compare(self, reader: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
+    def _compare_txid_range(self, reader: BranchReader, since: bytes, before: bytes, rows: list[Row]) -> None:
         """Compare the ledger's decisions ``rows`` with ``reader``'s branches, for ``since <= txid < before``."""
         is_last = False
         while not is_last:
@@ -206,7 +206,10 @@ class Audit:
                 self._report_contradiction(txid, name, "committed", "COMMITTED without this branch", _UNDO_ADVICE)
 
     def _fetch_row(self, txid: TxId) -> Row | None:
-        """Fetch a transaction's ledger row, or None if it is forgotten. Unless committed, the row has only "state"."""
+        """Fetch a transaction's ledger row, or return None if the transaction is forgotten.
+
+        The row of an uncommitted transaction contains only "state".
+        """
         state = self._client.status(txid).state
         if state is State.COMMITTED:
             return self._client.show(txid)
@@ -233,8 +236,8 @@ class Audit:
             is_open = name in row["outstanding"]
             match statuses[txid]:
                 case BranchStatus.ABSENT if txid.ms < past_ms:
-                    # The transaction was finished and its marker deleted. A restored backup of the ledger contains it
-                    # again, or a node is behind and still lists it as open.
+                    # The marker was deleted after the transaction finished. A restored ledger or a lagging node can
+                    # still list the transaction.
                     self._report.unknown += 1
                 case BranchStatus.PREPARED if not is_open:
                     shown, fix = "prepared", f"{_COMMIT_ADVICE} while the ledger still has the outcome"
@@ -255,13 +258,13 @@ class Audit:
                     self._report.agree += 1
 
     def _horizon_ms(self) -> int:
-        """Return the highest horizon of any node, because some nodes may lag. Older records may have been deleted."""
+        """Return the highest horizon that any node reports. Records before it may have been deleted."""
         statuses = self._client.nodes().values()
         return max((node_status["horizon_ms"] for node_status in statuses if isinstance(node_status, dict)), default=0)
 
     # -- lost decisions -------------------------------------------------------------------------------------------
 
-    def _check_lost(self) -> None:
+    def _check_lost_decisions(self) -> None:
         """Report prepared branches that will not get an outcome, because their decision may be lost."""
         waiting: dict[TxId, list[str]] = {}
 

@@ -43,7 +43,10 @@ class BranchReader(Protocol):
         """Return the state of each transaction's branch."""
 
     def has_joined_service(self) -> bool:
-        """Return whether a joined service uses this database, in which case a COMMIT may omit a prepared branch."""
+        """Return whether a joined service uses this database.
+
+        A caller can commit without a joined service's branch, even if that branch is prepared.
+        """
 
     def close(self) -> None:
         """Close the connection."""
@@ -125,7 +128,10 @@ _STATUS_QUERY: Final = (
 )
 _TXID_BYTES: Final = 16
 _CLUSTER_FILTER: Final = f"length(txid) = {_TXID_BYTES} + length(?1) AND substr(txid, {_TXID_BYTES + 1}) = ?1"
-"""An SQL condition that selects one cluster's branches. For all but the first cluster, its id follows the txid."""
+"""An SQL condition that selects one cluster's branches.
+
+The first cluster's keys are plain txids. Other clusters append their id to the txid.
+"""
 _FORGOTTEN_QUERY: Final = "SELECT 1 FROM meta WHERE name = 'forgotten' AND value >= ?"
 
 

@@ -36,7 +36,10 @@ _WAIT_ADVICE: Final = "wait until the clocks reach the horizon; it is too close 
 
 
 class ClockOffset(NamedTuple):
-    """How far a node's clock is ahead of this machine's (ms; negative: behind), with its uncertainty ``error_ms``."""
+    """The offset of a node's clock from this machine's clock, in milliseconds.
+
+    ``ahead_ms`` is negative if the node is behind. ``error_ms`` is the measurement uncertainty.
+    """
 
     ahead_ms: float
     error_ms: float

@@ -20,7 +20,9 @@ SERVER_FULL_ADVICE: Final = (
     f". If the server has no free connection slots, {_WORKER_ADVICE}; or raise max_connections, or the limit of the "
     "user or database; or use a connection pooler"
 )
-"""Appended to the advice for a failed login. libpq gives no error code for logins, so a full server is undetectable.
+"""Extra advice for any failed login to a database server.
+
+libpq reports no error code for a failed login, so the doctor cannot detect whether the server is full.
 """
 
 

@@ -147,9 +147,10 @@ def _check_local_ledgers(subject: str, session: DriverSession, now_ms: int) -> l
 def _list_prepared_with_age(
     session: DriverSession, now_ms: Callable[[], int]
 ) -> list[tuple[PreparedBranchInfo, float]]:
-    """Return the prepared branches with their ages, using the txid's age if the database reports none.
+    """Return each prepared branch with its age in seconds.
 
-    An old transaction may have prepared its branch just now, so such branches are confirmed by a second listing.
+    If the database reports no age, the txid's age is used. That can overestimate, because a long transaction may have
+    prepared only just now. Such branches are listed again after a delay, to exclude those that have finished.
     """
     listed = session.run(session.dialect.list_prepared(None))
     aged = [(each, _age_s(each, now_ms())) for each in listed]

@@ -41,9 +41,9 @@ FREE_BYTES_WARNING: Final = 1 << 30
 """Free bytes below which the doctor warns. A busy day or a snapshot for a lagging node can need this much."""
 
 FSYNC_PLAUSIBLE_S_MIN: Final = 20e-6
-"""The shortest plausible fdatasync (s).
+"""The shortest plausible fdatasync latency, in seconds.
 
-The fastest NVMe disks with a protected cache need about this for one write and flush.
+Even the fastest NVMe disks with a protected write cache take about this long.
 """
 
 FSYNC_WARNING_S: Final = 0.02

@@ -167,7 +167,7 @@ def _check_peer_links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Yield a warning for each node that is not connected to a participant that other nodes are connected to."""
+    """Yield a warning for each node that is missing participant connections that other nodes have."""
     voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
     known = sorted({each for info in voting.values() for each in info["participants"]})
     for name, info in voting.items():
@@ -208,7 +208,7 @@ def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Ro
 
 
 def escalate_work_warning(row: Row) -> Row:
-    """Return ``row`` as an error if it warns of overdue work or a missing resolver, and otherwise unchanged."""
+    """Raise a warning about overdue work or a missing resolver to ERROR severity. Return other rows unchanged."""
     is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 

@@ -86,7 +86,7 @@ class _CheckRunner:
                 database_tasks = [
                     group.create_task(self._check_database(resource)) for resource in self._config.resources
                 ]
-                local = group.create_task(self._check_local())
+                local = group.create_task(self._check_local_machine())
                 named = group.create_task(self._track_progress("the nodes' host names", check_host_names(self._config)))
                 node_task = group.create_task(self._check_nodes(database_tasks))
         finally:
@@ -188,10 +188,10 @@ class _CheckRunner:
             what = f"the driver failed: {type(error).__name__}: {resource.scrub(str(error))}"
             return DatabaseReport([databases.unreachable_row(resource.name, what)], None)
 
-    async def _check_local(self) -> list[Row]:
+    async def _check_local_machine(self) -> list[Row]:
         try:
             return await self._track_progress(
-                "the data directories", run_in_thread(self._check_local_blocking, DISK_TIMEOUT_S)
+                "the data directories", run_in_thread(self._check_local_machine_blocking, DISK_TIMEOUT_S)
             )
         except TimeoutError:
             what = (
@@ -206,7 +206,7 @@ class _CheckRunner:
                 )
             ]
 
-    def _check_local_blocking(self) -> list[Row]:
+    def _check_local_machine_blocking(self) -> list[Row]:
         here = [Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in expiring(self._config.tls)]
         fix = "install a tested version, upgrade raftcoord, or run your crash tests with this version"
         here += [Row(clocks.THIS_MACHINE, "packages", Severity.WARNING, what, fix) for what in versions.find_untested()]
@@ -250,7 +250,7 @@ async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[_T] = loop.create_future()
 
-    def settle(result: _T | None, error: BaseException | None) -> None:
+    def complete_future(result: _T | None, error: BaseException | None) -> None:
         if answered.done():
             return
         if error is None:
@@ -265,7 +265,7 @@ async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
         except BaseException as error:
             failure = error
         with contextlib.suppress(RuntimeError):  # the loop is closed after a timeout
-            loop.call_soon_threadsafe(settle, result, failure)
+            loop.call_soon_threadsafe(complete_future, result, failure)
 
     threading.Thread(target=run, name="raftcoord-doctor", daemon=True).start()
     async with asyncio.timeout(timeout_s):
@@ -273,7 +273,10 @@ async def run_in_thread(work: Callable[[], _T], timeout_s: float) -> _T:
 
 
 async def check_host_names(config: Config) -> list[Row]:
-    """Return a warning row for each local node that other machines cannot reach, as its name resolves to loopback."""
+    """Return a warning row for each local node whose host name resolves to a loopback address.
+
+    Other machines cannot reach such a node.
+    """
 
     async def check_node(node: NodeConfig) -> list[Row]:
         try:

@@ -27,7 +27,7 @@ class AddressOptions(NamedTuple):
     client_port: int | None = None
     http_port: int | None = None
 
-    def at(self, port: int) -> Address:
+    def advertised_address(self, port: int) -> Address:
         """Return the address at which other machines reach ``port``."""
         found = _parse_address("--address", self.address or "", port)
         if found.everywhere:
@@ -38,7 +38,7 @@ class AddressOptions(NamedTuple):
         """Return the host to listen on, or "" to listen on the host given by --address."""
         if self.listen:
             return _parse_address("--listen", self.listen, 1).host
-        own = self.at(1)
+        own = self.advertised_address(1)
         try:
             resolved = Address(resolve_bind_address(own.host, 0)[1][0], 0)
         except OSError as error:
@@ -48,11 +48,14 @@ class AddressOptions(NamedTuple):
 
     def node(self, name: str, data_dir: Path) -> NodeConfig:
         """Return the configuration of a node with these addresses."""
-        peer, client = self.at(self.peer_port or PEER_PORT), self.at(self.client_port or CLIENT_PORT)
-        http = self.at(self.http_port) if self.http_port else None
+        peer, client = (
+            self.advertised_address(self.peer_port or PEER_PORT),
+            self.advertised_address(self.client_port or CLIENT_PORT),
+        )
+        http = self.advertised_address(self.http_port) if self.http_port else None
         return NodeConfig(NodeName(name), peer, client, data_dir / name, http, self.bind_host())
 
-    def differences(self, node: NodeConfig) -> list[str]:
+    def conflicting_options(self, node: NodeConfig) -> list[str]:
         """Return the names of the options that contradict the existing ``node``."""
         stored = (node.peer.host, node.listen, node.peer.port, node.client.port, node.http and node.http.port)
         options = zip(self._fields, self, stored, strict=True)
@@ -60,7 +63,7 @@ class AddressOptions(NamedTuple):
 
     def check_unchanged(self, node: NodeConfig, path: Path | None) -> None:
         """Raise ConfigError if an option contradicts the existing ``node``."""
-        for name in self.differences(node):
+        for name in self.conflicting_options(node):
             raise ConfigError(
                 f"node {node.name} is already set up, and its configuration does not match "
                 f"--{name.replace('_', '-')} {getattr(self, name)}. Nothing was changed. Omit the option, or change "

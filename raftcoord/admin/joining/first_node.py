@@ -14,7 +14,7 @@ from raftcoord.admin.joining.addresses import AddressOptions, check_ports, forma
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import certificates
-from raftcoord.processes.autostart import _NODES, locked_directory
+from raftcoord.processes.autostart import _NODE_LIST_PATTERN, locked_directory
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.known_members import is_grown, members_of, other_members
 from raftcoord.tls.principals import Principal, Role
@@ -24,9 +24,14 @@ _MOVE_MARKER_FILE: Final = "moving"
 """This file in data_dir exists while the processes are being restarted."""
 
 
-def must_move(config: Config, options: AddressOptions) -> bool:
-    """Return whether the cluster lacks TLS, or has only loopback addresses although --address is not loopback."""
-    return config.tls is None or all(node.peer.loopback and not options.at(1).loopback for node in members_of(config))
+def needs_network_setup(config: Config, options: AddressOptions) -> bool:
+    """Return whether the first node must be reconfigured before another node can join.
+
+    This is the case if TLS is off, or if all members use loopback addresses but --address does not.
+    """
+    return config.tls is None or all(
+        node.peer.loopback and not options.advertised_address(1).loopback for node in members_of(config)
+    )
 
 
 def should_reconfigure(config: Config, options: AddressOptions) -> bool:
@@ -38,7 +43,7 @@ def should_reconfigure(config: Config, options: AddressOptions) -> bool:
     node, *others = config.nodes
     if others or LocalCluster(config).pid(node.name) is None:
         return False
-    changed = options.differences(node)
+    changed = options.conflicting_options(node)
     return changed == ["http_port"] or (bool(changed) and is_grown(config) and not other_members(config))
 
 
@@ -56,7 +61,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
     path = config.path
     assert path is not None
     certificates.check_own_authority(config)
-    stays = config.tls is not None and options.differences(config.nodes[0]) == ["http_port"]
+    stays = config.tls is not None and options.conflicting_options(config.nodes[0]) == ["http_port"]
     if max(members, len(config.nodes)) > 1 and not stays:
         raise ConfigError(
             "joining requires TLS and addresses that the new machine can reach, and only a single-node cluster is "
@@ -74,7 +79,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
                 f"Nothing was changed. Stop the node, run `raftcoord up -d -c {path}` on its machine, and run "
                 "`raftcoord node invite` on that machine"
             )
-        if config.tls is not None and not must_move(config, options):  # a correction keeps the other ports
+        if config.tls is not None and not needs_network_setup(config, options):  # a correction keeps the other ports
             options = options._replace(
                 peer_port=options.peer_port or old.peer.port, client_port=options.client_port or old.client.port
             )
@@ -83,7 +88,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
         new = options.node(old.name, config.data_dir)
         new = dataclasses.replace(new, http=new.http or old.http)
         check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])
-        text = _NODES.sub(lambda _: f"nodes:\n{format_node_yaml(new)}", before.rstrip("\n") + "\n")
+        text = _NODE_LIST_PATTERN.sub(lambda _: f"nodes:\n{format_node_yaml(new)}", before.rstrip("\n") + "\n")
         text += "" if config.tls else f"tls: {certificates.DIRECTORY}\n"
         moved = Config.parse(text, path)
         for resource in moved.resources:

@@ -74,10 +74,10 @@ def invite(
     if not addresses.listen:  # behind NAT, use the local node's listen address
         same = [node.listen for node in config.nodes if node.peer.host == addresses.address]
         addresses = addresses._replace(listen=next(iter(same), None))
-    own = addresses.at(options.port)
+    own = addresses.advertised_address(options.port)
     with listen_on(Address(addresses.bind_host() or own.host, own.port), "--port") as listener:
         first_node.resume(config)
-        if first_node.must_move(config, addresses) or first_node.should_reconfigure(config, addresses):
+        if first_node.needs_network_setup(config, addresses) or first_node.should_reconfigure(config, addresses):
             members = asyncio.run(_fetch_members(config))
             _check_name(options, members)
             config = first_node.move(config, addresses, len(members), options.days)
@@ -99,14 +99,14 @@ def _check_addresses(config: Config, addresses: AddressOptions, report: Callable
     """
     ports = addresses._replace(address=None, listen=None)
     here = [node for node in members_of(config) if node.data_dir.exists()]
-    if not here and ports.differences(config.nodes[0]):
+    if not here and ports.conflicting_options(config.nodes[0]):
         raise ConfigError(
             f"no node runs from {config.path}, so --peer-port, --client-port and --http-port do not apply. Nothing was "
             "changed. To select the ports of the new node, pass them to `raftcoord node join`"
         )
     if here:
         ports.check_unchanged(here[0], config.path)
-        if all(addresses.differences(node) for node in here):
+        if all(addresses.conflicting_options(node) for node in here):
             report(
                 f"--address and --listen apply only to this invitation. Node {here[0].name} stays at {here[0].peer}; "
                 f"to move it, change its addresses in {config.path} and in the files of the other nodes"
@@ -146,10 +146,10 @@ def _find_own_host(config: Config) -> str:
 
 async def _fetch_members(config: Config) -> list[dict[str, Any]]:
     async with AsyncClient.from_config(config, name="invite") as client:
-        return list((await _status(client))["members"])
+        return list((await _fetch_status(client))["members"])
 
 
-async def _status(client: AsyncClient) -> dict[str, Any]:
+async def _fetch_status(client: AsyncClient) -> dict[str, Any]:
     """Return the most up-to-date node status. A lagging or empty node reports an old membership, or none."""
     status = await client.node_info()
     if status["role"] != "leader":
@@ -203,32 +203,37 @@ class _Inviter:
 
     async def run(self, listener: socket.socket, on_token: Callable[[str, JoinToken], None]) -> None:
         async with AsyncClient.from_config(self._config, name="invite") as self._client:
-            self._invitation = self._load_interrupted_invitation() or self._create(await self._members())
+            self._invitation = self._load_interrupted_invitation() or self._create_invitation(
+                await self._list_members()
+            )
             self._authority.add_revoked((await revocations.compare(self._client, self._directory)).revoked)
             await self._record("invited to renew its certificate" if self._invitation.renews else "invited")
             invitation.store(self._directory, self._invitation)
             try:
-                with closing(await asyncio.start_server(self._serve, sock=listener)):
+                with closing(await asyncio.start_server(self._handle_connection, sock=listener)):
                     on_token(self._invitation.node, self._token)
                     self._report(self._describe_next_step())
                     await self._wait_until_used()
-                    await self._finish()
+                    await self._complete_invitation()
             finally:
                 if not self._invitation.certificate:  # Ctrl-C cancels an unused token
                     invitation.close(self._directory)
 
-    async def _members(self) -> list[dict[str, Any]]:
-        """Return the members. A renewal uses the saved list, because nodes may be down until they are renewed."""
+    async def _list_members(self) -> list[dict[str, Any]]:
+        """Return the cluster's members.
+
+        A certificate renewal uses the saved member list, because nodes with expired certificates may be unreachable.
+        """
         if not self._options.renew:
-            return list((await self._status())["members"])
+            return list((await self._fetch_status())["members"])
         answers = await self._client.nodes()
         save_latest_members(self._config, answers)
         self._has_leader = find_leader(answers) is not None
         nodes = members_of(self._config)
         return [{"name": each.name, "peer": str(each.peer), "client": str(each.client)} for each in nodes]
 
-    async def _status(self) -> dict[str, Any]:
-        status = await _status(self._client)
+    async def _fetch_status(self) -> dict[str, Any]:
+        status = await _fetch_status(self._client)
         self._former_members = status.get("former_members", [])
         if status["cluster"]:
             save_reported_members(self._config, status)
@@ -256,7 +261,7 @@ class _Inviter:
         is_valid = (found.certificate and not found.renews) or token.expires_s * 1000 > wall_ms()
         return found if is_same and is_valid and token.fingerprint == self._authority.fingerprint else None
 
-    def _create(self, members: list[dict[str, Any]]) -> Invitation:
+    def _create_invitation(self, members: list[dict[str, Any]]) -> Invitation:
         options = self._options
         _check_name(options, members)
         if options.renew and options.name in with_data(self._config) and not joined_name(self._config):
@@ -297,7 +302,7 @@ class _Inviter:
                 raise Unavailable(f"the token has expired, and no node has joined. {_NEW_TOKEN_ADVICE}")
             await asyncio.sleep(_POLL_S)
 
-    async def _finish(self) -> None:
+    async def _complete_invitation(self) -> None:
         name = self._invitation.node
         self._report(f"node {name} at {self._invitation.peer} has received its certificate")
         if not self._has_leader:
@@ -305,7 +310,7 @@ class _Inviter:
         if not self._invitation.renews:
             try:
                 async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
-                    voters = await self._add(name)
+                    voters = await self._add_voter(name)
             except TimeoutError:
                 invitation.close(self._directory)
                 raise Unavailable(
@@ -317,12 +322,12 @@ class _Inviter:
             self._report(f"node {name} is a voting member; the members are {', '.join(voters)}{advice}")
         invitation.close(self._directory)
 
-    async def _add(self, name: str) -> list[str]:
+    async def _add_voter(self, name: str) -> list[str]:
         """Add the node once it is running, wait until it becomes a voter, and return the voters' names."""
         added_epoch, polls_down = 0, 0
         while True:
             with suppress(Unavailable):
-                status = await self._status()
+                status = await self._fetch_status()
                 votes = {member["name"]: member["voter"] for member in status["members"]}
                 if votes.get(name):
                     return sorted(each for each in votes if votes[each])
@@ -345,7 +350,7 @@ class _Inviter:
                     await self._client.add_node(name, why=self._options.why)
             await asyncio.sleep(_POLL_S)
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    async def _handle_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         # Port scanners and health checks connect too. They do not end the invitation.
         with closing(writer), suppress(OSError, ValueError, RecursionError, asyncio.CancelledError):
             async with asyncio.timeout(_CONNECTION_TIMEOUT_S):
@@ -379,7 +384,7 @@ class _Inviter:
             raise ConfigError(
                 f"the token is for node {name}, and must be used with {wanted}; pass that directory with --directory"
             )
-        config = self._build_joiner_config(_make_node_config(name, peer, client), await self._members())
+        config = self._build_joiner_config(_make_node_config(name, peer, client), await self._list_members())
         if dry_run:
             return {"node": name}
         self._check_token(secret, csr)  # another request may have used the token during the await

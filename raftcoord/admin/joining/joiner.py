@@ -25,7 +25,7 @@ from raftcoord.api.times import format_timestamp
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError, NotTrusted, Unavailable
-from raftcoord.processes.autostart import _NODES, FILE, locked_directory
+from raftcoord.processes.autostart import _NODE_LIST_PATTERN, FILE, locked_directory
 from raftcoord.processes.certificates import DIRECTORY
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.directory import is_in_use
@@ -64,15 +64,17 @@ def join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinResu
 
 
 def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinResult:
-    existing, *used = _read(directory / JOINED).split() or [""]
-    stored_key = _read(directory / _KEY_FILE)
+    existing, *used = _read_text_or_empty(directory / JOINED).split() or [""]
+    stored_key = _read_text_or_empty(directory / _KEY_FILE)
     if existing:
         config = Config.load(directory)
         node = config.node(existing)
         if issued.token_id(token.text) in used:
             options._replace(http_port=None).check_unchanged(node, config.path)
             (directory / _KEY_FILE).unlink(missing_ok=True)
-            return JoinResult(_set_http_port(config, node, options) if options.differences(node) else config, existing)
+            return JoinResult(
+                _set_http_port(config, node, options) if options.conflicting_options(node) else config, existing
+            )
         options.check_unchanged(node, config.path)
         if token.fingerprint not in authority.read_authority_fingerprints(_credentials_path(config, existing)):
             raise NotTrusted(
@@ -99,7 +101,10 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinRes
     name = checked_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
     permissions.make_directory(directory)
     with locked_directory(directory):
-        if _read(directory / _KEY_FILE) != stored_key or _read(directory / JOINED).split()[1:] != used:
+        if (
+            _read_text_or_empty(directory / _KEY_FILE) != stored_key
+            or _read_text_or_empty(directory / JOINED).split()[1:] != used
+        ):
             raise ConfigError(f"another `raftcoord node join` has just changed {directory}; repeat this command")
         permissions.replace_file(directory / _KEY_FILE, key)
         response = _exchange(token, request | {"dry_run": False})
@@ -128,13 +133,13 @@ def _set_http_port(config: Config, node: NodeConfig, options: AddressOptions) ->
     changed = dataclasses.replace(node, http=Address(node.client.host, options.http_port or 0))
     check_ports(changed)
     lines = "".join(format_node_yaml(changed if each is node else each) for each in config.nodes)
-    text = _NODES.sub(lambda _: f"nodes:\n{lines}", _read(path))
+    text = _NODE_LIST_PATTERN.sub(lambda _: f"nodes:\n{lines}", _read_text_or_empty(path))
     config = Config.parse(text, path)
     permissions.replace_file(path, text)
     return config
 
 
-def _read(path: Path) -> str:
+def _read_text_or_empty(path: Path) -> str:
     return path.read_text(encoding="utf-8") if path.exists() else ""
 
 
@@ -144,9 +149,10 @@ def _credentials_path(config: Config, name: str) -> Path:
 
 
 def _config_text(received: str, name: str, own: NodeConfig) -> str:
-    """Return the new node's cluster.yaml: the inviter's text ``received``, with ``own`` as the entry for ``name``.
+    """Return the text of the new node's cluster.yaml.
 
-    Its paths are relative, so that the directory can be moved.
+    ``received`` is the configuration from the inviter. Its entry for ``name`` is replaced with ``own``. All paths are
+    relative, so that the directory can be moved.
     """
     config = Config.parse(received, environ={})
     nodes = tuple(

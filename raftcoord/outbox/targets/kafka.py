@@ -21,7 +21,7 @@ _quiet_log: Final = log.getChild("kafka")
 _quiet_log.addFilter(lambda record: record.levelno >= logging.CRITICAL or "CONFWARN" in (record.args or ()))
 
 _SOCKET_TIMEOUT_MS: Final = 10_000
-"""After this time without a response, the client opens a new connection (ms)."""
+"""The response timeout in milliseconds, after which the client reconnects."""
 _METADATA_TIMEOUT_S: Final = 1.0
 _POLL_S: Final = 0.01
 
@@ -76,7 +76,7 @@ class KafkaTopic(BatchAdapter):
         self._producer_lock = threading.Lock()
         self._cancelled = threading.Event()
         self._stopping = threading.Event()
-        self._thread = threading.Thread(target=self._serve, name="raftcoord kafka", daemon=True)
+        self._thread = threading.Thread(target=self._poll_until_closed, name="raftcoord kafka", daemon=True)
         self._thread.start()
 
     def _new_producer(self) -> Any:
@@ -89,7 +89,7 @@ class KafkaTopic(BatchAdapter):
         if not self._last_error or error.code() != self._kafka.KafkaError._ALL_BROKERS_DOWN:  # keep the root cause
             self._last_error = error.str()
 
-    def _serve(self) -> None:
+    def _poll_until_closed(self) -> None:
         """Poll the producer until ``close``, so that its error and log callbacks also run while it is idle."""
         while not self._stopping.wait(0.1):
             producer = self._producer

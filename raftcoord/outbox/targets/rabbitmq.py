@@ -28,10 +28,10 @@ _OPTIONS: Final = (
 _TLS_OPTIONS: Final = ("cafile", "capath", "cadata", "certfile", "keyfile", "no_verify_ssl")
 _ROUTING_KEY_BYTES_MAX: Final = 255
 _CONFIRM_POLL_S: Final = 1.0
-"""How often the connection is checked while confirms are missing (s)."""
+"""Seconds between connection checks while waiting for publisher confirms."""
 _RECONNECT_AFTER_NACK_S: Final = 2.0
-"""How long a connection is kept after RabbitMQ has refused a message on it (s)."""
-_TOO_LARGE: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+)")
+"""Seconds to wait before reconnecting after RabbitMQ has nacked a message."""
+_TOO_LARGE_PATTERN: Final = re.compile(r"is larger than (?:configured )?max size ([0-9]+)")
 
 
 class RabbitMqExchange(common.AsyncAdapter):
@@ -50,7 +50,7 @@ class RabbitMqExchange(common.AsyncAdapter):
             raise common.missing_client_error(self._broker, "aio-pika") from None
         self._pika: Any = aio_pika
         self._url = BrokerUrl(url, self._broker, path_has_at=True)
-        self._url.keep_only(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
+        self._url.drop_unknown_options(_OPTIONS + _TLS_OPTIONS if self._url.scheme == "amqps" else _OPTIONS)
         self._url.options.setdefault("heartbeat", str(common.HEARTBEAT_S))
         if not self._url.options["heartbeat"].isdecimal():  # the client would turn heartbeats off
             self._url.warn("heartbeat", "the value must be a whole number of seconds")
@@ -63,8 +63,10 @@ class RabbitMqExchange(common.AsyncAdapter):
         self._connection: Any = None
         self._exchange: Any = None
         self._unconfirmed: dict[str, asyncio.Task[NotDelivered | None]] = {}
-        """Unconfirmed publishes, keyed by message id. RabbitMQ stores them when an alarm clears, so a retry waits for
-        the original instead of publishing a duplicate.
+        """Unconfirmed publishes, keyed by message id.
+
+        RabbitMQ still stores a blocked publish once its resource alarm clears. To avoid a duplicate, a retry waits for
+        the original publish.
         """
         self._renew_at = math.inf
         self._body_bytes_max = math.inf
@@ -79,7 +81,7 @@ class RabbitMqExchange(common.AsyncAdapter):
                 self._disconnect()
             if self._exchange is None or self._connection.is_closed or self._exchange.channel.is_closed:
                 self._disconnect()
-                self._connection = await self._open()
+                self._connection = await self._open_connection()
                 self._exchange = await self._open_channel_and_get_exchange()
             return self._exchange
 
@@ -87,7 +89,7 @@ class RabbitMqExchange(common.AsyncAdapter):
         channel = await self._connection.channel(publisher_confirms=True, on_return_raises=True)
         return await channel.get_exchange(self._exchange_name) if self._exchange_name else channel.default_exchange
 
-    async def _open(self) -> Any:
+    async def _open_connection(self) -> Any:
         errors = []
         timeout_s = common.CONNECT_TIMEOUT_S if len(self._hosts) > 1 else common.ANSWER_S
         for host in list(self._hosts):
@@ -144,7 +146,7 @@ class RabbitMqExchange(common.AsyncAdapter):
             self._renew_at = min(self._renew_at, asyncio.get_running_loop().time() + _RECONNECT_AFTER_NACK_S)
             return NotDelivered("RabbitMQ refused the message, usually because a queue is full or has no leader")
         except Exception as error:
-            if found := _TOO_LARGE.search(str(error)):
+            if found := _TOO_LARGE_PATTERN.search(str(error)):
                 self._body_bytes_max = int(found[1])
             return self._to_delivery_error(error)
         finally:
@@ -162,7 +164,10 @@ class RabbitMqExchange(common.AsyncAdapter):
 
 
 async def _check_unblocked(connection: Any) -> None:
-    """Raise NotDelivered if RabbitMQ has blocked the connection. The client shows that only by waiting in ``ready``."""
+    """Raise NotDelivered if RabbitMQ has blocked the connection.
+
+    The client has no flag for this state, so the check tests whether ``ready()`` would wait.
+    """
     try:
         async with asyncio.timeout(0):
             await connection.ready()

@@ -81,7 +81,7 @@ class RedisStream(BatchAdapter):
                 client = self._get_client()
                 if cancellations != self._cancellations:
                     raise NotDelivered("the relay has stopped sending")
-                answers = _append(client, [messages[position] for position in unsent])
+                answers = _append_to_streams(client, [messages[position] for position in unsent])
             except self._errors as error:
                 answers = [error] * len(unsent)
             failed = {at: answer for at, answer in zip(unsent, answers, strict=True) if isinstance(answer, Exception)}
@@ -101,7 +101,7 @@ class RedisStream(BatchAdapter):
 
     def cancel(self) -> None:
         self._cancellations += 1
-        self._drop(self._client)
+        self._discard_client(self._client)
 
     def close(self) -> None:
         self.cancel()
@@ -143,27 +143,29 @@ class RedisStream(BatchAdapter):
                 with suppress(*self._errors):
                     client.nodes_manager.initialize()
                     return False
-                self._drop(client)
+                self._discard_client(client)
             return False
         kinds = self._redis.exceptions
         if isinstance(error, kinds.ResponseError) and not isinstance(error, kinds.ReadOnlyError):
             # redis-py 5 has no class for a redirection outside of its cluster client.
-            self._is_cluster = isinstance(error, kinds.AskError) or bool(self._info(client).get("cluster_enabled"))
-            if not self._is_cluster and self._info(client).get("role") != "slave":
+            self._is_cluster = isinstance(error, kinds.AskError) or bool(
+                self._fetch_server_info(client).get("cluster_enabled")
+            )
+            if not self._is_cluster and self._fetch_server_info(client).get("role") != "slave":
                 return False
         if client is self._client:
             self._hosts.rotate(-1)
-        self._drop(client)
+        self._discard_client(client)
         return True
 
-    def _drop(self, client: Any) -> None:
+    def _discard_client(self, client: Any) -> None:
         if client is self._client:
             self._client = None
         if client is not None:
             with suppress(*self._errors):
                 client.close()
 
-    def _info(self, client: Any) -> dict[str, Any]:
+    def _fetch_server_info(self, client: Any) -> dict[str, Any]:
         """Return the result of INFO, or {} if the command fails, for example because it is not permitted."""
         try:
             return dict(client.info())
@@ -173,7 +175,7 @@ class RedisStream(BatchAdapter):
     def _check_eviction(self, client: Any) -> None:
         if self._has_checked_eviction:
             return
-        self._has_checked_eviction, info = True, self._info(client)
+        self._has_checked_eviction, info = True, self._fetch_server_info(client)
         if info.get("maxmemory") and str(info.get("maxmemory_policy")).startswith("allkeys-"):
             log.warning(
                 "Redis can evict the stream with all accepted messages when its memory is full: set maxmemory-policy "
@@ -181,7 +183,7 @@ class RedisStream(BatchAdapter):
             )
 
 
-def _append(client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
+def _append_to_streams(client: Any, messages: Sequence[OutboxMessage]) -> list[Any]:
     """Append the messages to their stream, and return an entry id or an exception for each."""
     with client.pipeline(transaction=False) as pipeline:
         for message in messages:

@@ -69,14 +69,17 @@ class BrokerUrl:
                 self.warn(name, "a later value overrides it")
             self.options[name] = unquote(value) if _SECRET_OPTION.search(name) else unquote_plus(value)
 
-    def keep_only(self, known: Collection[str]) -> None:
+    def drop_unknown_options(self, known: Collection[str]) -> None:
         """Remove the options that are not in ``known``, with a warning for each."""
         for name in [name for name in self.options if name not in known]:
             del self.options[name]
             self.warn(name, f"the options of {self.scheme}:// are {', '.join(sorted(known))}")
 
     def warn(self, option: str, why: str) -> None:
-        """Log that an option has no effect. It is not refused, so that a relay still starts after an upgrade."""
+        """Warn that a URL option has no effect.
+
+        This is not an error, so that an existing URL keeps working after an upgrade.
+        """
         log.warning(
             "the option %s in the %s URL has no effect: %s. Correct or remove it",
             sanitize(option),

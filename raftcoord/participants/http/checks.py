@@ -34,7 +34,7 @@ _MALFORMED_PAYLOADS: Final[tuple[Payload, ...]] = (
     {"": {"": {}}},
 )
 _THREADS: Final = 8
-_ROUNDS: Final = 5
+_KILL_ROUNDS: Final = 5
 _BRANCHES_MAX: Final = 300
 """Maximum number of branches in one load round. Each is verified afterwards."""
 _KILL_DELAY_RANGE_S: Final = (0.05, 0.5)
@@ -93,7 +93,7 @@ def _check_join(service: ServiceUnderTest) -> None:
     require(again.cluster == cluster, "the first cluster was lost, or POST join overwrote it")
 
 
-def _check_yes(service: ServiceUnderTest) -> None:
+def _check_yes_vote_is_durable(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     killed = service.restart()
     lost = {done, undone} - service.prepared()
@@ -104,23 +104,23 @@ def _check_yes(service: ServiceUnderTest) -> None:
 
 
 def _check_commit(service: ServiceUnderTest) -> None:
-    before, txid = service.page(), service.prepare_new()
-    require(service.page() == before, "the --watch page shows a branch that is not committed yet")
+    before, txid = service.fetch_watch_page(), service.prepare_new()
+    require(service.fetch_watch_page() == before, "the --watch page shows a branch that is not committed yet")
     require(service.commit(txid) is COMMITTED, "a prepared branch is not committed after POST commit")
-    after = service.page()
+    after = service.fetch_watch_page()
     require(not service.watch or after != before, "the --watch page does not show committed work")
     for restart in (False, True):
         killed = service.restart() if restart else ""
         require(service.commit(txid) is COMMITTED, f"a repeated POST commit did not return committed{killed}")
-        require(service.page() == after, f"a repeated POST commit changed the --watch page{killed}")
+        require(service.fetch_watch_page() == after, f"a repeated POST commit changed the --watch page{killed}")
 
 
 def _check_abort(service: ServiceUnderTest) -> None:
-    before, txid = service.page(), service.prepare_new()
+    before, txid = service.fetch_watch_page(), service.prepare_new()
     for restart in (False, False, True):
         killed = service.restart() if restart else ""
         require(service.abort(txid) is ABORTED, f"POST abort did not return aborted{killed}")
-        require(service.page() == before, f"an aborted branch changed the --watch page{killed}")
+        require(service.fetch_watch_page() == before, f"an aborted branch changed the --watch page{killed}")
 
 
 def _check_commit_of_unprepared(service: ServiceUnderTest) -> None:
@@ -135,10 +135,10 @@ def _check_commit_of_unprepared(service: ServiceUnderTest) -> None:
 def _check_abort_of_committed(service: ServiceUnderTest) -> None:
     txid = service.prepare_new()
     service.commit(txid)
-    after = service.page()
+    after = service.fetch_watch_page()
     state = service.abort(txid)
     require(state is COMMITTED, f"POST abort of a committed txid returned {state}, not committed")
-    require(service.page() == after, "POST abort of a committed txid changed the --watch page")
+    require(service.fetch_watch_page() == after, "POST abort of a committed txid changed the --watch page")
 
 
 def _check_late_prepare(service: ServiceUnderTest) -> None:
@@ -148,7 +148,7 @@ def _check_late_prepare(service: ServiceUnderTest) -> None:
     _require_no_vote(service, txid, f"was aborted before{service.restart()}")
 
 
-def _check_finished(service: ServiceUnderTest) -> None:
+def _check_prepare_of_finished(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     service.commit(done)
     service.abort(undone)
@@ -207,15 +207,15 @@ def _check_invalid_payload(service: ServiceUnderTest) -> None:
         )
 
 
-def _check_kills(service: ServiceUnderTest) -> None:
+def _check_kill_under_load(service: ServiceUnderTest) -> None:
     if not service.can_restart:
         raise NotChecked("the service's start command is not known; pass --run so that the check can kill the service")
-    for _ in range(_ROUNDS):
+    for _ in range(_KILL_ROUNDS):
         branches = _load_until_killed(service)
         service.start()
         prepared = service.prepared()
         for each in branches:
-            _check_branch(service, each, prepared)
+            _check_branch_after_kill(service, each, prepared)
 
 
 def _check_signatures(service: ServiceUnderTest) -> None:
@@ -285,7 +285,7 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
 _FINAL_STATES: Final = {"commit": COMMITTED, "abort": ABORTED}
 
 
-def _check_branch(service: ServiceUnderTest, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
+def _check_branch_after_kill(service: ServiceUnderTest, branch: _LoadBranch, prepared: frozenset[TxId]) -> None:
     """Verify the branch's state against the responses received before the kill, and then finish it."""
     txid = branch.txid
     if branch.is_done:
@@ -316,7 +316,7 @@ OBLIGATIONS: Final = (
         "a branch stays prepared after a yes vote",
         "before voting yes, write the branch to disk and sync it (COMMIT in a database, fsync of a file); reload the "
         "prepared branches at startup",
-        _check_yes,
+        _check_yes_vote_is_durable,
     ),
     Obligation(
         "a commit is durable and takes effect once",
@@ -350,7 +350,7 @@ OBLIGATIONS: Final = (
     Obligation(
         "the service does not run a finished transaction again",
         "before you reserve anything, look the txid up; vote no if it is committed or aborted",
-        _check_finished,
+        _check_prepare_of_finished,
     ),
     Obligation(
         "the service repeats its vote when a prepare is repeated",
@@ -372,7 +372,7 @@ OBLIGATIONS: Final = (
         "the service survives kill -9 under load",
         "change your data and the state of the txid in one local transaction, and respond after that transaction "
         "commits",
-        _check_kills,
+        _check_kill_under_load,
     ),
     Obligation(
         "the service refuses requests without a valid signature",

@@ -53,7 +53,7 @@ _RETRY_DELAY_S: Final = 0.5
 _RESTART_TIMEOUT_S: Final = 15.0
 """Seconds to retry POST join while the service may be restarting."""
 _INTEGER_MAX: Final = (1 << 53) - 1
-"""RFC 7493 section 2.2: some JSON parsers round larger integers."""
+"""The largest integer allowed in a payload. Some JSON parsers round larger ones (RFC 7493, section 2.2)."""
 
 
 class AnotherState(ConfigError):
@@ -149,7 +149,10 @@ class HttpParticipant(Participant):
         return self._known.refresh(read, self.state_trouble)
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Pass the batch to the service. Returns the replies that have arrived, to these or earlier requests."""
+        """Queue the batch for the service, and return the replies that are ready.
+
+        The replies can belong to earlier batches.
+        """
         self._dispatcher.submit(self._source, batch)
         return self._dispatcher.collect(self._source, 0.0 if self._source.on_reply else self.look_s)
 

@@ -38,7 +38,7 @@ _POLL_S: Final = 0.05
 _NUMBER_PLACEHOLDER: Final = "{n}"
 _OUTPUT_BYTES_MAX: Final = 500
 _NO_PROXY_OPENER: Final = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-"""Fetches the --watch page, ignoring proxy settings as all other requests to the service do."""
+"""The URL opener for the --watch page. Like all requests to the service, it ignores proxy settings."""
 
 
 class ObligationBroken(Exception):
@@ -135,9 +135,9 @@ class ServiceUnderTest:
             )
 
     def restart(self) -> str:
-        """Kill the service and start it again.
+        """Kill and restart the service, if its start command is known.
 
-        Returns " (after kill -9)" for messages, or "" if there is no command.
+        Returns a suffix for failure messages: " (after kill -9)", or "" if the service was not restarted.
         """
         if not self._command:
             return ""
@@ -204,7 +204,7 @@ class ServiceUnderTest:
         """Return the txids that GET prepared lists."""
         return list_prepared(self.service, CALL_S).txids
 
-    def page(self) -> bytes:
+    def fetch_watch_page(self) -> bytes:
         """Return the page at --watch, or b"" if there is none. Raises ConfigError."""
         if not self.watch:
             return b""

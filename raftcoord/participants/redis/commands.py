@@ -1,10 +1,11 @@
 """The ``redis`` argument of a participant's functions, which watches reads and queues writes.
 
-records.lua tries the writes on small stand-ins for their keys before it applies them. A write is supported only if
-that trial is conclusive: Redis may reject it because of its arguments, the key's type, or the value of a string or a
-named hash field, but for no other reason. That excludes LSET, SMOVE and RENAME, for example.
+Before records.lua applies the writes, it does a dry run on small scratch keys. A command is supported only if the dry
+run can detect all its errors. It detects errors caused by the arguments, the key's type, or the value of a string or
+named hash field. LSET, SMOVE and RENAME, for example, can fail for other reasons.
 
-Writes that report failure as None or False (LPOP, SETNX) are excluded too, because ``is`` cannot be intercepted.
+Commands that report failure as None or False (LPOP, SETNX) are also unsupported. A queued write returns a placeholder,
+so a test such as ``result is None`` would silently give the wrong answer.
 """
 
 from __future__ import annotations
@@ -26,40 +27,45 @@ _ONE_FIELD: Final = slice(2, 3)
 _ALL_FIELDS: Final = slice(2, None)
 
 
-class _Syntax(NamedTuple):
-    """A command's key type, and the positions of its keys and fields. Without fields, it affects the whole key."""
+class _CommandSpec(NamedTuple):
+    """A Redis command's key type, and the argument positions of its keys and fields.
+
+    ``fields`` is None if the command affects the whole key.
+    """
 
     type: str = ""
     keys: slice = slice(1, 2)
     fields: slice | None = None
 
 
-def _define_commands(names: str, syntax: _Syntax) -> dict[str, _Syntax]:
+def _define_commands(names: str, syntax: _CommandSpec) -> dict[str, _CommandSpec]:
     return dict.fromkeys(names.split(), syntax)
 
 
 READS: Final = {
-    **_define_commands("EXISTS MGET SDIFF SINTER SUNION", _Syntax(keys=_ALL_KEYS)),
+    **_define_commands("EXISTS MGET SDIFF SINTER SUNION", _CommandSpec(keys=_ALL_KEYS)),
     **_define_commands(
-        "TYPE TTL PTTL EXPIRETIME PEXPIRETIME GET GETRANGE STRLEN HGETALL HKEYS HLEN HVALS HSCAN", _Syntax()
+        "TYPE TTL PTTL EXPIRETIME PEXPIRETIME GET GETRANGE STRLEN HGETALL HKEYS HLEN HVALS HSCAN", _CommandSpec()
     ),
-    **_define_commands("SCARD SMEMBERS SRANDMEMBER SSCAN LINDEX LLEN LPOS LRANGE", _Syntax()),
-    **_define_commands("ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYSCORE ZREVRANK ZSCAN", _Syntax()),
-    **_define_commands("HEXISTS HGET HMGET SISMEMBER SMISMEMBER ZSCORE ZMSCORE", _Syntax(fields=_ALL_FIELDS)),
+    **_define_commands("SCARD SMEMBERS SRANDMEMBER SSCAN LINDEX LLEN LPOS LRANGE", _CommandSpec()),
+    **_define_commands(
+        "ZCARD ZCOUNT ZRANGE ZRANGEBYSCORE ZRANK ZREVRANGE ZREVRANGEBYSCORE ZREVRANK ZSCAN", _CommandSpec()
+    ),
+    **_define_commands("HEXISTS HGET HMGET SISMEMBER SMISMEMBER ZSCORE ZMSCORE", _CommandSpec(fields=_ALL_FIELDS)),
 }
 WRITES: Final = {
-    **_define_commands("DEL UNLINK", _Syntax(keys=_ALL_KEYS)),
-    **_define_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _Syntax()),
-    **_define_commands("SET SETEX PSETEX APPEND INCRBY DECRBY INCRBYFLOAT", _Syntax("string")),
-    "MSET": _Syntax("string", keys=slice(1, None, 2)),
-    "HSET": _Syntax("hash", fields=slice(2, None, 2)),
-    **_define_commands("HSETNX HINCRBY HINCRBYFLOAT", _Syntax("hash", fields=_ONE_FIELD)),
-    "HDEL": _Syntax("hash", fields=_ALL_FIELDS),
-    **_define_commands("SADD SREM", _Syntax("set", fields=_ALL_FIELDS)),
-    **_define_commands("ZADD ZINCRBY", _Syntax("sorted set", fields=slice(None, 2, -2))),
-    "ZREM": _Syntax("sorted set", fields=_ALL_FIELDS),
-    **_define_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _Syntax("sorted set")),
-    **_define_commands("LPUSH RPUSH LINSERT LREM LTRIM", _Syntax("list")),
+    **_define_commands("DEL UNLINK", _CommandSpec(keys=_ALL_KEYS)),
+    **_define_commands("EXPIRE EXPIREAT PEXPIRE PEXPIREAT PERSIST", _CommandSpec()),
+    **_define_commands("SET SETEX PSETEX APPEND INCRBY DECRBY INCRBYFLOAT", _CommandSpec("string")),
+    "MSET": _CommandSpec("string", keys=slice(1, None, 2)),
+    "HSET": _CommandSpec("hash", fields=slice(2, None, 2)),
+    **_define_commands("HSETNX HINCRBY HINCRBYFLOAT", _CommandSpec("hash", fields=_ONE_FIELD)),
+    "HDEL": _CommandSpec("hash", fields=_ALL_FIELDS),
+    **_define_commands("SADD SREM", _CommandSpec("set", fields=_ALL_FIELDS)),
+    **_define_commands("ZADD ZINCRBY", _CommandSpec("sorted set", fields=slice(None, 2, -2))),
+    "ZREM": _CommandSpec("sorted set", fields=_ALL_FIELDS),
+    **_define_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _CommandSpec("sorted set")),
+    **_define_commands("LPUSH RPUSH LINSERT LREM LTRIM", _CommandSpec("list")),
 }
 _ALTERNATIVES: Final = {
     **dict.fromkeys(("LPOP", "RPOP"), "use lindex and ltrim"),
@@ -83,16 +89,18 @@ class QueuedWriteResult:
     def __init__(self, command: str) -> None:
         self._command = command
 
-    def refuse(self, *_: object) -> NoReturn:
+    def raise_no_result(self, *_: object) -> NoReturn:
         raise LocalProtocolError(
             f"{self._command} has no result, because writes are queued until the function returns; read the value "
             "before you write it"
         )
 
-    __bool__ = __int__ = __float__ = __index__ = __str__ = __bytes__ = __format__ = __hash__ = __neg__ = refuse
-    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = __iter__ = __len__ = __getitem__ = __await__ = refuse
-    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __floordiv__ = __mod__ = refuse
-    __repr__ = refuse
+    __bool__ = __int__ = __float__ = __index__ = __str__ = __bytes__ = __format__ = __hash__ = __neg__ = raise_no_result
+    __eq__ = __ne__ = __lt__ = __le__ = __gt__ = __ge__ = __iter__ = __len__ = __getitem__ = __await__ = raise_no_result
+    __add__ = __radd__ = __sub__ = __rsub__ = __mul__ = __rmul__ = __truediv__ = __floordiv__ = __mod__ = (
+        raise_no_result
+    )
+    __repr__ = raise_no_result
 
 
 class WatchedCommands(CoreCommands):
@@ -126,18 +134,18 @@ class WatchedCommands(CoreCommands):
             raise LocalProtocolError("`redis` cannot be used after the participant's function has returned")
         for each in arguments:
             if isinstance(each, QueuedWriteResult):
-                each.refuse()
+                each.raise_no_result()
         words = [bytes(self._connection.encoder.encode(each)) for each in arguments]
         name = words[0].decode().upper()
         if name in READS:
-            return self._read(name, words, options)
+            return self._watch_and_read(name, words, options)
         if name not in WRITES:
             advice = _ALTERNATIVES.get(name, "use plain commands on strings, hashes, sets, sorted sets or lists")
             raise LocalProtocolError(f"{name} is not supported in a participant's function; {advice}")
-        self._queue(name, words)
+        self._queue_write(name, words)
         return QueuedWriteResult(name)
 
-    def _read(self, name: str, words: list[bytes], options: dict[str, Any]) -> Any:
+    def _watch_and_read(self, name: str, words: list[bytes], options: dict[str, Any]) -> Any:
         syntax = READS[name]
         keys = words[syntax.keys]
         for key in keys:
@@ -151,14 +159,14 @@ class WatchedCommands(CoreCommands):
         watch = [["WATCH", *keys]] if keys else []
         return self._connection.call(*watch, [name, *words[1:]], **options)
 
-    def _queue(self, name: str, words: list[bytes]) -> None:
+    def _queue_write(self, name: str, words: list[bytes]) -> None:
         _check_arguments(name, words)
         syntax = WRITES[name]
         fields = [] if syntax.fields is None else words[syntax.fields]
         for key in words[syntax.keys]:
             if name in ("DEL", "UNLINK"):
                 self._types.pop(key, None)
-            # A stand-in can become empty when its key does not, and would then accept another type.
+            # The dry run can miss a type conflict: its scratch key may become empty while the real key does not.
             elif syntax.type and self._types.setdefault(key, syntax.type) != syntax.type:
                 raise LocalProtocolError(
                     f"{name} writes {_format_key(key)} as a {syntax.type}, but this function has written it as a "
@@ -179,7 +187,7 @@ def _check_arguments(name: str, words: list[bytes]) -> None:
         raise LocalProtocolError(
             "SET supports only expiry options, because a queued write has no result; call exists or get first"
         )
-    # Adding an infinite score fails for some members, and the stand-in of a sorted set has no scores.
+    # An infinite increment can fail depending on the current score. The dry run has no scores to detect that.
     if name == "ZADD" and b"INCR" in map(bytes.upper, takewhile(bytes.isalpha, words[2:])):
         raise LocalProtocolError("ZADD with incr=True is not supported; use zincrby")
     if name == "ZINCRBY" and not math.isfinite(float(words[2])):

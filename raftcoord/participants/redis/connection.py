@@ -35,7 +35,7 @@ class RedisConnection:
 
     def pipeline(self, *commands: Sequence[Any]) -> list[Any]:
         """Send the commands in one round trip, and return their raw responses."""
-        return self._exchange(commands, lambda _: self._connection.read_response(disable_decoding=True))
+        return self._send_and_receive(commands, lambda _: self._connection.read_response(disable_decoding=True))
 
     def call(self, *commands: Sequence[Any], **options: Any) -> Any:
         """Send the commands in one round trip, and return the last response as redis-py's client would."""
@@ -45,9 +45,9 @@ class RedisConnection:
                 return self._connection.read_response()
             return self._client.parse_response(self._connection, command[0], **options)
 
-        return self._exchange(commands, read)[-1]
+        return self._send_and_receive(commands, read)[-1]
 
-    def _exchange(self, commands: Sequence[Sequence[Any]], read: Callable[[Sequence[Any]], Any]) -> list[Any]:
+    def _send_and_receive(self, commands: Sequence[Sequence[Any]], read: Callable[[Sequence[Any]], Any]) -> list[Any]:
         if self._failure is not None:  # the user's function may have caught the original error
             raise self._failure
         packed, responses = self._connection.pack_commands(commands), []
@@ -98,7 +98,7 @@ class RedisConnections:
         self.name = f"Redis at {parts.netloc.rpartition('@')[2] or parts.path}"
 
     @property
-    def _idle(self) -> list[RedisConnection]:
+    def _idle_connections(self) -> list[RedisConnection]:
         """This process's idle connections. A forked child cannot use its parent's, which would share WATCH state."""
         return self._idle_by_pid.setdefault(os.getpid(), [])
 
@@ -111,7 +111,7 @@ class RedisConnections:
         """
         while True:
             try:
-                connection, is_new = self._idle.pop(), False
+                connection, is_new = self._idle_connections.pop(), False
             except IndexError:
                 connection, is_new = RedisConnection(self._client), True
             try:
@@ -128,14 +128,14 @@ class RedisConnections:
                     raise StorageError(f"{self.name} is unavailable: {error}") from None
                 self.close()
             else:
-                self._idle.append(connection)
+                self._idle_connections.append(connection)
                 return result
 
     def close(self) -> None:
         """Close the idle connections."""
         while True:
             try:
-                self._idle.pop().close()
+                self._idle_connections.pop().close()
             except IndexError:
                 return
 

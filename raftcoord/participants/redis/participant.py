@@ -208,7 +208,7 @@ class RedisParticipant(ManagedParticipant):
     def _try_request(self, records: RedisRecords, request: Request) -> tuple[bool, Vote | Exception | None]:
         """Attempt the request as one optimistic transaction.
 
-        Returns a pair: False if a conflict requires a retry, and the vote, error or None.
+        Returns ``(is_valid, reply)``. If ``is_valid`` is False, there was a conflict and the caller must retry.
         """
         branch = records.find(request.txid, clock_ms(), self._retention_ms)
         try:
@@ -228,7 +228,9 @@ class RedisParticipant(ManagedParticipant):
         commands = WatchedCommands(records.connection)
         try:
             stored, payload = self._new_branch(request)
-            if (result := self._validate_reserve_result(self._call(None, request, commands, payload))) is not None:
+            if (
+                result := self._validate_reserve_result(self._call_user_function(None, request, commands, payload))
+            ) is not None:
                 stored = self._with_result(stored, result)
         except Exception as error:  # the error counts only if the function's reads were consistent
             return records.apply(branch), error

@@ -50,7 +50,7 @@ def read_identity(connection: RedisConnection, name: str) -> str:
 
 
 def create_identity(connection: RedisConnection, name: str) -> str:
-    """Return the identity of participant ``name``, after storing one if there is none."""
+    """Return the identity of participant ``name``, creating it if necessary."""
     if not read_identity(connection, name):  # a server that is out of memory would refuse the write
         connection.pipeline(["HSETNX", f"raftcoord:{name}:state", "identity", os.urandom(16).hex()])
     return read_identity(connection, name)
@@ -67,24 +67,24 @@ class RedisRecords:
 
     def setdefault(self, field: str, value: str) -> str:
         """Set ``field`` in the participant's state hash unless it exists, and return the stored value."""
-        return str(self._call("setdefault", field, value).decode())
+        return str(self._run_script("setdefault", field, value).decode())
 
     def fields(self) -> dict[str, str]:
         """Return all fields of the participant's state hash."""
-        words = [each.decode() for each in self._call("fields")]
+        words = [each.decode() for each in self._run_script("fields")]
         return dict(zip(words[::2], words[1::2], strict=True))
 
     def prepared(self) -> set[TxId]:
-        return {TxId.parse(each.decode()) for each in self._call("prepared")}
+        return {TxId.parse(each.decode()) for each in self._run_script("prepared")}
 
     def forget(self, before_ms: int) -> None:
         """Delete branches that were created and finished before ``before_ms``."""
         for _ in range(_DELETE_BATCHES_MAX):
-            if not self._call("forget", str(before_ms), _DELETE_BATCH):
+            if not self._run_script("forget", str(before_ms), _DELETE_BATCH):
                 return
 
     def find(self, txid: TxId, now_ms: int, retention_ms: int) -> BranchRecord:
-        state, text = (each.decode() for each in self._call("find", str(txid)))
+        state, text = (each.decode() for each in self._run_script("find", str(txid)))
         if state:
             return BranchRecord(txid, BranchState(state), text, (state, ""))
         missing = table.state_without_record(txid, bytes.fromhex(text), now_ms, retention_ms)
@@ -113,7 +113,7 @@ class RedisRecords:
     def _build_write(self, command: str, key: str, *arguments: object) -> Write:
         return Write([str(each).encode() for each in (command, self._prefix + key, *arguments)], [1], [])
 
-    def _call(self, operation: str, *arguments: object) -> Any:
+    def _run_script(self, operation: str, *arguments: object) -> Any:
         return self._unwrap_response(self.connection.pipeline(self._build_eval_command(operation, *arguments))[0])
 
     def _build_eval_command(self, operation: str, *arguments: object) -> list[Any]:
