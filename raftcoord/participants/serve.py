@@ -65,7 +65,7 @@ class _ClusterSettings(NamedTuple):
     allow_remote: bool
 
 
-def _print_ready_line(ready: str) -> None:
+def _print(ready: str) -> None:
     print(ready, flush=True)
 
 
@@ -83,7 +83,7 @@ def serve(
     participant: Participant | Callable[[], Participant],
     name: str,
     config: Config | Iterable[Config] | None = None,
-    on_ready: Callable[[str], None] = _print_ready_line,
+    on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -116,7 +116,7 @@ def run(
     participant: Participant | Callable[[], Participant],
     name: str,
     config: Config | Iterable[Config] | None = None,
-    on_ready: Callable[[str], None] = _print_ready_line,
+    on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -289,7 +289,7 @@ def serve_accounts(
     name: str,
     config: Config | Iterable[Config],
     accounts: Mapping[str, int],
-    on_ready: Callable[[str], None] = _print_ready_line,
+    on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
 ) -> None:
@@ -312,7 +312,7 @@ def serve_http(
     secret: bytes,
     name: str,
     config: Config | Iterable[Config],
-    on_ready: Callable[[str], None] = _print_ready_line,
+    on_ready: Callable[[str], None] = _print,
     *,
     metrics: Address | None = None,
 ) -> None:

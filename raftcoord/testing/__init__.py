@@ -26,11 +26,11 @@ if TYPE_CHECKING:
 
 __all__ = ["FakeProvider", "OneNodeCluster", "cluster", "receipt", "with_faults"]
 
-_NO_RESOURCES: Final[Mapping[str, str]] = MappingProxyType({})
+_NONE: Final[Mapping[str, str]] = MappingProxyType({})
 
 
 @contextmanager
-def cluster(resources: Mapping[str, str] = _NO_RESOURCES) -> Iterator[OneNodeCluster]:
+def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     """Run a test cluster for the duration of a ``with`` block, and delete its data afterwards.
 
     Args:
