@@ -70,9 +70,10 @@ def run_with_retries(
     attempts: int,
     wrapped: type[Exception],
 ) -> _T:
-    """Run ``work`` with retries like ``Client.run``, using a framework's ``block`` for each attempt's transaction.
+    """Run ``work`` with the same retry rules as ``Client.run``.
 
-    ``wrapped`` is the exception class in which the framework wraps driver errors.
+    ``block`` opens the framework's transaction for each attempt. ``wrapped`` is the exception class in which the
+    framework wraps driver errors.
     """
     last: Transaction | None = None
 

@@ -78,7 +78,10 @@ class Exchange(ABC):
 
     @abstractmethod
     def key_options(self) -> KeyOptions:
-        """Return the result of ``idempotency.key_options``, or ``KeyOptions()`` without a key. Raises InvalidKey."""
+        """Return the request's idempotency key, scope and fingerprint. Raises InvalidKey.
+
+        If the request needs no key, return an empty ``KeyOptions()``.
+        """
 
     @abstractmethod
     def run(self, work: Callable[[], Any], options: KeyOptions) -> Any:
@@ -122,7 +125,7 @@ class Exchange(ABC):
                     raise refuse("this endpoint would commit alone; decorate it with @atomic(join=True)")
                 self._options = self.key_options()
                 wait_s = None if form_timeout_s is None or self.join else form_timeout_s + DUPLICATE_WAIT_S
-                stored = self._run_until(None if wait_s is None else monotonic() + wait_s)
+                stored = self._retry_while_in_progress(None if wait_s is None else monotonic() + wait_s)
                 if self._last_response is not None and self._last_response[0] == stored:
                     warn_if_steps_committed(getattr(self._last_response[1], "status_code", 0), self.running)
                     return self._last_response[1]
@@ -135,8 +138,8 @@ class Exchange(ABC):
             return response
         return self.build_replay(*replay)
 
-    def _run_until(self, until: float | None) -> Any:
-        while True:  # a new transaction per wait gives the view its full timeout if the first request fails
+    def _retry_while_in_progress(self, until: float | None) -> Any:
+        while True:  # each try gets a new transaction, so that waiting does not use up the view's timeout
             self._last_response = None
             try:
                 return self.run(self._run_view, self._options)

@@ -36,7 +36,10 @@ StoredResponse = tuple[int, list[tuple[str, str]], bytes]
 """The status, headers and body. It is a plain tuple, because a class would add its module name to every stored row."""
 
 _FINGERPRINT_HEADER: Final = "Idempotent-Request"
-"""A stored header with the current fingerprint, for tables that are not migrated and so cannot compare it."""
+"""The header that holds the request's fingerprint in a stored response.
+
+It allows key reuse to be detected even if the tables have not been migrated.
+"""
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -56,7 +59,10 @@ class ErrorResponse(Exception):
 
 
 def parse_key_header(name: str, value: str | None) -> str:
-    """Parse the key from the header's value. The IETF draft quotes it, but most clients do not. Raises InvalidKey."""
+    """Return the idempotency key in a header value. Raises InvalidKey.
+
+    Quotes around the key are optional. The IETF draft requires them, but most clients omit them.
+    """
     if not value:
         raise InvalidKey(
             f"the header {name} is missing; send a new random value with each request, and reuse that value when you "
@@ -97,7 +103,11 @@ class Caller(NamedTuple):
     scope: object = None
     """The result of the application's ``scope`` function."""
     user_id: object = None
-    """``request.user.pk``. Other ids belong in ``credentials``: changing a key's scope would rerun stored requests."""
+    """The value of ``request.user.pk``.
+
+    Put any other id in ``credentials``. Here it would change the scope of existing keys, so their requests could run
+    again.
+    """
     user_class: str = ""
     """A stable name for the kind of user, if the framework has authenticated one."""
     credentials: Sequence[str | None] = ()
@@ -146,7 +156,10 @@ def _tenant_host(host: str) -> str:
 def to_stored_response(
     status: int, headers: Iterable[tuple[str, str]], body: bytes, options: KeyOptions
 ) -> StoredResponse:
-    """Convert a response for storage. Cookies are dropped for anonymous callers, who could share a key."""
+    """Convert a response for storage.
+
+    Cookies are dropped if the key has no scope, because another caller could use the same key.
+    """
     kept = [each for each in headers if options.scope or each[0].lower() != "set-cookie"]
     return int(status), [*kept, (_FINGERPRINT_HEADER, _short_fingerprint(options))], bytes(body)
 

@@ -28,7 +28,7 @@ _WRONG_TYPE_ADVICE: Final = {
     "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists automatically",
     "django": "use raftcoord.integrations.django, whose atomic() enlists automatically",
 }
-"""Like ``Database.instead``, for objects that are not specific to one database."""
+"""Advice for framework objects that are enlisted by mistake, keyed by top-level package."""
 _USE_ASYNC_ADVICE: Final = (
     "Client requires a synchronous connection; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
 )

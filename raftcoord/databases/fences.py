@@ -43,7 +43,7 @@ def advance_fence(database: Database, name: str, token: int, mark: int, place: s
     newest = f"SELECT token FROM {table} WHERE name = {key}"
     try:
         found = yield Statement(move, given=True)
-        if found.touched:  # otherwise a row that the SELECT finds was inserted after the UPDATE, and is not locked
+        if found.touched:  # only then is the row locked. Otherwise the SELECT could find a concurrent insert
             shown: Result = yield Statement(newest, reads=True)
             if shown.rows:
                 return int(shown.rows[0][0])

@@ -68,7 +68,7 @@ def order_hosts(base: str, options: Options) -> list[DatabaseHost]:
         return DatabaseHost(name, without_hosts + Options({**options, **own, _TARGET_SESSION_OPTION: wanted}).query())
 
     indexes = list(range(count))
-    if options.choice("load_balance_hosts", {"disable": False, "random": True}):
+    if options.get_choice("load_balance_hosts", {"disable": False, "random": True}):
         random.SystemRandom().shuffle(indexes)
     indexes.sort(key=lambda index: _failed_at.get(build_host(index, "").name, 0.0))
     wanted = options.get(_TARGET_SESSION_OPTION, "read-write")  # avoid reconnecting to a standby after a failure

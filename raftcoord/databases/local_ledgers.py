@@ -43,9 +43,10 @@ def recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
 
 
 def renew(session: DriverSession, cluster: str, now_ms: int) -> None:
-    """Rewrite the row for ``cluster`` and delete expired rows, unless the row is younger than ``_RENEW_MS``.
+    """Refresh the timestamp row for ``cluster``, and delete expired rows.
 
-    Writes that the server refuses, for example for lack of privileges, are skipped.
+    Does nothing if the row is younger than ``_RENEW_MS``. Rejected writes are ignored, because the user may lack the
+    privileges.
     """
     rows, dialect = _read_timestamps(session), session.dialect
     if now_ms - rows.get(cluster, 0) < _RENEW_MS:

@@ -58,7 +58,7 @@ class Options(dict[str, str]):
         """Return the options as a query string with a leading '?', or "" if there are none."""
         return "?" * bool(self) + "&".join(f"{name}={quote(value, safe='/,')}" for name, value in self.items())
 
-    def choice(self, name: str, choices: Mapping[str, _T]) -> _T | None:
+    def get_choice(self, name: str, choices: Mapping[str, _T]) -> _T | None:
         """Look up the option's value in ``choices``, whose keys must be lowercase."""
         if name not in self:
             return None
@@ -66,8 +66,8 @@ class Options(dict[str, str]):
             raise invalid_option_error(name, f"one of {', '.join(choices)}")
         return choices[self[name].lower()]
 
-    def flag(self, name: str) -> bool | None:
-        return self.choice(name, _BOOLEAN_VALUES)
+    def get_bool(self, name: str) -> bool | None:
+        return self.get_choice(name, _BOOLEAN_VALUES)
 
     def get_int(self, name: str, least: int = 0) -> int | None:
         if name not in self:
@@ -76,7 +76,7 @@ class Options(dict[str, str]):
             raise invalid_option_error(name, f"a whole number from {least} to 9999999")
         return int(self[name])
 
-    def seconds(self, name: str) -> float | None:
+    def get_seconds(self, name: str) -> float | None:
         if name not in self:
             return None
         try:
@@ -103,9 +103,10 @@ class Options(dict[str, str]):
         return self[name]
 
     def remove_unsupported(self, takes: Callable[[str, str], bool], driver: str) -> list[str]:
-        """Remove each option for which ``takes(name, value)`` is false, and return a warning for each one removed.
+        """Remove the options that the driver does not support, and return a warning for each.
 
-        Raises ConfigError instead if the name of an unsupported option suggests that it affects security.
+        ``takes(name, value)`` returns whether an option is supported. Raises ConfigError if an unsupported option
+        appears to affect security.
         """
         warnings = []
         for name in [name for name, value in self.items() if not takes(name, value)]:
@@ -148,7 +149,7 @@ class TlsOptions:
     password: str | None = field(default=None, repr=False)
     cipher: str | None = None
 
-    def context(self) -> ssl.SSLContext:
+    def create_ssl_context(self) -> ssl.SSLContext:
         """Build an SSL context for a pure Python driver. Raises ConfigError."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = self.mode is TlsMode.VERIFY_IDENTITY

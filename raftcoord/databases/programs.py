@@ -26,7 +26,7 @@ from raftcoord.errors import AbortCause, RaftcoordError
 NO_TABLE_CODES: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERROR"})
 """The error codes for a missing table or schema.
 
-SQLite has only a general code, which has no other cause in raftcoord's statements.
+SQLite only has the generic SQLITE_ERROR. In raftcoord's statements, a missing table is its only expected cause.
 """
 
 
@@ -55,9 +55,9 @@ class Statement(NamedTuple):
     PostgreSQL only. Cannot be combined with ``reads``.
     """
     proof: str = ""
-    """PostgreSQL only: a query that returns the command tag if the statement has taken effect.
+    """A query that returns the command tag if the statement has taken effect (PostgreSQL only).
 
-    A driver that cannot read the tag sends it in the same round trip.
+    Sessions that cannot read the real tag send this query in the same round trip.
     """
     values: tuple[str | int | None, ...] = ()
     """The values for ``%s`` placeholders (PostgreSQL only). Sessions without parameter support inline them."""

@@ -46,15 +46,18 @@ class ResourceConfig:
         return resource
 
     def check(self) -> None:
-        """Validate the name, and the URL unless it contains environment variables. Raises ConfigError."""
+        """Validate the name and the URL. Raises ConfigError.
+
+        A URL with environment variables is not validated until it is used.
+        """
         if "://" in self.name:
-            raise self._error(
+            raise self._config_error(
                 "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"
             )
         try:
             checked_name(self.name, "resource")
         except LocalProtocolError as error:
-            raise self._error(str(error)) from None
+            raise self._config_error(str(error)) from None
         if not has_variable(self.written):
             self.url()
 
@@ -70,9 +73,11 @@ class ResourceConfig:
             url = substitute(self.written, os.environ if environ is None else environ)
             what, absolute = _validate_url(url, self.directory)
         except ConfigError as error:
-            raise self._error(str(error)) from None
+            raise self._config_error(str(error)) from None
         if what:
-            raise self._error(f"the URL of resource {self.name!r} {what}; expected {registry.format_example_urls()}")
+            raise self._config_error(
+                f"the URL of resource {self.name!r} {what}; expected {registry.format_example_urls()}"
+            )
         return absolute
 
     def shown(self, environ: Mapping[str, str] | None = None) -> str:
@@ -104,7 +109,7 @@ class ResourceConfig:
 
         return frozenset(each.name for each in resources if location_or_empty(each) != here)
 
-    def _error(self, message: str) -> ConfigError:
+    def _config_error(self, message: str) -> ConfigError:
         return ConfigError(f"{self.place}: {message}" if self.place else message)
 
 

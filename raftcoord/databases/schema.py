@@ -84,7 +84,11 @@ def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> No
 
 
 def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
-    """Create the marker table if it is missing. A Published error also lists the ``related`` statements."""
+    """Create the marker table if it is missing.
+
+    Raises Published if that could break logical replication. The error message contains the SQL to run manually,
+    including the ``related`` statements.
+    """
     dialect = session.dialect
     if dialect.home and not read_columns(session, dialect.home, dialect.marks.removeprefix(dialect.home)):
         # A row that a subscriber has inserted itself would conflict with the replicated one.

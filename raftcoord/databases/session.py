@@ -38,7 +38,7 @@ class BaseSession(abc.ABC):
     joined = False
     """Whether the application may have used the transaction before it was enlisted."""
     preamble = ""
-    """SQL that is sent in front of a single statement if no transaction is open (Dialect.configure)."""
+    """SQL that is prepended to a statement when no transaction is open. See ``Dialect.configure``."""
     lock_wait_s = 0.0
     """How long a branch waits to begin if another transaction has locked the whole database (s)."""
 
@@ -71,9 +71,9 @@ class BaseSession(abc.ABC):
         return False
 
     def is_in_transaction(self) -> bool:
-        """Return whether a transaction is open, as far as the driver knows.
+        """Return whether the driver reports an open transaction.
 
-        Not needed for MariaDB, where XA START then fails.
+        MariaDB sessions do not override this, because XA START itself rejects an open transaction.
         """
         return False
 
@@ -85,7 +85,10 @@ class BaseSession(abc.ABC):
         return False
 
     def is_idle(self) -> bool:
-        """Return whether ``check_fit``, ``enter`` and ``clean`` would send nothing now, and so need no time limit."""
+        """Return whether ``check_fit``, ``enter`` and ``clean`` can currently run without a round trip.
+
+        If so, the caller does not need to set a timeout for them.
+        """
         return False
 
     def has_explicit_transaction(self) -> bool:
@@ -155,7 +158,10 @@ class DriverSession(BaseSession):
 
     @abc.abstractmethod
     def execute(self, statement: Statement) -> Result:
-        """Execute a statement, including its ``ahead`` statements if ``at_once``. Raises SqlError or ConnectionLost."""
+        """Execute a statement. Raises SqlError or ConnectionLost.
+
+        Sessions that set ``at_once`` also execute ``statement.ahead`` here.
+        """
 
     def is_lost(self) -> bool:
         """Return whether the connection was lost during a failed application statement. This may take a round trip."""
@@ -166,7 +172,10 @@ class DriverSession(BaseSession):
         return False
 
     def reserve(self) -> None:
-        """Reserve the connection for internal use outside branches, so that it can keep server-side session state."""
+        """Dedicate the connection to raftcoord's own queries outside branches.
+
+        The session may then keep state on the server, such as prepared statements.
+        """
 
     def can_bind_values(self, statement: Statement) -> bool:
         """Return whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
@@ -264,7 +273,10 @@ class AsyncDriverSession(BaseSession):
 
     @abc.abstractmethod
     async def execute(self, statement: Statement) -> Result:
-        """Execute a statement, including its ``ahead`` statements if ``at_once``. Raises SqlError or ConnectionLost."""
+        """Execute a statement. Raises SqlError or ConnectionLost.
+
+        Sessions that set ``at_once`` also execute ``statement.ahead`` here.
+        """
 
     async def enter(self) -> None:
         """Prepare the connection for a branch, before its first statement."""

@@ -123,9 +123,9 @@ class _WatchdogThread:
         while self._has_waits.wait():
             sleep(_CHECK_INTERVAL_S)
             self._has_waits.clear()  # before the waits are read: ``add`` sets it again
-            self._hang_up_overdue()
+            self._shut_down_expired_sockets()
 
-    def _hang_up_overdue(self) -> None:
+    def _shut_down_expired_sockets(self) -> None:
         """Shut down the sockets whose deadline has passed.
 
         This is a separate method so that its locals do not keep a dropped session alive while the thread sleeps.
@@ -215,7 +215,10 @@ def _enforce_timeout(session: HasSocket, seconds: float) -> Iterator[None]:
 
 
 def within(session: HasSocket, seconds: float | None) -> contextlib.AbstractContextManager[None]:
-    """Return a context manager that fails the enclosed statements with ConnectionLost after ``seconds``, if given."""
+    """Return a context manager that raises ConnectionLost if its statements take longer than ``seconds``.
+
+    None disables the timeout.
+    """
     return _NO_TIMEOUT if seconds is None else _enforce_timeout(session, seconds)
 
 

@@ -54,9 +54,10 @@ class DeferredTasks(BackgroundTasks):
         self._dependency_commits = True
 
     def _run(self, loop: asyncio.AbstractEventLoop, objects: list[Any], is_committed: bool | None) -> None:
-        """If the transaction committed, reattach ``objects`` to the session, run the tasks and close the session.
+        """Run the background tasks if the transaction committed.
 
-        The tasks' changes are committed if the dependency that provides the session also committed it.
+        ``objects`` are reattached to the session first, and the session is closed afterwards. The tasks' changes are
+        committed only if the session's dependency committed on exit.
         """
         if not is_committed:
             return

@@ -34,7 +34,7 @@ def dependencies_of(request: Request) -> Iterator[Any]:
 
 
 def middleware_of(request: Request) -> Iterator[Any]:
-    """Yield the class of each middleware of the application, or the function of ``@app.middleware``."""
+    """Yield each middleware's class. For an ``@app.middleware`` function, yield the function instead."""
     for kind, *_, options in getattr(request.scope.get("app"), "user_middleware", ()):
         yield options.get("dispatch", kind)
 

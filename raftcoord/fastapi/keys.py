@@ -23,7 +23,10 @@ async def _null_dependency() -> None:
 def make_key_dependency(
     header: str | None, scope: Callable[..., Any] | None, fingerprint: Callable[..., Any] | None, *, check_host: bool
 ) -> Callable[..., Any]:
-    """Build a dependency that resolves to a function which returns the KeyOptions or raises InvalidKey."""
+    """Build the FastAPI dependency that reads a request's idempotency key.
+
+    The dependency's value is a function. Calling it returns the KeyOptions, or raises InvalidKey.
+    """
     of_user, of_content = Depends(scope or _null_dependency), Depends(fingerprint or _null_dependency)
     in_schema = Header(None, alias=header, description=_HEADER_DESCRIPTION) if header else Depends(_null_dependency)
 

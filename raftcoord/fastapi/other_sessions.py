@@ -41,7 +41,10 @@ _ADVICE: Final = (
 
 
 class OtherSessionWatcher(ExitStack):
-    """A context manager that tracks changes in ``sessions``, other than ``own``, while the endpoint ``name`` runs."""
+    """A context manager that tracks changes in other sessions while an endpoint runs.
+
+    ``own`` is the endpoint's session, which is not tracked. ``name`` identifies the endpoint in messages.
+    """
 
     def __init__(self, name: str, request: Request, background: BackgroundTasks, own: Any, sessions: list[Any]) -> None:
         super().__init__()
@@ -82,7 +85,10 @@ class OtherSessionWatcher(ExitStack):
         return bool(is_dirty or other in self._written or other.new or other.deleted)
 
     def begin_attempt(self) -> None:
-        """Raise Unavailable if this attempt would repeat changes that were not rolled back."""
+        """Record the start of an attempt.
+
+        Raises Unavailable for a retry if another session still has changes, because the retry would repeat them.
+        """
         if self._has_run and any(self._has_changes(get_sync_session(each)) for each in self._others):
             raise Unavailable(
                 f"{self._name} cannot be retried, because it has made changes in a second session. {_ADVICE}"
@@ -90,9 +96,12 @@ class OtherSessionWatcher(ExitStack):
         self._has_run = True
 
     def check(self, *, joins: bool) -> None:
-        """Raise LocalProtocolError if another session's changes would be lost, or would commit without the caller."""
+        """Raise LocalProtocolError if another session has changes that would probably never be committed.
+
+        With ``joins``, any changes in another session are refused, because they cannot commit with the caller.
+        """
         for other in self._others:
-            if not self._has_changes(get_sync_session(other), self._is_saved):
+            if not self._has_changes(get_sync_session(other), self._is_merged_into_own_session):
                 continue
             if joins:
                 raise LocalProtocolError(
@@ -110,7 +119,7 @@ class OtherSessionWatcher(ExitStack):
                 f"lose these changes. {_ADVICE}"
             )
 
-    def expect_commits(self) -> None:
+    def watch_for_lost_changes(self) -> None:
         """Arrange to log an error if the changes that ``check`` accepted are later discarded.
 
         Call it after the commit.
@@ -121,8 +130,8 @@ class OtherSessionWatcher(ExitStack):
         )
         for other in filter(self._has_changes, self._accepted):
             if _REPORTS_KEY not in other.info:  # a listener cannot remove itself, and a session can be reused
-                event.listen(other, "after_commit", _cancel_reports)
-                event.listen(other, "after_transaction_end", _log_reports)
+                event.listen(other, "after_commit", _cancel_lost_change_errors)
+                event.listen(other, "after_transaction_end", _log_lost_change_errors)
             # A finalizer also covers a session that is dropped without being closed.
             other.info.setdefault(_REPORTS_KEY, []).append(weakref.finalize(other, _log.error, "%s", message))
 
@@ -139,7 +148,7 @@ class OtherSessionWatcher(ExitStack):
             else:
                 get_sync_session(other).rollback()
 
-    def _is_saved(self, instance: Any) -> bool:
+    def _is_merged_into_own_session(self, instance: Any) -> bool:
         """Return whether the endpoint's session has the same changes to ``instance``, as it does after ``merge``."""
         own, state = get_sync_session(self._own), orm.attributes.instance_state(instance)
         assert state.session is not None
@@ -162,12 +171,12 @@ class OtherSessionWatcher(ExitStack):
         )
 
 
-def _cancel_reports(session: orm.Session) -> None:
+def _cancel_lost_change_errors(session: orm.Session) -> None:
     while not session.in_nested_transaction() and session.info.get(_REPORTS_KEY):
         session.info[_REPORTS_KEY].pop().detach()
 
 
-def _log_reports(session: orm.Session, transaction: orm.SessionTransaction) -> None:
+def _log_lost_change_errors(session: orm.Session, transaction: orm.SessionTransaction) -> None:
     while transaction.parent is None and session.info.get(_REPORTS_KEY):
         session.info[_REPORTS_KEY].pop()()
 
@@ -194,7 +203,10 @@ def _method_commits(owner: Any, names: tuple[str, ...], depth: int) -> bool:
 
 
 def _calls_commit(function: Any, depth: int, owner: Any = None) -> bool:
-    """Guess whether ``function`` calls ``commit``, following helpers such as ``with session_scope()`` to ``depth``."""
+    """Guess whether ``function`` calls ``commit``.
+
+    Helpers that it uses, such as ``session_scope()``, are searched up to ``depth`` levels deep.
+    """
     if inspect.ismethod(function):
         owner = function.__self__
     function = getattr(function, "__func__", function)

@@ -31,8 +31,8 @@ class SessionSource:
         self._kind: type = integration.AsyncSession if inspect.iscoroutinefunction(endpoint) else integration.Session
         self._parameters = list(inspect.signature(endpoint, eval_str=True).parameters.values())
         untyped = [each for each in self._parameters[:1] if factory is not None and _is_untyped_required(each)]
-        self._parameter = next(iter(untyped or filter(_is_session, self._parameters)), None)
-        self._is_declared = self._parameter is not None and _dependency(self._parameter) is not None
+        self._parameter = next(iter(untyped or filter(_is_session_parameter, self._parameters)), None)
+        self._is_declared = self._parameter is not None and _find_depends_marker(self._parameter) is not None
         found = {each.dependency: each for function in (endpoint, *others) for each in _session_dependencies(function)}
         self._hidden = {f"raftcoord_session_{number}": each for number, each in enumerate(found.values())}
         if not (found or self._is_declared) and (factory is None or self._parameter is None):
@@ -50,13 +50,13 @@ class SessionSource:
         own = [each.replace(kind=kind) for each in self._parameters if self._is_declared or each is not self._parameter]
         return own + [inspect.Parameter(name, kind, default=each) for name, each in self._hidden.items()]
 
-    def choose(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
+    def choose_session(self, arguments: dict[str, Any]) -> tuple[Any, bool]:
         """Return the session for the endpoint, and whether it was newly created by the factory.
 
         Raises LocalProtocolError if there is no suitable session, or the choice is ambiguous.
         """
         usable = [
-            each for each in self.find_sessions(arguments) if isinstance(each, self._kind) and _can_continue(each)
+            each for each in self.find_sessions(arguments) if isinstance(each, self._kind) and _can_share_session(each)
         ]
         declared = arguments[self._parameter.name] if self._parameter and self._is_declared else None
         if self._factory is None and declared in usable:
@@ -70,7 +70,7 @@ class SessionSource:
                 if found._engines == wanted._engines and found._atomic.adopt_settings(wanted._atomic):
                     return each, False
             return new, True
-        if any(isinstance(each, self._kind) and not _can_continue(each) for each in self.find_sessions(arguments)):
+        if any(isinstance(each, self._kind) and not _can_share_session(each) for each in self.find_sessions(arguments)):
             raise LocalProtocolError(
                 f"a dependency of {self.name} used the session for a step, task, message or savepoint; move that "
                 "operation into the endpoint. The endpoint did not run"
@@ -81,7 +81,7 @@ class SessionSource:
             "AsyncSession, and a `def` endpoint takes a Session"
         )
 
-    def bind(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
+    def bind_arguments(self, session: Any, arguments: dict[str, Any]) -> tuple[list[Any], dict[str, Any]]:
         """Return the endpoint's positional and keyword arguments, including ``session``."""
         named = {name: each for name, each in arguments.items() if name not in self._hidden}
         if (parameter := self._parameter) is None:
@@ -107,16 +107,16 @@ def get_sync_session(session: Any) -> Any:
     return getattr(session, "sync_session", session)
 
 
-def _can_continue(session: Any) -> bool:
+def _can_share_session(session: Any) -> bool:
     return not (get_sync_session(session)._atomic.uses_home or session.in_nested_transaction())
 
 
-def _annotation(parameter: inspect.Parameter) -> Any:
+def _resolve_annotation(parameter: inspect.Parameter) -> Any:
     return getattr(parameter.annotation, "__value__", parameter.annotation)  # an alias from a `type` statement
 
 
-def _dependency(parameter: inspect.Parameter) -> params.Depends | None:
-    marks = (parameter.default, *reversed(getattr(_annotation(parameter), "__metadata__", ())))
+def _find_depends_marker(parameter: inspect.Parameter) -> params.Depends | None:
+    marks = (parameter.default, *reversed(getattr(_resolve_annotation(parameter), "__metadata__", ())))
     return next((each for each in marks if isinstance(each, params.Depends)), None)
 
 
@@ -124,10 +124,10 @@ def _is_untyped_required(parameter: inspect.Parameter) -> bool:
     return parameter.annotation in (parameter.empty, Any) and parameter.default is parameter.empty
 
 
-def _is_session(parameter: inspect.Parameter) -> bool:
+def _is_session_parameter(parameter: inspect.Parameter) -> bool:
     if parameter.annotation in (parameter.empty, Any):
-        return parameter.name in _SESSION_PARAMETER_NAMES and _dependency(parameter) is not None
-    return hasattr(_annotation(parameter), "expunge")
+        return parameter.name in _SESSION_PARAMETER_NAMES and _find_depends_marker(parameter) is not None
+    return hasattr(_resolve_annotation(parameter), "expunge")
 
 
 def _session_dependencies(function: Callable[..., Any]) -> Iterator[params.Depends]:
@@ -136,10 +136,10 @@ def _session_dependencies(function: Callable[..., Any]) -> Iterator[params.Depen
     except (NameError, TypeError, ValueError):  # FastAPI accepts annotations that cannot be evaluated
         return
     for parameter in parameters:
-        if (found := _dependency(parameter)) is None:
+        if (found := _find_depends_marker(parameter)) is None:
             continue
-        if not _is_session(parameter):
-            annotation = _annotation(parameter)
+        if not _is_session_parameter(parameter):
+            annotation = _resolve_annotation(parameter)
             yield from _session_dependencies(found.dependency or getattr(annotation, "__origin__", annotation))
         elif found.use_cache and found.dependency is not None:
             yield found

@@ -188,7 +188,7 @@ class DataManager:
 class _Savepoint:
     """A savepoint across all branches.
 
-    Rolling back also undoes later calls, and resets branches that were enlisted later to their start.
+    Rolling back to it also undoes later participant calls. A branch that was enlisted after it loses all its changes.
     """
 
     def __init__(self, given: list[Any], name: str, undo_calls: Callable[[], None]) -> None:

@@ -1,1 +1,1 @@
-"""The resolver: finishes branches that crashed programs left prepared in databases, as the ledger decided them."""
+"""The resolver, which applies the ledger's decisions to branches that crashed programs left prepared."""

@@ -38,9 +38,10 @@ class FailoverDetector:
         self._raise_if_replaced()
 
     def watch(self) -> None:
-        """Start a background probe of the other hosts if one is due, so that a hung host cannot delay a sweep.
+        """Probe the other hosts in the background if a check is due.
 
-        Raises ConnectionLost if an earlier probe found that the session's host has been replaced.
+        The probe has its own thread, so a hung host cannot delay a sweep. Raises ConnectionLost if an earlier probe
+        found that the session's host has been replaced.
         """
         self._raise_if_replaced()
         if (
@@ -79,6 +80,6 @@ class FailoverDetector:
 
 def _read_timeline(session: DriverSession) -> PrimaryTimeline | None:
     try:
-        return session.run(session.dialect.timeline())
+        return session.run(session.dialect.read_timeline())
     except SqlError:  # a standby, or a hosted service without these functions
         return None

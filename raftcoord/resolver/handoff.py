@@ -35,9 +35,10 @@ class ResolverClient(BroadcastClient, Protocol):
 
 
 class OutcomePollers:
-    """One thread per node that polls for the outcomes of a resource's joined branches and applies them.
+    """Polls the nodes for the outcomes of a resource's joined branches, and applies them.
 
-    Once ``stop`` is set, each thread acknowledges the branches that it has finished and exits.
+    Each node is polled by a separate thread. Once ``stop`` is set, each thread acknowledges its finished branches and
+    exits.
     """
 
     def __init__(self, resource: Resource, client: ResolverClient, stop: threading.Event) -> None:

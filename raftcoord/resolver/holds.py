@@ -1,5 +1,6 @@
-"""Decides when it is safe to finish a branch that is bound to the session that prepared it, as in MariaDB. This module
-uses no I/O, clock or randomness.
+"""Decides when it is safe to finish a branch that is bound to its session, as in MariaDB.
+
+This module uses no I/O, clock or randomness.
 
 If another session ends such a branch while its own session is closing or was reset, the server reports success but
 keeps the transaction, unlisted and with its locks, until it restarts. So the resolver waits for three things,
@@ -29,7 +30,7 @@ class HolderTracker:
 
     def __init__(self, bounds: ResolverBounds) -> None:
         self.session: int | None = None
-        """The id of the session that had the branch's lock and still exists."""
+        """The id of the session that last held the branch's lock, or None if no such session is connected."""
         self.is_locked = False
         self._bounds = bounds
         self._had_lock = False
@@ -60,20 +61,20 @@ class HolderTracker:
         return max(0.0, self._changed_at + self._bounds.settle_ms / 1000 - now)
 
     def is_overdue(self, now: float) -> bool:
-        """Return whether a decided branch has been held for ``held_ms``, counted from the first call.
+        """Return whether a session has held the decided branch for at least ``held_ms``.
 
-        The timer restarts when the lock is released. Until the branch is unlisted, a session that has just finished it
-        is indistinguishable from a session that was reset.
+        The timer starts with the first call, and restarts when the lock is released. A release may mean that the
+        session was reset, but also that it has just finished the branch.
         """
         self._decided_at = min(self._decided_at, now)
         since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
         return (self.session is not None or bool(self._suspects)) and now >= since + self._bounds.held_ms / 1000
 
     def record_failed_attempt(self, holders: HoldingSessions, now: float) -> bool:
-        """Record that an attempt to finish the branch left it prepared.
+        """Record that the branch is still prepared after an attempt to finish it.
 
-        If its named lock was never seen, one of the sessions in ``holders`` is suspected of holding it. Returns whether
-        there are such suspects.
+        If the branch's named lock was never seen, any session in ``holders`` may hold the branch. Returns whether there
+        are such candidate sessions.
         """
         if not self._had_lock:
             self._suspects, self._tried_at = self._suspects or holders.sessions, now

@@ -141,10 +141,10 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
 
 
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedBranchInfo]:
-    """Return other clusters' prepared branches in the resource's database, which must be a copy.
+    """Return the prepared branches that other clusters left in a copied database.
 
     Raises LocalProtocolError if one of those clusters still uses the database, because a rollback would split its
-    transactions. That check needs the owner row's timestamp, so a missing owner row raises the same error.
+    transactions. Also raises it if the resource has no owner row, because the check needs that row's timestamp.
     """
     owner = Owner(cluster, resource.name)
     with session_of(resource) as session:
@@ -210,7 +210,10 @@ def connected(resource: ResourceConfig) -> DriverSession:
 
 @contextmanager
 def session_of(resource: ResourceConfig, fix: str = "") -> Iterator[DriverSession]:
-    """Yield a session, and close it afterwards. SQL errors become a ConfigError that ends with the advice ``fix``."""
+    """Open a session on the resource's database for the duration of the block.
+
+    A SQL error is raised as ConfigError, with the advice ``fix`` appended. A lost connection raises Unavailable.
+    """
     session = connected(resource)
     try:
         yield session

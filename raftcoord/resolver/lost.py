@@ -72,7 +72,10 @@ class Evidence:
 
 
 class EvidenceCollector:
-    """Reads the evidence for ``txids``, and for each transaction of ``cluster`` that has a prepared branch."""
+    """Collects evidence about a cluster's transactions from all databases.
+
+    It covers every transaction that has a prepared branch, plus those in ``txids``.
+    """
 
     def __init__(self, resources: Sequence[ResourceConfig], cluster: str, txids: Collection[TxId] = ()) -> None:
         self.cluster = cluster
@@ -306,9 +309,10 @@ def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
 def find_partly_committed(
     resources: Sequence[ResourceConfig], branches: Sequence[PreparedBranchInfo]
 ) -> dict[Gid, str]:
-    """Return the ``branches`` whose transaction has committed elsewhere, mapped to the committed branches' names.
+    """Find the prepared ``branches`` whose transaction has already committed in another database.
 
-    Raises Unavailable if a resource cannot be read, and LocalProtocolError if such a branch is a joined branch.
+    The result maps each gid to the names of the committed branches. Raises Unavailable if a resource cannot be read.
+    Raises LocalProtocolError if one of the branches found belongs to a joined service.
     """
     found: dict[Gid, str] = {}
     for cluster in sorted({each.gid.cluster for each in branches}):

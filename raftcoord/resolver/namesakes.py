@@ -35,14 +35,17 @@ class NameConflictDetector:
         self.served: frozenset[str] = frozenset()
         """The resources of all projects that have a running resolver."""
         self.conflict = ""
-        """The problem to report while another database has a running resolver, or ""."""
+        """The message to report while a resolver uses this name for another database, otherwise ""."""
 
     @property
     def has_seen_conflict(self) -> bool:
-        """Whether a conflict was ever seen. It is not reset, because a project's branches outlive its workers."""
+        """Whether a name conflict has been detected.
+
+        This stays true after the other resolver stops, because its database may still contain branches.
+        """
         return not self._others.issubset(self._own)
 
-    def identify(self, named_ms: int | None) -> None:
+    def set_database_identity(self, named_ms: int | None) -> None:
         """Derive this database's identity from the time at which its owner row was written."""
         if named_ms is not None:
             prefix = database_prefix(named_ms)

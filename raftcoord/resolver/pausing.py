@@ -49,8 +49,9 @@ class PauseController:
         self._try_at = math.inf
 
     def update(self, own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], now: float) -> None:
-        """Pause or resume, based on this resolver's latest report (``own``) and the ``reports`` that a node has
-        received.
+        """Decide whether this resolver pauses or resumes.
+
+        ``own`` is this resolver's latest report. ``reports`` are the reports that a node has received.
         """
         peers = [each for each in reports if self._is_replaced_by(each, own) and each["ago_ms"] < _REPORT_TTL_S * 1000]
         if len(peers) >= _ACTIVE_RESOLVERS:
@@ -66,7 +67,10 @@ class PauseController:
         self.is_on = self._is_allowed and now < self._covered_until
 
     def extend(self, now: float) -> None:
-        """Stay paused while the nodes are unreachable, so that the other resolvers have time to report afterwards."""
+        """Extend the current pause while the nodes are unreachable.
+
+        This gives the active resolvers time to report again after the outage.
+        """
         if self.is_on:
             self._covered_until = now + _REPORT_TTL_S
 

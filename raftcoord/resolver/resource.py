@@ -43,7 +43,7 @@ _T = TypeVar("_T")
 
 RESOLVER_BACKOFF_MS_MIN: Final = 100
 RESOLVER_BACKOFF_MS_MAX: Final = 500
-"""The range of the exponential backoff for reaching a database or node (ms). It is short because locks stay held."""
+"""The range of the reconnect backoff (ms). It is short because prepared branches keep their locks during the wait."""
 
 
 log: Final = logging.getLogger("raftcoord.resolver")
@@ -112,7 +112,10 @@ class Resource:
         self.sweeping = threading.Lock()
         """Held by ``run`` during each sweep. Another thread can acquire it to suspend sweeping."""
         self.report_due = threading.Event()
-        """Triggers an immediate report once the database is usable or identified, because services wait for that."""
+        """Set to send a status report immediately.
+
+        This happens when the database becomes usable or is identified, because joined services wait for that report.
+        """
         self.config = config
         self._namesakes = NameConflictDetector(self.name)
         self._is_running = False
@@ -149,7 +152,7 @@ class Resource:
         before = ""
         while not stop.is_set():
             with self.sweeping:
-                delay_s = self._release() if self.pause.is_on else self.step()
+                delay_s = self._disconnect_for_pause() if self.pause.is_on else self.step()
             after_sweep()
             working_as = "" if self.trouble else self.reporter
             if working_as and working_as != before:
@@ -166,15 +169,15 @@ class Resource:
         return sweep is not None and sweep.joins and not self.pause.is_on
 
     def carry_out(self, outcomes: Iterable[BranchOutcome]) -> list[TxId]:
-        """Apply the joined branches' outcomes that a node has sent, and return the txids of the finished branches."""
+        """Finish joined branches according to the ``outcomes`` from a node. Return the txids that were finished."""
         sweep = self._sweep
         if sweep is None or not sweep.joins:
             return []
-        done = self._attempt(lambda: sweep.carry_out(outcomes)) or []
+        done = self._run_and_record_errors(lambda: sweep.carry_out(outcomes)) or []
         self.tally.outcomes.update(each.verdict for each in done)
         return [each.txid for each in done]
 
-    def _release(self) -> float:
+    def _disconnect_for_pause(self) -> float:
         """Disconnect for a pause, and discard the sweep state, which would go stale. Return the time to sleep (s)."""
         self._tracker, self._latest = BranchTracker(self._bounds), SweepReport()
         self.trouble, self._trouble_kind = "", None
@@ -182,7 +185,7 @@ class Resource:
         return self._bounds.every_ms / 1000
 
     def once(self, deadline: float) -> SweepReport | None:
-        """Sweep until none of the first sweep's branches is pending, or until ``deadline``.
+        """Sweep repeatedly until the branches found by the first sweep are handled, or until ``deadline``.
 
         Returns the combined report, or None if the first sweep fails.
         """
@@ -213,14 +216,14 @@ class Resource:
 
         def sweep() -> SweepReport:
             report = self._ensure_connected().run(thorough=thorough)
-            self._clean_up()
+            self._clean_up_if_due()
             return report
 
-        if (report := self._attempt(sweep)) is not None:
+        if (report := self._run_and_record_errors(sweep)) is not None:
             self._record_sweep(report)
         return report
 
-    def _attempt(self, work: Callable[[], _T]) -> _T | None:
+    def _run_and_record_errors(self, work: Callable[[], _T]) -> _T | None:
         try:
             return work()
         except LoginRefused as error:
@@ -287,7 +290,7 @@ class Resource:
             if not cluster:
                 raise Unavailable("the cluster has not been created yet; start a majority of its nodes")
             self._owner = Owner(cluster, self.name)
-            self._claim_markers()
+            self._ensure_owner_row()
             self._sweep = Sweep(
                 self.name,
                 self._resources,
@@ -304,10 +307,10 @@ class Resource:
                 other_hosts=FailoverDetector(self._url, self._session, self._bounds.hosts_ms / 1000, self._now),
             )
         elif self._now() >= self._identify_at:
-            self._claim_markers()
+            self._ensure_owner_row()
         return self._sweep
 
-    def _claim_markers(self) -> None:
+    def _ensure_owner_row(self) -> None:
         """Add the resource's owner row to the marker table if it is missing, and identify the database by that row.
 
         SQL errors, such as a missing privilege, are only logged.
@@ -320,7 +323,7 @@ class Resource:
                 log.info("%s (%s): the resource's name was added to the marker table", self.label, self.where)
             if self._is_running:  # single sweeps send no regular reports
                 named_ms = self._session.run(self._session.dialect.named_ms(self._owner))
-                self._namesakes.identify(named_ms)
+                self._namesakes.set_database_identity(named_ms)
                 if named_ms is None:  # a service that starts with this resolver may be about to create the table
                     is_file = (
                         self._session.database.server is None
@@ -329,14 +332,14 @@ class Resource:
         except SqlError as error:
             self._warn("the resource's name cannot be added to the marker table", error)
 
-    def _clean_up(self) -> None:
+    def _clean_up_if_due(self) -> None:
         """Every ``forget_ms``, prune the branch tracker, recheck the owner row and delete expired markers."""
         now = self._now()
         if now < self._forget_at or self._sweep is None:
             return
         self._forget_at = now + self._bounds.forget_ms / 1000
         self._tracker.forget(now - 2 * self._bounds.forget_ms / 1000)
-        self._claim_markers()
+        self._ensure_owner_row()
         try:
             finished = self._fetch_finished_span()
         except RaftcoordError:  # no majority responds, or the node runs an older release: delete nothing
@@ -350,8 +353,8 @@ class Resource:
     def _fetch_finished_span(self) -> FinishedSpan:
         """Return the time span of the transactions that the ledger has finished and forgotten.
 
-        The span is capped by the minimum retention. A later horizon is caused by a wrong clock, and an operator may
-        lower it again, so the markers after the cap must be kept.
+        The span excludes the minimum retention period. The horizon only moves into that period if a clock is wrong. An
+        operator may then lower the horizon again, so those markers must be kept.
         """
         since_ms, before_ms = self._ledger.ask(operations.FINISHED)
         wall_ms = min(self._ledger.node_info()["wall_ms"], self._wall_ms())

@@ -133,16 +133,18 @@ class TrackedBranch:
         self.next_at = now + backoff_ms / 1000 * (0.5 + jitter / 2)
 
     def ask_again(self, now: float, waiting: int) -> None:
-        """Schedule the next ledger query without backoff, since the branch holds locks until an operator decides it.
+        """Schedule the next ledger query for a branch that an operator must decide.
 
-        The interval grows with ``waiting``, the number of other branches that await an operator.
+        There is no backoff, because the branch holds locks. The interval grows with ``waiting``, the number of other
+        unresolved branches.
         """
         self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // RESOLVER_ASKS_MAX)
 
     def is_lost(self, now: float) -> bool:
-        """Record that the branch was neither prepared nor committed, and return whether this now counts as damage.
+        """Record that the branch is missing, and return whether it now counts as damaged.
 
-        A commit in progress briefly looks the same, so several observations spanning ``damage_ms`` are required.
+        A missing branch is neither prepared nor marked as committed. A commit in progress briefly looks the same, so
+        several observations spanning ``damage_ms`` are required.
         """
         if not self.absent_looks:
             self.absent_since = now

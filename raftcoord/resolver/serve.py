@@ -123,10 +123,10 @@ def once(config: Config | Iterable[Config], *, safety_s: float | None = None) ->
 def _create_resources(
     clusters: tuple[Config, ...], clients: ExitStack, safety_s: float | None
 ) -> list[tuple[Resource, Client]]:
-    """Create a Resource for each resource in ``clusters``, paired with its client. ``clients`` closes the clients.
+    """Return a (Resource, Client) pair for each resource in ``clusters``.
 
-    A cluster's resources share one client, except with TLS and a cluster.yaml. Each resource then gets its own client,
-    whose certificate covers only that resource's branches.
+    A cluster's resources normally share one client. If its cluster.yaml enables TLS, each resource gets a client whose
+    certificate covers only that resource's branches. All clients are registered on the exit stack ``clients``.
     """
     made = []
     for config in clusters:

@@ -44,10 +44,14 @@ RESOLVER_OPEN_PAGES: Final = 10
 The next pass continues where this one ended.
 """
 RESOLVER_TRIES_QUIET: Final = 3
-"""Attempts to finish a branch before a failure is reported. The session that prepared it may take a moment to end."""
+"""The number of failed attempts to finish a branch that go unreported.
+
+Early failures are expected, because the session that prepared the branch may take a moment to close.
+"""
 RESOLVER_ELSEWHERE_MS: Final = 60_000
-"""How long a branch of another resource may stay prepared on a server (ms) before the resolver reports that the URL of
-its resource may be wrong.
+"""How long another resource's branch may stay prepared here before it is reported (ms).
+
+Such a branch suggests that the other resource's URL is wrong.
 """
 
 
@@ -265,16 +269,16 @@ class Sweep:
         )
         # The oldest first. XA RECOVER has no order, so under a backlog a branch could outlast many restarts.
         mine = sorted(filter(self._is_mine, listed), key=lambda each: each.gid.txid)
-        self._observe_sessions([each.gid for each in mine])
+        self._update_branch_holders([each.gid for each in mine])
         for each in mine:
             self._handle_prepared(each)
-        self._report_stranded([each for each in listed if each.here and each.gid.cluster != self._cluster])
+        self._report_old_foreign_branches([each for each in listed if each.here and each.gid.cluster != self._cluster])
         prepared = {each.gid for each in listed}
         for row in open_rows:
             if self._gid(row["txid"]) not in prepared:
                 self._handle_open_decision(row)
         if thorough or self._now() >= self._aborted_next_at:
-            self._check_aborted()
+            self._check_aborted_transactions()
         if self._must_read_flag:
             with contextlib.suppress(SqlError):  # the user may lack permission to read markers
                 self._read_join_flag()
@@ -351,7 +355,8 @@ class Sweep:
     def _is_mine(self, each: PreparedBranchInfo) -> bool:
         """Return whether this resolver is responsible for the branch, and update the sweep report.
 
-        Other clusters' branches are counted. This cluster's are reported if no resolver appears to be responsible.
+        A branch from another cluster is counted as foreign. A branch from this cluster is reported as unresolved if no
+        resolver appears to be responsible for it.
         """
         gid = each.gid
         if gid.cluster != self._cluster:
@@ -381,7 +386,7 @@ class Sweep:
             )
         return False
 
-    def _report_stranded(self, foreign: list[PreparedBranchInfo]) -> None:
+    def _report_old_foreign_branches(self, foreign: list[PreparedBranchInfo]) -> None:
         now, report = self._now(), self._report
         ages_s = {each.gid: self._tracker.seen(each.gid, now).age(now, each.age_s) for each in foreign}
         old = [each for each in foreign if ages_s[each.gid] * 1000 >= limits.PREPARED_LATE_MS]
@@ -413,7 +418,7 @@ class Sweep:
                 branch.ask_again(now, len(self._report.left))
                 self._report_unresolved(gid, answer.reason)
             else:
-                self._finish(gid, act, branch)
+                self._finish_branch(gid, act, branch)
 
     def _ask(self, gid: Gid, *, final: bool) -> Answer:
         """Return the ledger's outcome for the branch.
@@ -426,17 +431,18 @@ class Sweep:
         return self._ledger.resolve(gid.txid, branch=gid.branch)
 
     def _action_for_manual_commit(self, gid: Gid) -> Act:
-        """Return the action for a joined branch whose transaction was committed manually by an operator.
+        """Return the action for a joined branch whose transaction an operator has committed manually.
 
-        The nodes report such a COMMIT for every branch, and only such a COMMIT carries a reason. But a service may have
-        prepared a request that its caller never accepted, so a branch that the decision omits is rolled back.
+        A manual COMMIT is recognized by its reason, and the nodes report it for every branch. However, a service may
+        have prepared a request that its caller never accepted. The branch is therefore rolled back unless the decision
+        lists it.
         """
         row = self._ledger.ask(operations.SHOW, gid.txid)
         if row is None or row["state"] is not State.COMMITTED:  # the responding node lags behind
             return Act.AGAIN
         return Act.COMMIT if gid.branch in row["branches"] else Act.ROLL_BACK
 
-    def _finish(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:
+    def _finish_branch(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:
         if self._is_held(gid, act, branch):
             return
         end = self._dialect.commit_prepared if act is Act.COMMIT else self._dialect.rollback_prepared
@@ -470,7 +476,7 @@ class Sweep:
 
     # -- sessions that hold prepared branches ---------------------------------------------------------------------
 
-    def _observe_sessions(self, prepared: list[Gid]) -> None:
+    def _update_branch_holders(self, prepared: list[Gid]) -> None:
         self._holders = self._session.run(self._dialect.holders(prepared)) if prepared else None
         if self._holders is None:
             self._holds = {}
@@ -481,7 +487,7 @@ class Sweep:
             hold.observe(gid, self._holders, now)
 
     def _is_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
-        """Return whether a decided branch is still held by the session that prepared it, and if so, postpone it.
+        """Postpone a decided branch if its original session may still hold it. Return whether it was postponed.
 
         If the branch has been held for too long, also try to terminate that session.
         """
@@ -489,12 +495,12 @@ class Sweep:
         if hold is None or not (wait_s := hold.wait_s(self._now())):
             return False
         if hold.is_overdue(self._now()):
-            branch.reason = self._end_session(gid, act, hold)
+            branch.reason = self._kill_holding_session(gid, act, hold)
             wait_s = min(wait_s, self._bounds.settle_ms / 1000)
         self._postpone(gid, branch, wait_s)
         return True
 
-    def _end_session(self, gid: Gid, act: Act, hold: HolderTracker) -> str:
+    def _kill_holding_session(self, gid: Gid, act: Act, hold: HolderTracker) -> str:
         """Terminate the session that holds the branch. Return "" on success, otherwise the reason."""
         assert self._holders is not None
         if hold.session is None:
@@ -547,23 +553,23 @@ class Sweep:
                 case Act.SUSPECT if gid.txid.ms < self._fetch_finished_span().before_ms:
                     pass  # a node that lags behind listed it as open; its marker is already deleted
                 case Act.SUSPECT if self._namesakes.has_seen_conflict:
-                    self._fail(gid, branch, _NAME_CONFLICT_MESSAGE)
+                    self._record_failed_attempt(gid, branch, _NAME_CONFLICT_MESSAGE)
                 case Act.SUSPECT if not self._would_have_marker(gid):
-                    self._fail(gid, branch, _NEW_MARKER_TABLE_MESSAGE.format(self._name))
+                    self._record_failed_attempt(gid, branch, _NEW_MARKER_TABLE_MESSAGE.format(self._name))
                 case Act.SUSPECT if branch.is_lost(now):
                     self._record_damage(gid, branch, _MISSING_MESSAGE.format(self._where, self._session.database.gone))
                 case Act.DAMAGE:
                     self._record_damage(gid, branch, _COMMITTED_AGAINST_ABORT)
                 case Act.LEAVE:
-                    self._fail(gid, branch, _NO_MARKER_TABLE_MESSAGE.format(self._name))
+                    self._record_failed_attempt(gid, branch, _NO_MARKER_TABLE_MESSAGE.format(self._name))
                 case _:
                     self._report.waiting.add(gid)
 
     def _would_have_marker(self, gid: Gid) -> bool:
         """Return whether a missing marker proves that the branch was not committed.
 
-        It does not for transactions from before ``since_ms``: a restored backup of the cluster brings back decisions
-        that had been completed and forgotten, and their markers were deleted then.
+        There is no proof if the transaction is older than the marker table. The same applies to old transactions from
+        before a cluster restore. A backup can bring back completed decisions whose markers were already deleted.
         """
         if not self._session.run(self._dialect.markers_cover(gid)):
             return False
@@ -577,22 +583,22 @@ class Sweep:
 
     # -- branches committed against an abort ----------------------------------------------------------------------
 
-    def _check_aborted(self) -> None:
+    def _check_aborted_transactions(self) -> None:
         """Detect branches that were committed manually despite an abort, by looking for their markers.
 
-        Each time this checks the newest aborted transactions and one page of the older ones: a branch that stayed
-        prepared while no resolver was running may be committed long after its transaction was aborted.
+        Each call checks the newest page of aborted transactions and one older page. Older pages matter because a branch
+        can stay prepared while no resolver runs, and be committed long after the abort.
         """
         newest = self._ledger.transactions("aborted", limit=limits.ROWS_MAX)
-        self._check_markers(newest)
+        self._detect_commits_after_abort(newest)
         if len(newest) == limits.ROWS_MAX:
             before = self._aborted_before or newest[-1]["txid"]
             older = self._ledger.transactions("aborted", limit=limits.ROWS_MAX, before=before)
-            self._check_markers(older)
+            self._detect_commits_after_abort(older)
             self._aborted_before = older[-1]["txid"] if len(older) == limits.ROWS_MAX else None
         self._aborted_next_at = self._now() + self._bounds.aborted_ms / 1000
 
-    def _check_markers(self, aborted: list[Row]) -> None:
+    def _detect_commits_after_abort(self, aborted: list[Row]) -> None:
         gids = [self._gid(row["txid"]) for row in aborted]
         if not gids:
             return
@@ -613,7 +619,7 @@ class Sweep:
         try:
             yield
         except SqlError as error:
-            self._fail(gid, branch, self._session.database.format_error(error))
+            self._record_failed_attempt(gid, branch, self._session.database.format_error(error))
         except (
             ConnectionLost,
             Unavailable,
@@ -622,9 +628,9 @@ class Sweep:
         ):  # database and node failures affect every branch
             raise
         except RaftcoordError as error:  # for example, a txid that lies in the future
-            self._fail(gid, branch, str(error))
+            self._record_failed_attempt(gid, branch, str(error))
 
-    def _fail(self, gid: Gid, branch: TrackedBranch, why: str) -> None:
+    def _record_failed_attempt(self, gid: Gid, branch: TrackedBranch, why: str) -> None:
         """Count a failed attempt, report the branch as unresolved with the reason ``why``, and schedule a retry."""
         self._report.failures += 1
         branch.reason = why
@@ -635,7 +641,10 @@ class Sweep:
         self._report.left.append(BranchLeft(gid, why))
 
     def _postpone(self, gid: Gid, branch: TrackedBranch, seconds: float) -> None:
-        """Schedule a recheck of the branch in ``seconds`` or, if its last attempt failed, report that failure again."""
+        """Schedule a recheck of the branch in ``seconds``.
+
+        If the last attempt recorded a failure reason, report that reason again instead.
+        """
         if branch.reason:
             self._report_unresolved(gid, branch.reason)
         else:

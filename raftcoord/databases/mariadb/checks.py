@@ -48,11 +48,11 @@ class MariaDbChecks(Checks):
         result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
         settings = {str(name).lower(): str(value) for name, value in result.rows}
         version = settings.get("version", "")
-        found = list(_check_version(version, _is_on(settings, "log_bin")))
-        if _is_on(settings, "wsrep_on"):
+        found = list(_check_version(version, _is_setting_enabled(settings, "log_bin")))
+        if _is_setting_enabled(settings, "wsrep_on"):
             what = "the server is a node of a Galera cluster (wsrep_on), which does not replicate XA transactions"
             found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
-        if _is_on(settings, "read_only"):
+        if _is_setting_enabled(settings, "read_only"):
             fix = (
                 "if the server is a replica, use the primary's host in the resource's URL; otherwise, run SET GLOBAL "
                 "read_only = 0"
@@ -62,7 +62,7 @@ class MariaDbChecks(Checks):
         if any(str(value) != "0" for _, value in running.rows):
             what = "the server is a replica: ending a branch there would stop its replication"
             found.append(Finding(what, "use the primary's host in the resource's URL", True))
-        if _is_on(settings, "legacy_xa_rollback_at_disconnect"):
+        if _is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect"):
             what = (
                 "legacy_xa_rollback_at_disconnect is on: a prepared branch is rolled back when its program disconnects"
             )
@@ -77,7 +77,7 @@ class MariaDbChecks(Checks):
         else:
             found += yield from _check_unlisted_transactions()
         found += _check_durability(settings)
-        if _is_on(settings, "log_bin"):
+        if _is_setting_enabled(settings, "log_bin"):
             found += yield from _check_binlog_filters()
         return found
 
@@ -147,10 +147,10 @@ def _check_marker_table() -> SqlProgram[list[Finding]]:
 
 
 def _check_unlisted_transactions() -> SqlProgram[list[Finding]]:
-    """Report InnoDB transactions that have no session and are missing from XA RECOVER. Requires the PROCESS privilege.
+    """Report InnoDB transactions that have no session and are missing from XA RECOVER.
 
-    InnoDB does not expose XA ids, so only the counts are compared. Its list is cached for 0.1 s, so a mismatch is
-    checked a second time.
+    The check is skipped without the PROCESS privilege. InnoDB does not expose XA ids, so only the counts are compared.
+    InnoDB caches its list for 0.1 s, so a mismatch is checked a second time.
     """
     try:
         first = yield Statement(_DETACHED_TRANSACTIONS_QUERY, reads=True, outside=True)
@@ -189,7 +189,10 @@ def _check_storage_engines() -> SqlProgram[list[Finding]]:
 
 
 def _build_grant(what: str = "") -> SqlProgram[str]:
-    """Return a GRANT of the privileges ``what`` to the current user (default: those for the marker table)."""
+    """Return a statement that grants the privileges ``what`` to the current user.
+
+    The default is the privileges that are needed on the marker table.
+    """
     result = yield Statement("SELECT CURRENT_USER(), DATABASE()", reads=True, outside=True)
     user, _, host = str(result.rows[0][0]).rpartition("@")
     database = str(result.rows[0][1]).replace("`", "``")
@@ -205,7 +208,7 @@ def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
     if settings.get("innodb_flush_method", "").lower() == "nosync":
         what = "innodb_flush_method is nosync: a power failure loses prepared and committed transactions"
         yield Finding(what, "remove innodb_flush_method from my.cnf and restart the server", False)
-    if not _is_on(settings, "log_bin"):
+    if not _is_setting_enabled(settings, "log_bin"):
         return
     if settings.get("binlog_storage_engine", "").lower() == "innodb":
         what = "binlog_storage_engine is innodb, which does not replicate prepared branches: a failover loses them"
@@ -239,7 +242,7 @@ def _check_binlog_filters() -> SqlProgram[list[Finding]]:
     return []
 
 
-def _is_on(settings: dict[str, str], name: str) -> bool:
+def _is_setting_enabled(settings: dict[str, str], name: str) -> bool:
     return settings.get(name, "OFF").upper() not in ("OFF", "0", "")
 
 

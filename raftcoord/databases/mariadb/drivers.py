@@ -47,7 +47,7 @@ _IN_TRANSACTION: Final = 1
 _PROBE_TIMEOUT_S: Final = 2.0
 """The timeout for the probe query in ``AsyncmySession.check_exclusive_use`` (s)."""
 _SET_REPEATABLE_READ: Final = "SET SESSION TRANSACTION ISOLATION LEVEL REPEATABLE READ"
-"""Runs on the resolver's connections. A server default of READ UNCOMMITTED would expose uncommitted markers."""
+"""The isolation level for raftcoord's own connections. READ UNCOMMITTED would expose uncommitted markers."""
 _DISCONNECT_CODES: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184, 1203, 1226, 1927, 3169, 4031)
 """The server closed the connection: too many connections, shutdown, aborted, packet errors, killed, timed out."""
 
@@ -77,12 +77,12 @@ class _MariaDbBase(BaseSession):
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
         try:
-            server = DATABASE if "mariadb" in self._version().lower() else MYSQL
+            server = DATABASE if "mariadb" in self._server_version().lower() else MYSQL
         except Exception:  # the connection is closed, which check_fit reports
             server = DATABASE
         self.dialect, self._title = server.dialect, server.title
 
-    def _version(self) -> str:
+    def _server_version(self) -> str:
         """Return the version in the server's greeting."""
         return str(self.connection.get_server_info())
 
@@ -112,7 +112,7 @@ class _MariaDbBase(BaseSession):
                 raise ConnectionLost("the connection was reopened inside the block")
 
     @abc.abstractmethod
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         """Return a cursor that returns rows as tuples."""
 
 
@@ -128,7 +128,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         parsed = ConnectParams.parse(url, 3306)
         tls, given = parse_tls_options(parsed.options), _connect_arguments(parsed)
         try:
-            made = cls(cls._open(given, tls))
+            made = cls(cls._open_connection(given, tls))
         except ConfigError:
             raise
         except (TypeError, ValueError):
@@ -149,7 +149,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
     @classmethod
     @abc.abstractmethod
-    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         """Open a driver connection. ``given`` contains the arguments common to all drivers."""
 
     def _check_encryption(self, tls: TlsOptions) -> None:
@@ -180,7 +180,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
         try:
-            cursor = self._cursor()
+            cursor = self._new_cursor()
             try:
                 cursor.execute(statement.sql)
                 rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
@@ -212,7 +212,7 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         return name == "ssl_key_password" or super().supports_option(name, value)
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import pymysql
 
         connect: Any = pymysql.connect
@@ -225,7 +225,7 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         if tls is not None and tls.mode is TlsMode.DISABLED:
             arguments["ssl_disabled"] = True
         elif tls is not None:
-            connect, arguments["ssl"] = _pymysql_with_tls(), tls.context()
+            connect, arguments["ssl"] = _tls_only_pymysql_class(), tls.create_ssl_context()
         made = connect(**arguments)
         made._read_timeout = given.get("read_timeout")  # the default was for connecting; statements may take longer
         return made
@@ -253,18 +253,21 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
             raise _translate_error(error, self._error_code(error), self._title) from error
 
     def close(self) -> None:
-        """Close the connection in a way that keeps PyMySQL's ``with connection:`` from masking an InDoubt."""
+        """Close the connection, but let PyMySQL close it a second time.
+
+        Otherwise, leaving ``with connection:`` would raise "Already closed" and mask an InDoubt.
+        """
         super().close()
         self.connection._closed = False
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         from pymysql.cursors import Cursor
 
         return self.connection.cursor(Cursor)
 
 
 @cache
-def _pymysql_with_tls() -> Any:
+def _tls_only_pymysql_class() -> Any:
     """Return a connection class that refuses a server without TLS. PyMySQL 1.1 would log in to it in plain text."""
     import pymysql
 
@@ -281,7 +284,7 @@ class MySqlClientSession(_MariaDbSyncSession):
     """A mysqlclient (MySQLdb) session."""
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import MySQLdb
 
         if tls is not None:
@@ -295,12 +298,15 @@ class MySqlClientSession(_MariaDbSyncSession):
         return not self.connection.open or self.connection.errno() in _SERVER_GONE_CODES
 
     def is_lost(self) -> bool:
-        """Ping the server and return whether the connection is lost. Closing the failed cursor cleared ``errno``."""
+        """Return whether the connection is lost.
+
+        This needs a ping, because the driver clears ``errno`` when the failed cursor is closed.
+        """
         with contextlib.suppress(Exception), within(self, CONNECT_TIMEOUT_S):
             self.connection.ping()
         return self.is_closed()
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         from MySQLdb.cursors import Cursor
 
         return self.connection.cursor(Cursor)
@@ -310,7 +316,7 @@ class MariaDbSession(_MariaDbSyncSession):
     """A MariaDB Connector/Python session."""
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         import mariadb
 
         if tls is not None:
@@ -318,7 +324,7 @@ class MariaDbSession(_MariaDbSyncSession):
             given |= {f"ssl_{name}": value for name, value in _tls_files(tls).items()}
         return mariadb.connect(**given)
 
-    def _version(self) -> str:
+    def _server_version(self) -> str:
         return str(self.connection.server_info)
 
     def is_autocommit(self) -> bool:
@@ -342,7 +348,7 @@ class MariaDbSession(_MariaDbSyncSession):
             shut_down(self.fileno())
         super().close()
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         return self.connection.cursor(named_tuple=False, dictionary=False)
 
     def _error_code(self, error: Exception) -> object:
@@ -368,7 +374,7 @@ class ConnectorSession(_MariaDbSyncSession):
         return name not in ("ssl_capath", "ssl_cipher") and super().supports_option(name, value)
 
     @classmethod
-    def _open(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
+    def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         if tls is not None and tls.mode is TlsMode.DISABLED:
             given = {**given, "ssl_disabled": True}
         elif tls is not None:
@@ -379,7 +385,7 @@ class ConnectorSession(_MariaDbSyncSession):
         connect = import_module("mysql.connector").connect
         return connect(**given, charset=CHARSET, collation=f"{CHARSET}_general_ci", use_pure=True)
 
-    def _version(self) -> str:
+    def _server_version(self) -> str:
         return str(self._inner._handshake["server_version_original"])
 
     def is_autocommit(self) -> bool:
@@ -396,7 +402,10 @@ class ConnectorSession(_MariaDbSyncSession):
         return self._inner.connection_id
 
     def on_application_done(self) -> None:
-        """Schedule a check for an unread response, which a signal can leave behind in the pure Python driver."""
+        """Make the next statement check for an unread response first.
+
+        The pure Python driver leaves a response unread if a signal interrupts it.
+        """
         self._may_have_unread_response = not hasattr(self._inner, "_cmysql")
 
     def execute(self, statement: Statement) -> Result:
@@ -431,9 +440,9 @@ class ConnectorSession(_MariaDbSyncSession):
             )
 
     def fileno(self) -> int:
-        return -1 if self.is_closed() else self._socket()
+        return -1 if self.is_closed() else self._socket_fileno()
 
-    def _socket(self) -> int:
+    def _socket_fileno(self) -> int:
         if not hasattr(self._inner, "_cmysql"):
             return int(self._inner._socket.sock.fileno())
         return _c_extension_fileno(self._inner)
@@ -446,12 +455,12 @@ class ConnectorSession(_MariaDbSyncSession):
         self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
             if not ConnectorSession(self._inner).is_closed():  # a connection back in the pool may still hold the branch
-                shut_down(self._socket())
+                shut_down(self._socket_fileno())
         with contextlib.suppress(Exception):
             if getattr(self.connection, "_cnx", self._inner) is not None:
                 self._inner.disconnect()
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         """Construct the cursor directly, because ``connection.cursor()`` would ping the server."""
         if self.connection.unread_result:
             self.connection.consume_results()
@@ -464,10 +473,10 @@ class ConnectorSession(_MariaDbSyncSession):
 
 
 def _c_extension_fileno(connection: Any) -> int:
-    """Read the socket descriptor from the memory of mysql-connector's C extension. Return -1 if it cannot be verified.
+    """Return the socket descriptor of mysql-connector's C extension, or -1 if it cannot be verified.
 
-    The extension has no accessor. Its object starts with struct MYSQL, which starts with struct NET, where ``fd``
-    follows five pointers (mysql_com.h).
+    The extension has no accessor, so this reads its memory. The object starts with struct MYSQL, whose first member is
+    struct NET. In that struct, ``fd`` follows five pointers (mysql_com.h).
     """
     extension, offset = connection._cmysql, object.__basicsize__ + 5 * ctypes.sizeof(ctypes.c_void_p)
     if type(extension).__basicsize__ < offset + ctypes.sizeof(ctypes.c_int):
@@ -491,7 +500,7 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
     async def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
         try:
-            async with self._cursor() as cursor:
+            async with self._new_cursor() as cursor:
                 await cursor.execute(statement.sql)
                 rows = [tuple(row) for row in await cursor.fetchall()] if cursor.description else []
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
@@ -548,7 +557,7 @@ class AsyncmySession(_AsyncSession):
     def is_closed(self) -> bool:
         return not self.connection.connected
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         from asyncmy.cursors import Cursor
 
         return self.connection.cursor(Cursor)
@@ -558,7 +567,7 @@ class AiomysqlSession(_AsyncSession):
     def is_closed(self) -> bool:
         return bool(self.connection.closed)
 
-    def _cursor(self) -> Any:
+    def _new_cursor(self) -> Any:
         from aiomysql import Cursor
 
         return self.connection.cursor(Cursor)
@@ -583,7 +592,7 @@ def _connect_arguments(url: ConnectParams) -> dict[str, Any]:
 
 def _tls_files(tls: TlsOptions) -> dict[str, str]:
     """Return the TLS settings for C-based drivers, keyed by the C library's option names."""
-    tls.context()  # raises a descriptive error if a file is unusable
+    tls.create_ssl_context()  # raises a descriptive error if a file is unusable
     files = {"cert": tls.cert, "key": tls.key, "cipher": tls.cipher}
     if tls.mode >= TlsMode.VERIFY_CA:
         files |= {"ca": tls.ca, "capath": tls.capath}

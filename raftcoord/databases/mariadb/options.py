@@ -42,12 +42,12 @@ def parse_tls_options(options: Options) -> TlsOptions | None:
     Raises ConfigError.
     """
     modes = {mode.name.lower(): mode for mode in TlsMode}
-    demands = {name: mode for name in _MODE_NAMES if (mode := options.choice(name, modes))}
-    demands |= {name: mode for name, mode in _TLS_MODE_BY_FLAG.items() if options.flag(name)}
+    demands = {name: mode for name in _MODE_NAMES if (mode := options.get_choice(name, modes))}
+    demands |= {name: mode for name, mode in _TLS_MODE_BY_FLAG.items() if options.get_bool(name)}
     demands |= {
         name: TlsMode.REQUIRED for name in (*_TLS_FILE_OPTIONS, "ssl_cipher", "ssl_key_password") if name in options
     }
-    if options.flag("ssl") is False:
+    if options.get_bool("ssl") is False:
         demands["ssl"] = TlsMode.DISABLED
     if not demands:
         return None
@@ -61,7 +61,7 @@ def parse_tls_options(options: Options) -> TlsOptions | None:
         if name in options and "ssl_cert" not in options:
             raise ConfigError(f"the option {name} of the database URL needs ssl_cert; add that option")
     ca, capath, cert, key = map(options.path, _TLS_FILE_OPTIONS)
-    if (ca or capath) and options.flag("ssl_verify_cert") is not False:
+    if (ca or capath) and options.get_bool("ssl_verify_cert") is not False:
         mode = max(mode, TlsMode.VERIFY_CA)
     if mode is TlsMode.VERIFY_CA and not (ca or capath):  # anyone can get a certificate from a public authority
         mode = TlsMode.VERIFY_IDENTITY

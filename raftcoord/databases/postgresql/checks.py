@@ -61,7 +61,7 @@ SELECT extract(epoch FROM pg_postmaster_start_time())::text, current_setting('ap
 _CLIENTS_QUERY: Final = f"""SELECT starts_with(application_name, '{CONNECTION_NAME}'), usename = session_user,
     datname = current_database() FROM pg_stat_activity
     WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)"""
-"""An ordinary user can read these columns for the sessions of other users too, except backend_type."""
+"""A query that lists client sessions. For an ordinary user, backend_type is NULL in other users' sessions."""
 
 
 class PostgreSqlChecks(Checks):

@@ -68,7 +68,7 @@ _PLAN_USES: Final = 1_000
 """Cached plans are discarded after this many statements, because a plan made for a small table scans all rows."""
 
 _is_direct: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
-"""Whether each application psycopg connection reaches the server without a pooler."""
+"""For each of the application's psycopg connections, whether it reaches the server without a pooler."""
 
 
 def _not_replicated_error() -> NotReplicated:
@@ -89,14 +89,14 @@ class _StandbyWarningWatcher:
         self._add, self._remove, self._is_seen = add, remove, False
 
     def __enter__(self) -> None:
-        self._add(self._receive)
+        self._add(self._on_notice)
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        self._remove(self._receive)
+        self._remove(self._on_notice)
         if self._is_seen and error is None:
             raise _not_replicated_error()
 
-    def _receive(self, *given: Any) -> None:
+    def _on_notice(self, *given: Any) -> None:
         """Handle a notice. psycopg passes only the notice, whereas asyncpg passes the connection first."""
         source = given[0].source_function if len(given) == 1 else given[1].server_source_function
         self._is_seen = self._is_seen or source == _STANDBY_WAIT_FUNCTION
@@ -180,7 +180,10 @@ class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
         return int(self.connection.info.backend_pid)
 
     def is_pooled(self) -> bool:
-        """Detect a pooler, whose BackendKeyData message does not contain the real backend pid."""
+        """Return whether the connection goes through a pooler.
+
+        A pooler's handshake contains a pid that differs from the real backend pid.
+        """
         ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True, outside=True)).rows
         return int(pid) != self.handshake_pid()
 
@@ -233,7 +236,7 @@ class _PsycopgBase(_PostgreSqlBase):
         )
 
 
-def _send_simple(conn: Any, statement: Statement) -> None:
+def _send_simple_query(conn: Any, statement: Statement) -> None:
     """Send the statement and its ``ahead`` statements as one string, using the simple query protocol.
 
     This bypasses psycopg, so BEGIN is prepended whenever psycopg would have sent it.
@@ -247,7 +250,7 @@ def _send_simple(conn: Any, statement: Statement) -> None:
 
 
 @cache
-def _psycopg() -> Any:
+def _import_psycopg() -> Any:
     """Import the optional psycopg module lazily. The cache is faster than repeating an import statement."""
     return import_module("psycopg")
 
@@ -269,7 +272,7 @@ def _last_result(results: Any, conn: Any) -> Result:
     last = results[-1]
     if last.status == _FATAL_ERROR:
         failed = next(result for result in results if result.status == _FATAL_ERROR)
-        raise _psycopg().errors.error_from_result(failed, encoding=conn.info.encoding)
+        raise _import_psycopg().errors.error_from_result(failed, encoding=conn.info.encoding)
     touched = last.command_tuples
     return Result([], _parse_command_tag((last.command_status or b"").decode()), -1 if touched is None else touched)
 
@@ -312,7 +315,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
 
     def _execute_prepared(self, statement: Statement, names: dict[str, bytes]) -> Result:
         """Execute a prepared statement directly through libpq, which is faster than a cursor."""
-        psycopg, conn = _psycopg(), self.connection
+        psycopg, conn = _import_psycopg(), self.connection
         self._uses += 1
         if self._uses % _PLAN_USES == 0:
             self.execute(Statement("DISCARD PLANS"))
@@ -338,11 +341,13 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
 
     @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
-        return _libpq_accepts(_psycopg().conninfo.conninfo_to_dict, _psycopg().ProgrammingError, name, value)
+        return _libpq_accepts(
+            _import_psycopg().conninfo.conninfo_to_dict, _import_psycopg().ProgrammingError, name, value
+        )
 
     @classmethod
     def connect(cls, url: str) -> Self:
-        psycopg = _psycopg()
+        psycopg = _import_psycopg()
         try:
             return cls(psycopg.connect(url, autocommit=True, **_libpq_defaults(url)))
         except psycopg.ProgrammingError:
@@ -355,23 +360,23 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
 
     def send(self, statement: Statement) -> None:
         try:
-            _send_simple(self.connection, statement)
-        except _psycopg().Error as error:
+            _send_simple_query(self.connection, statement)
+        except _import_psycopg().Error as error:
             raise _translate_error(error, error.sqlstate) from error
 
     def answer(self, statement: Statement) -> Result:
         conn = self.connection
         try:
             with self._watch_standby_warning(statement):
-                return _last_result(conn.wait(_psycopg().generators.execute(conn.pgconn)), conn)
-        except _psycopg().Error as error:
+                return _last_result(conn.wait(_import_psycopg().generators.execute(conn.pgconn)), conn)
+        except _import_psycopg().Error as error:
             raise _translate_error(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
         if not (statement.reads or statement.values):
             self.send(statement)
             return self.answer(statement)
-        psycopg, conn = _psycopg(), self.connection
+        psycopg, conn = _import_psycopg(), self.connection
         try:
             if statement.values and self._prepared is not None:
                 return self._execute_prepared(statement, self._prepared)
@@ -396,10 +401,10 @@ class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
         shut_down(self.connection.fileno())
 
     async def execute(self, statement: Statement) -> Result:
-        psycopg, conn = _psycopg(), self.connection
+        psycopg, conn = _import_psycopg(), self.connection
         try:
             if not statement.reads:
-                _send_simple(conn, statement)
+                _send_simple_query(conn, statement)
                 with self._watch_standby_warning(statement):
                     return _last_result(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
             if self._needs_autocommit(statement):
@@ -558,13 +563,13 @@ class Pg8000Session(_PostgreSqlSyncSession):
         import pg8000.dbapi
 
         parsed = ConnectParams.parse(url, 5432)
-        wanted = parsed.options.choice("target_session_attrs", TARGET_SESSION_CONDITIONS)
+        wanted = parsed.options.get_choice("target_session_attrs", TARGET_SESSION_CONDITIONS)
         given_s = parsed.options.get_int("connect_timeout")
         timeout_s = CONNECT_TIMEOUT_S if given_s is None else given_s or None
         try:
             made = cls(pg8000.dbapi.connect(**pg8000_arguments(parsed), timeout=timeout_s))
         except (pg8000.dbapi.Error, OSError) as error:
-            raise _translate_error(error, _pg8000_code(error)) from None
+            raise _translate_error(error, _pg8000_sqlstate(error)) from None
         made.connection.autocommit = True
         made.connection._usock.settimeout(None)  # the timeout was for connecting; statements may take longer
         try:
@@ -622,7 +627,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
             finally:
                 cursor.close()
         except (pg8000.dbapi.Error, OSError) as error:
-            raise _translate_error(error, _pg8000_code(error)) from error
+            raise _translate_error(error, _pg8000_sqlstate(error)) from error
 
 
 class AsyncpgSession(AsyncDriverSession):
@@ -693,8 +698,9 @@ class AsyncpgSession(AsyncDriverSession):
         return Result([], _parse_command_tag(status), int(number) if number.isdigit() else -1)
 
     def _check_not_returned_to_pool(self) -> None:
-        """Raise BranchEnded if the application returned the connection to its pool, or NeverSent if the pool took it
-        back after it was lost.
+        """Check that the connection has not been returned to its pool.
+
+        Raises BranchEnded if the application returned it. Raises NeverSent if the pool reclaimed it after a disconnect.
         """
         if type(self.connection).__name__ == _POOL_PROXY_CLASS and self.connection._con is None:
             if self._inner.is_closed():
@@ -712,7 +718,7 @@ class AsyncpgSession(AsyncDriverSession):
 
 
 def forget_ended_transaction(connection: Any) -> bool:
-    """Discard asyncpg's transaction object if the server has ended the transaction, and return whether it had.
+    """Discard asyncpg's transaction object if no transaction is open. Return whether it was discarded.
 
     Calling the object's ``rollback`` instead would cost a round trip and make the server log a warning.
     """
@@ -722,7 +728,7 @@ def forget_ended_transaction(connection: Any) -> bool:
     return True
 
 
-def _pg8000_code(error: Exception) -> str | None:
+def _pg8000_sqlstate(error: Exception) -> str | None:
     given = error.args[0] if error.args else None
     code = given.get("C") if isinstance(given, dict) else None
     return code if isinstance(code, str) else None

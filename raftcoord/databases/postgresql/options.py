@@ -54,7 +54,7 @@ def pg8000_arguments(url: ConnectParams) -> dict[str, Any]:
         return {**given, "unix_sock": f"{host}/.s.PGSQL.{port}"}
     tls = _parse_tls_options(options)
     if tls.mode is not TlsMode.PREFERRED:
-        given["ssl_context"] = tls.mode is not TlsMode.DISABLED and tls.context()
+        given["ssl_context"] = tls.mode is not TlsMode.DISABLED and tls.create_ssl_context()
     return {**given, "host": host, "port": port}
 
 
@@ -63,7 +63,7 @@ def _parse_tls_options(options: Options) -> TlsOptions:
 
     pg8000 cannot fall back to plain text once a certificate is configured.
     """
-    mode = options.choice("sslmode", _SSL_MODES) or TlsMode.PREFERRED
+    mode = options.get_choice("sslmode", _SSL_MODES) or TlsMode.PREFERRED
     if mode is TlsMode.DISABLED:
         return TlsOptions(mode)
     ca = None

@@ -74,7 +74,7 @@ class PostgreSqlRecipe:
     def prepare(self, run: Callable[..., str]) -> None:
         if self.user:
             shutil.chown(self._directory, self.user)
-        version = self._version(run)
+        version = self._read_major_version(run)
         if sys.platform == "linux" and version >= _SYNCFS_MIN_VERSION:
             # By default, crash recovery syncs each file separately. syncfs syncs the whole filesystem at once.
             self._settings.setdefault("recovery_init_sync_method", "syncfs")
@@ -83,10 +83,11 @@ class PostgreSqlRecipe:
             "-E", "UTF8", "--locale=C",
         )  # fmt: skip
 
-    def _version(self, run: Callable[..., str]) -> int:
-        """Return the major version.
+    def _read_major_version(self, run: Callable[..., str]) -> int:
+        """Return the server's major version.
 
-        If the server's user cannot read the binaries, as with a Python package below /root, copy them.
+        The server's user may be unable to read the binaries, for example in a Python package below /root. They are then
+        copied into the server's directory.
         """
         try:
             printed = run(str(self.bin / "postgres"), "--version")

@@ -64,7 +64,7 @@ class SqliteSession(DriverSession):
         """Open sqlite:///relative/path or sqlite:////absolute/path. The file must exist unless the mode is rwc."""
         base, options = DATABASE.place.split(url)
         path = unquote(base.partition(":///")[2])
-        mode, timeout_s = options.choice("mode", _OPEN_MODES) or "rw", options.seconds("timeout")
+        mode, timeout_s = options.get_choice("mode", _OPEN_MODES) or "rw", options.get_seconds("timeout")
         if not path:
             raise ConfigError("the SQLite URL names no file; expected sqlite:///path")
         file = _file_identity(path)  # stat before opening, so that ``run`` detects a replacement in between
@@ -117,7 +117,10 @@ class SqliteSession(DriverSession):
         return bool(self.connection.in_transaction)
 
     def check_fit(self) -> None:
-        """Check that a branch can begin. Rejects autocommit=False, with which sqlite3 always has a transaction open."""
+        """Check that a branch can begin on the connection.
+
+        autocommit=False is rejected, because sqlite3 always keeps a transaction open in that mode.
+        """
         if not self.is_closed() and getattr(self.connection, "autocommit", _LEGACY_TRANSACTION_CONTROL) is False:
             raise self.cannot_enlist_error("was opened with autocommit=False", "open it without that argument")
         super().check_fit()
@@ -128,7 +131,7 @@ class SqliteSession(DriverSession):
         return self._read_pragma("busy_timeout") / 1000
 
     def enter(self) -> None:
-        self._check_links()
+        self._reject_hard_links()
         wait_ms = self._read_pragma("busy_timeout")
         self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see ClientCoordinator._begin
         try:
@@ -196,21 +199,21 @@ class SqliteSession(DriverSession):
         ((value,),) = self.execute(Statement(f"PRAGMA {name}", reads=True)).rows
         return int(value)
 
-    def _path(self) -> str:
+    def _database_path(self) -> str:
         files = self.execute(Statement("PRAGMA database_list", reads=True)).rows
         return next((str(file or "") for _, name, file in files if name == "main"), "")
 
     def _second_connection(self) -> sqlite3.Connection:
         if self._second is None:
-            self._second = _open(self._path())
+            self._second = _open(self._database_path())
         return self._second
 
-    def _check_links(self) -> None:
+    def _reject_hard_links(self) -> None:
         """Reject a file with several hard links.
 
         After a crash, SQLite finds the journal only if the file is opened under the same name.
         """
-        path = self._path()
+        path = self._database_path()
         try:
             names = Path(path).stat().st_nlink if path else 1
         except OSError as error:

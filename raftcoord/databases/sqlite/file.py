@@ -86,7 +86,8 @@ def _virtual_and_shadow_tables() -> SqlProgram[set[str]]:
     if not (yield Statement(VIRTUAL_TABLES_QUERY, reads=True)).rows:
         return set()
     sql = "SELECT name FROM pragma_table_list WHERE schema = 'main' AND type IN ('virtual', 'shadow')"
-    # SQLite checks only the name, so it also lists a user's table NAME_content. FTS names its columns c0 and so on.
+    # SQLite recognizes shadow tables by name, so it may also list a user's table NAME_content. A real FTS content table
+    # has columns named c0, c1 and so on.
     sql += (
         " AND (type = 'virtual' OR name NOT GLOB '*_content'"
         " OR EXISTS (SELECT 1 FROM pragma_table_info(pragma_table_list.name) AS c WHERE c.name GLOB 'c[0-9]*'))"
@@ -114,10 +115,10 @@ def create_tables() -> SqlProgram[None]:
             for stale in sorted(triggers):
                 yield Statement(f"DROP TRIGGER {quote_name(stale)}")
             yield from _create_triggers(table)
-    yield from _keep_rowids(skipped)
+    yield from _protect_rowids_from_vacuum(skipped)
 
 
-def _keep_rowids(skipped: set[str]) -> SqlProgram[None]:
+def _protect_rowids_from_vacuum(skipped: set[str]) -> SqlProgram[None]:
     """Prevent VACUUM from renumbering rowids, which a prepared branch uses to find its rows.
 
     VACUUM only renumbers tables that have neither a primary key nor an index. Each such table therefore gets an empty

@@ -20,12 +20,12 @@ from raftcoord.databases.sqlite.rows import (
     TableChanges,
     Value,
     bind_values,
-    chunks,
     decode_row,
     describe_table,
     key_condition,
     quote_name,
     raw_value_sql,
+    split_into_batches,
 )
 
 _DEFERRED_PATTERN: Final = re.compile(r"\bDEFERRED\b", re.IGNORECASE)
@@ -34,7 +34,10 @@ _INTEGER_TYPE_PATTERN: Final = re.compile("INT", re.IGNORECASE)
 
 
 class ForeignKey(NamedTuple):
-    """A foreign key from ``child`` (``columns``) to ``parent`` (``keys``). Empty ``keys`` mean the primary key."""
+    """A foreign key in which ``columns`` of the table ``child`` reference ``keys`` of the table ``parent``.
+
+    If ``keys`` is empty, the parent's primary key is referenced.
+    """
 
     child: str
     columns: tuple[str, ...]
@@ -70,18 +73,18 @@ def list_deferred() -> SqlProgram[list[ForeignKey]]:
 
 
 def find_existing_violations(work: ChangeSet, foreign_keys: Sequence[ForeignKey]) -> SqlProgram[list[ViolationCheck]]:
-    """Return the checks for ``work``, with the violations that exist before it is applied."""
+    """Build the foreign key checks for the changes in ``work``, and record the violations that already exist."""
     checks = []
     for foreign_key in foreign_keys:
         for change in work.changes:
             if change.table.name.lower() == foreign_key.child.lower():
-                for keys in chunks(change.keys, len(change.table.key)):
+                for keys in split_into_batches(change.keys, len(change.table.key)):
                     where, params = key_condition(change.table, keys, "c.")
                     checks.append((yield from _build_check(foreign_key, change.table, where, params)))
             if change.table.name.lower() == foreign_key.parent.lower():
                 named = yield from _resolve_parent_columns(foreign_key)
                 child = yield from describe_table(foreign_key.child)
-                for keys in chunks(change.deleted, len(change.table.key)):
+                for keys in split_into_batches(change.deleted, len(change.table.key)):
                     if removed := (yield from _find_removed_parent_keys(change, keys, named)):
                         where, params = yield from _child_rows_condition(named, removed)
                         checks.append((yield from _build_check(named, child, where, params)))

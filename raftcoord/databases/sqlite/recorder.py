@@ -46,7 +46,10 @@ class Recorder:
         self._changes = 0
         """The increase in ``total_changes`` caused by statements executed through this wrapper."""
         self._counted, self._recorded = 0, 0
-        """The increase in ``total_changes`` since the last possible rollback, and the size of raftcoord_touched then.
+        """Counters that restart after each statement that may have rolled back changes.
+
+        ``_counted`` is the increase in ``total_changes`` since the restart. ``_recorded`` is the number of rows in
+        raftcoord_touched at the restart.
         """
         self._has_unrecorded_change = False
         """Whether a change was made that no trigger recorded."""
@@ -136,7 +139,7 @@ class Recorder:
                 "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, "
                 "or an interrupt. Let that error propagate out of the block. Nothing was changed by this statement"
             )
-        if not _is_change(sql):
+        if not _is_write_statement(sql):
             real.execute(sql, parameters)
             return None
         to_savepoint = bool(_ROLLBACK_TO_PATTERN.match(_strip_leading_comments(sql)))
@@ -159,7 +162,7 @@ class Recorder:
         self._changes += changed
         self._counted += changed
         if to_savepoint:
-            self._restart_count()
+            self._reset_change_counters()
         return rows
 
     def _reject_virtual_table_write(self, sql: str, parameters: Any) -> None:
@@ -180,23 +183,24 @@ class Recorder:
         self._checked = sql
 
     def _count_failed_statement(self, changed: int, *, keeps_changes: bool) -> None:
-        """Update the change counters after a statement that failed after changing ``changed`` rows.
+        """Update the change counters after a failed statement.
 
-        SQLite includes those rows in ``total_changes``, but has undone them unless ``keeps_changes`` is true.
+        ``changed`` is the statement's contribution to ``total_changes``. SQLite has undone those changes, unless
+        ``keeps_changes`` is true.
         """
         self._changes += changed
         if not self._connection.in_transaction:  # OR ROLLBACK has ended the branch, which its prepare reports
             return
         kept = 2 * (self._count_recorded_rows() - self._recorded) - self._counted
         self._has_unrecorded_change = self._has_unrecorded_change or kept < (changed if keeps_changes else 0)
-        self._restart_count()
+        self._reset_change_counters()
 
     def _detect_unrecorded_changes(self) -> None:
         self._has_unrecorded_change = self._has_unrecorded_change or self._counted > 2 * (
             self._count_recorded_rows() - self._recorded
         )
 
-    def _restart_count(self) -> None:
+    def _reset_change_counters(self) -> None:
         self._counted, self._recorded = 0, self._count_recorded_rows()
 
     def _count_recorded_rows(self) -> int:
@@ -250,7 +254,7 @@ class RecorderCursor:
         return self
 
     def executemany(self, sql: str, seq_of_parameters: Iterable[Any], /) -> Self:
-        if not _is_change(sql):
+        if not _is_write_statement(sql):
             raise sqlite3.ProgrammingError("executemany() can only execute DML statements.")
         count = 0
         for parameters in seq_of_parameters:
@@ -286,7 +290,7 @@ class RecorderCursor:
         raise _unsupported_error("executescript()", "it commits implicitly; use execute() for each statement")
 
 
-def _is_change(sql: str) -> bool:
+def _is_write_statement(sql: str) -> bool:
     """Return True for a write or savepoint statement and False for a read. Raises LocalProtocolError for others."""
     rest = _strip_leading_comments(sql)
     word = re.match("[A-Za-z]*", rest)[0].upper()  # type: ignore[index]

@@ -67,12 +67,16 @@ class SqlTable(NamedTuple):
         return self.key if self.by_rowid else tuple(map(quote_name, self.key))
 
     def key_of(self, row: Sequence[Value]) -> tuple[Value, ...]:
-        """Return the key of a row that ``rows_with_keys`` has read."""
+        """Return the key of a row that ``read_rows_by_key`` has read."""
         return tuple(row[: len(self.key)])
 
 
 class TableChanges(NamedTuple):
-    """The changes to one table. ``keys`` identifies the touched rows; ``before`` and ``after`` are their digests."""
+    """The changes to one table.
+
+    ``keys`` identifies the touched rows. ``before`` and ``after`` are digests of those rows before and after the
+    branch.
+    """
 
     table: SqlTable
     keys: list[tuple[Value, ...]]
@@ -142,24 +146,27 @@ def read_touched_rows() -> SqlProgram[TouchedRows]:
     for name, more in names.rows:
         table = yield from describe_table(name)
         keys = yield from _read_touched_keys(table)
-        rows = yield from rows_with_keys(table, keys)
+        rows = yield from read_rows_by_key(table, keys)
         counted = yield Statement(
             f"SELECT count(*) FROM {table.sql_name()} WHERE ({', '.join(table.sql_key_columns())}) IN "
             f"({_recorded_keys_sql(table)})",
             (name,),
             reads=True,
         )
-        _check_complete(table, counted.rows[0][0] == len(rows))
+        _check_all_rows_captured(table, counted.rows[0][0] == len(rows))
         tables.append(TouchedTable(table, keys, rows, more))
     return TouchedRows(tables, (yield from _read_sequences()))
 
 
 def compute_changes(end: TouchedRows) -> SqlProgram[ChangeSet]:
-    """Return the changes that lead from the current rows to ``end``. Call this after rolling back to the savepoint."""
+    """Compare the original rows with the branch's final rows (``end``), and return the differences.
+
+    Call this after rolling back to the savepoint.
+    """
     changes = []
     for table, keys, after, more in end.tables:
-        before = yield from rows_with_keys(table, keys)
-        _check_complete(table, len(after) - len(before) == more)
+        before = yield from read_rows_by_key(table, keys)
+        _check_all_rows_captured(table, len(after) - len(before) == more)
         deleted, inserted = sorted(before - after), sorted(after - before)
         if deleted or inserted:
             changes.append(
@@ -189,7 +196,7 @@ def apply(work: ChangeSet) -> SqlProgram[None]:
     """
     for change in work.changes:
         try:
-            yield from _apply(change)
+            yield from _apply_table_changes(change)
         except SqlError as error:
             if error.code == REPLAY_FAILED:
                 raise
@@ -200,9 +207,9 @@ def apply(work: ChangeSet) -> SqlProgram[None]:
             yield Statement("INSERT INTO main.sqlite_sequence (name, seq) VALUES (?, ?)", (name, value))
 
 
-def _apply(change: TableChanges) -> SqlProgram[None]:
+def _apply_table_changes(change: TableChanges) -> SqlProgram[None]:
     table = change.table
-    if _digest((yield from rows_with_keys(table, change.keys))) != change.before:
+    if _digest((yield from read_rows_by_key(table, change.keys))) != change.before:
         raise _replay_error(change, "have changed since the branch was prepared")
     triggers = yield Statement(
         "SELECT name, sql FROM main.sqlite_master WHERE type = 'trigger' AND tbl_name = ? COLLATE NOCASE "
@@ -212,13 +219,13 @@ def _apply(change: TableChanges) -> SqlProgram[None]:
     )
     for name, _ in triggers.rows:
         yield Statement(f"DROP TRIGGER main.{quote_name(name)}")
-    for keys in chunks(change.deleted, len(table.key)):
+    for keys in split_into_batches(change.deleted, len(table.key)):
         where, params = key_condition(table, keys)
         yield Statement(f"DELETE FROM {table.sql_name()} WHERE {where}", params)
     names = (*table.key, *map(quote_name, table.columns)) if table.by_rowid else tuple(map(quote_name, table.columns))
     # Rows were read as key, columns, derived. The key of a table WITHOUT ROWID is also among its columns.
     first, end = 0 if table.by_rowid else len(table.key), len(table.key) + len(table.columns)
-    for rows in chunks([row[first:end] for row in change.inserted], len(names)):
+    for rows in split_into_batches([row[first:end] for row in change.inserted], len(names)):
         texts, given = zip(*map(bind_values, rows), strict=True)
         values = ", ".join(f"({', '.join(each)})" for each in texts)
         yield Statement(
@@ -227,7 +234,7 @@ def _apply(change: TableChanges) -> SqlProgram[None]:
         )
     for _, sql in triggers.rows:
         yield Statement(sql)
-    if _digest((yield from rows_with_keys(table, change.keys))) != change.after:
+    if _digest((yield from read_rows_by_key(table, change.keys))) != change.after:
         raise _replay_error(change, "would differ from the rows that the branch wrote")
 
 
@@ -239,7 +246,7 @@ def _replay_error(change: TableChanges, what: str) -> SqlError:
     )
 
 
-def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlProgram[set[bytes]]:
+def read_rows_by_key(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlProgram[set[bytes]]:
     """Return the existing rows with these keys.
 
     Each row is a msgpack array of its key, its writable columns and its stored generated columns.
@@ -249,7 +256,7 @@ def rows_with_keys(table: SqlTable, keys: Iterable[tuple[Value, ...]]) -> SqlPro
     selected = ", ".join(
         [*map(raw_value_sql, table.sql_key_columns()), *(raw_value_sql(quote_name(column)) for column in columns)]
     )
-    for some in chunks(keys, len(table.key)):
+    for some in split_into_batches(keys, len(table.key)):
         where, params = key_condition(table, some)
         result = yield Statement(f"SELECT {selected} FROM {table.sql_name()} WHERE {where}", params, reads=True)
         found.update(msgpack.packb(decode_row(row)) for row in result.rows)
@@ -305,7 +312,7 @@ def _read_touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
     return [tuple(decode_row(row)) for row in result.rows]
 
 
-def _check_complete(table: SqlTable, is_complete: bool) -> None:
+def _check_all_rows_captured(table: SqlTable, is_complete: bool) -> None:
     """Raise CannotPrepare if the recorded keys do not account for every changed row."""
     if not is_complete:
         raise CannotPrepare(f"some changed rows of table {table.name!r} could not be read back")
@@ -359,7 +366,7 @@ def key_condition(table: SqlTable, keys: Sequence[tuple[Value, ...]], prefix: st
     return f"({', '.join(names)}) IN (VALUES {values})", params
 
 
-def chunks(rows: Iterable[_T], width: int) -> Iterator[list[_T]]:
+def split_into_batches(rows: Iterable[_T], width: int) -> Iterator[list[_T]]:
     """Split ``rows`` into batches that fit one statement, given ``width`` parameters per row."""
     rest = iter(rows)
     while chunk := list(islice(rest, max(1, _PARAMETERS_MAX // width))):

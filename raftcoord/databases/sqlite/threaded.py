@@ -20,7 +20,10 @@ from raftcoord.databases.sqlite.drivers import SqliteSession
 _T = TypeVar("_T")
 
 _enlisted_sessions: weakref.WeakValueDictionary[int, AiosqliteSession] = weakref.WeakValueDictionary()
-"""The session of each enlisted connection, keyed by ``id()``. ``in_transaction`` changes too late to detect reuse."""
+"""The session of each enlisted connection, keyed by the connection's ``id()``.
+
+This detects a connection that two tasks enlist at once. ``in_transaction`` becomes true too late for that.
+"""
 
 
 class AiosqliteSession(AsyncDriverSession):

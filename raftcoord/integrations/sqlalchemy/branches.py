@@ -103,11 +103,11 @@ class _PooledSessionBase(DriverSession):
         return self._inner.is_failed()
 
     def check_fit(self) -> None:
-        """Raise an error unless a branch can begin on the connection.
+        """Check that a branch can begin on the connection.
 
-        A transaction that a listener or a ping of the pool has started becomes part of the branch, if possible.
-
-        A connection that a pool gives to two sessions is refused, because both would work in one branch.
+        An event listener or the pool's ping may already have started a transaction. It becomes part of the branch if
+        the database allows that. A connection that two sessions share is refused, because both would work in one
+        branch.
         """
         if _OPEN_KEY in self._info:
             raise self.cannot_enlist_error(
@@ -200,7 +200,10 @@ class _PooledAsyncSession(_PooledSessionBase):
         self._inner.on_application_done()
 
     def run(self, steps: SqlProgram[_T]) -> _T:
-        """Run a SQL protocol after checking that no other task uses the connection. SQLAlchemy's guard is bypassed."""
+        """Check that no other task is using the connection, and then run a SQL protocol.
+
+        The check is needed because these statements bypass SQLAlchemy's own concurrency guard.
+        """
         await_only(self._inner.check_exclusive_use())
         return super().run(steps)
 

@@ -51,7 +51,10 @@ def set_block(session: orm.Session, block: Any) -> None:
 
 
 def redirect_block(block: Any, session: orm.Session) -> None:
-    """Make the ``with session.begin()`` block end whichever transaction the session has when the block exits."""
+    """Make a ``with session.begin()`` block commit or roll back the session's current transaction on exit.
+
+    By default, the block only ends the transaction that it began.
+    """
     block._transaction_is_active = session.in_transaction
     block.commit, block.rollback = session.commit, session.rollback
 
@@ -82,7 +85,10 @@ def is_refresh(select: Any) -> bool:
 def connections_of(
     transaction: SessionTransaction,
 ) -> dict[Engine | Connection, tuple[Connection, Transaction, bool, bool]]:
-    """Return a (connection, transaction, committed by the session, opened by the session) tuple for each bind."""
+    """Return the transaction's connections, keyed by bind.
+
+    Each value holds the connection, its transaction, whether the session commits it, and whether the session opened it.
+    """
     return transaction._connections
 
 

@@ -33,7 +33,7 @@ class JoinTicket:
     def receipt(self, status: int) -> dict[str, str]:
         """Return the headers to send with the final response, which has this status. Errors need them too."""
         if not self._is_used and not is_temporary(status):
-            with suppress(InvalidTicket), self._use().running():
+            with suppress(InvalidTicket), self._consume().running():
                 raise refuse(f"it got status {status} before the view ran, for example in validation or authentication")
         return self._join.headers(status)
 
@@ -44,7 +44,7 @@ class JoinTicket:
             given.headers[name] = value
         return response
 
-    def _use(self) -> Join:
+    def _consume(self) -> Join:
         if self._is_used:
             raise LocalProtocolError(
                 "this ticket was already used; call run_joined() once per request, before you create the receipt"
@@ -57,11 +57,11 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
     """Run ``work`` in the HTTP caller's transaction and prepare it. Implements ``Session.run_joined``."""
     if not isinstance(ticket, JoinTicket):
         raise LocalProtocolError(f"the ticket must be JoinTicket(request.headers), but got {type(ticket).__name__}")
-    join = ticket._use()
+    join = ticket._consume()
 
     def view() -> _T:
         with join.in_view():
-            if _status(result := work()) >= HTTPStatus.BAD_REQUEST:
+            if _response_status(result := work()) >= HTTPStatus.BAD_REQUEST:
                 raise ErrorResponse(result)
             shared.session.flush()  # the application may turn a violated constraint into a refusal
         body = result[0] if isinstance(result, tuple) and result else result
@@ -79,14 +79,15 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
         return cast("_T", refusal.response)
 
 
-def _status(result: Any) -> int:
-    """Return the HTTP status of a response object or a Flask ``(body, status)`` tuple, and 200 for anything else.
+def _response_status(result: Any) -> int:
+    """Return the HTTP status of a view's result.
 
-    Missing an error status here is safe, because the calling service then aborts the transaction.
+    Response objects and Flask's ``(body, status)`` tuples are recognized. Anything else counts as 200. This is safe,
+    because the calling service aborts the transaction if it receives an error status.
     """
     if type(result) is tuple and len(result) in (2, 3):
         if isinstance(result[1], str) and result[1][:3].isdecimal():  # such as "409 CONFLICT"
             return int(result[1][:3])
-        return result[1] if isinstance(result[1], int) else _status(result[0])
+        return result[1] if isinstance(result[1], int) else _response_status(result[0])
     status = getattr(result, "status_code", None) if hasattr(result, "headers") else None
     return status if isinstance(status, int) else HTTPStatus.OK

@@ -44,7 +44,9 @@ class SharedSession:
         self._is_committed = False
         self._has_deferred_commit = False
         self.defer: Callable[[Hook], None] | None = None
-        """Defers a hook until the joined branches have committed. None if none is pending. See ClientCoordinator.defer.
+        """A function that defers a hook until the joined branches have committed.
+
+        It is None if no joined branch is pending. See ``ClientCoordinator.defer``.
         """
 
     def __enter__(self) -> Self:
@@ -77,19 +79,19 @@ class SharedSession:
                 "commit in that dependency"
             )
 
-    def read_current_rows(self, *, can_expire: bool) -> None:
+    def enable_fresh_reads(self, *, can_expire: bool) -> None:
         """Make the endpoint's queries return current rows instead of the copies that the dependencies loaded.
 
         ``can_expire`` must be False for asynchronous code, which cannot load expired attributes.
         """
         self._loaded = list(self.session)
-        self.session._atomic.before_load = self._reload
+        self.session._atomic.before_load = self._refresh_loaded_objects
         for each in self._loaded if can_expire else ():
             if not inspect(each).modified:
                 self.session.expire(each, inspect(each).mapper.column_attrs.keys())
 
-    def _reload(self, entity: Any) -> None:
-        """Refresh the unmodified attributes of the ``entity`` objects that the dependencies loaded.
+    def _refresh_loaded_objects(self, entity: Any) -> None:
+        """Refresh the instances of ``entity`` that the dependencies loaded, keeping any modified attributes.
 
         The endpoint may have acquired a lock since those objects were read.
         """
@@ -118,7 +120,7 @@ class SharedSession:
         if self._expires:
             self.session.expire_all()
 
-    def _join(self, request: Request, join: Join) -> None:
+    def _join_caller(self, request: Request, join: Join) -> None:
         session, atomic = self.session, self.session._atomic
         atomic.check_not_prepared()
         run_now(join.verify(atomic.blocking_client._services(), session._attached_engines()))
@@ -138,8 +140,8 @@ class SharedSession:
         """
         session, last = self.session, None
         if join is not None:
-            self._join(request, join)
-        if request.has_key:  # if the tables come too late for this transaction, the next one creates them first
+            self._join_caller(request, join)
+        if request.has_key:  # make later transactions create raftcoord's tables before they begin
             request.home.is_eager = True
         if self._has_work and attempts > 1:
             attempts = 1
