@@ -336,8 +336,8 @@ def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, outpu
 
     Exit code 0: all held; 6: one was BROKEN; 1: one could not be run; 130: one was ended by Ctrl-C.
     """
-    from raftcoord.tools.drills import format_drill_result as words
     from raftcoord.tools.drills import report_files
+    from raftcoord.tools.drills import report_text as words
     from raftcoord.tools.drills.report_files import ReportFile
 
     results = report_files.merge_reports(files)
