@@ -14,7 +14,7 @@ from raftcoord.tools.drills import runner
 
 
 def of_a_drill(work: Callable[[], None]) -> Coroutine[Any, Any, None]:
-    return runner.in_thread(lambda stop: work())
+    return runner.run_in_stoppable_thread(lambda stop: work())
 
 
 def of_django(work: Callable[[], None]) -> Coroutine[Any, Any, None]:

@@ -183,3 +183,18 @@ def test_nothing_is_installed_if_both_servers_exist(tmp_path: Path) -> None:
     code, apt_log, output = ready_servers(tmp_path, user=0, missing="neither", apt_get="works", CI="true")
     assert (code, apt_log, output) == (0, "", "done\n")
     assert not (tmp_path / "pip").exists()
+
+
+@pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.nightly)])
+def test_start_keeps_temporary_tables_of_other_servers(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TMPDIR", str(tmp_path))
+    table = tmp_path / "#sql-temptable-1-2-3.MAI"
+    table.touch()
+    started = DatabaseServer(kind)
+    try:
+        started.start()
+    finally:
+        started.stop()
+    assert table.exists()

@@ -48,6 +48,8 @@ class MariaDbRecipe:
             "bind-address": "127.0.0.1",
             "socket": self.socket,
             "pid-file": directory / "pid",
+            # A starting server deletes all temporary tables in this directory. That can crash a server that shares it.
+            "tmpdir": directory,
             "innodb-buffer-pool-size": "24M",
             "innodb-log-file-size": "8M",
             "innodb-lock-wait-timeout": 5,
@@ -116,7 +118,8 @@ class MySqlRecipe(MariaDbRecipe):
         grants.write_text("CREATE USER root@'127.0.0.1';\nGRANT ALL ON *.* TO root@'127.0.0.1' WITH GRANT OPTION;\n")
         run(
             self.install, "--no-defaults", "--initialize-insecure", f"--datadir={self._directory / 'data'}",
-            f"--init-file={grants}", "--innodb-redo-log-capacity=16M", *self._user_arguments(),
+            f"--init-file={grants}", "--innodb-redo-log-capacity=16M", f"--tmpdir={self._directory}",
+            *self._user_arguments(),
         )  # fmt: skip
 
     def url(self, database: str = "") -> str:
