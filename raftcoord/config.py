@@ -21,7 +21,7 @@ from raftcoord._internal.generated_config import relocate_data_dir
 from raftcoord._internal.strict_yaml import Value
 from raftcoord._internal.text_files import decode_text
 from raftcoord.errors import ConfigError, LocalProtocolError, did_you_mean
-from raftcoord.types import Branch, NodeName, checked_name
+from raftcoord.types import Branch, NodeName, validate_name
 
 if TYPE_CHECKING:
     from raftcoord.databases.resource_config import ResourceConfig
@@ -429,7 +429,7 @@ def _format_hours(ms: int) -> str:
 
 def _check_name(value: str, what: str, *where: str | int) -> None:
     try:
-        checked_name(value, what)
+        validate_name(value, what)
     except LocalProtocolError as error:
         raise _Fault(str(error), *where) from None
 
@@ -554,7 +554,7 @@ def _parse_resources(value: Value, directory: Path, places: ValuesByPath) -> tup
         keys = item.mapping(["name", "url"])
         places.update({("resources", index, key): each for key, each in keys.items()})
         url = keys["url"]
-        read.append(ResourceConfig(Branch(keys["name"].text()), url.text_as_written(), url.place, directory))
+        read.append(ResourceConfig(Branch(keys["name"].text()), url.raw_text(), url.location, directory))
     return tuple(read)
 
 

@@ -135,7 +135,7 @@ _CODE_REGEX: Final = re.compile(CODE_PATTERN)
 _CODE_PREFIX: Final = re.compile(rf"\[({_CODE_REGEX.pattern})\] ")
 
 
-def with_code(reason: str, code: str | None) -> str:
+def prefix_with_code(reason: str, code: str | None) -> str:
     """Prefix ``reason`` with the participant's code, as in ``[sold-out] there is no tea left``.
 
     The code is also sent as a field. The prefix is for human readers and for releases before cluster version 6. Raises
@@ -153,7 +153,7 @@ def is_code(value: object) -> TypeGuard[str]:
     return isinstance(value, str) and _CODE_REGEX.fullmatch(value) is not None
 
 
-def code_of(reason: str) -> str | None:
+def extract_code(reason: str) -> str | None:
     """Extract the participant's code from the prefix of ``reason``, or return None."""
     found = _CODE_PREFIX.match(reason)
     return found and found[1]
@@ -186,7 +186,7 @@ class Aborted(RaftcoordError):
         self.reason = reason
         self.branch = branch
         self.cause = cause
-        self.code = code_of(reason) if isinstance(code, EllipsisType) else code
+        self.code = extract_code(reason) if isinstance(code, EllipsisType) else code
 
 
 class Refused(Exception):
@@ -243,7 +243,7 @@ class Declined(RaftcoordError):
         self.participant = participant
         self.reason = reason
         self.cause = cause
-        self.code = code_of(reason) if isinstance(code, EllipsisType) else code
+        self.code = extract_code(reason) if isinstance(code, EllipsisType) else code
 
 
 class InDoubt(RaftcoordError):

@@ -14,7 +14,7 @@ from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._internal import uuid7
-from raftcoord._internal.abort_reasons import cause_of
+from raftcoord._internal.abort_reasons import infer_cause
 from raftcoord._internal.env import wall_ms
 from raftcoord.errors import (
     AbortCause,
@@ -23,8 +23,8 @@ from raftcoord.errors import (
     InDoubt,
     LocalProtocolError,
     RaftcoordError,
-    code_of,
-    with_code,
+    extract_code,
+    prefix_with_code,
 )
 
 __all__ = [
@@ -53,7 +53,7 @@ _CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{16}", re.ASCII)
 _IDENTITY_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
-def checked_name(value: object, what: str) -> str:
+def validate_name(value: object, what: str) -> str:
     """Return ``value`` if it is a valid name, or raise a LocalProtocolError that explains the format."""
     if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME_PATTERN.fullmatch(value) is None:
         raise LocalProtocolError(
@@ -63,12 +63,12 @@ def checked_name(value: object, what: str) -> str:
     return value
 
 
-def checked_branch(value: object) -> Branch:
+def validate_branch(value: object) -> Branch:
     """Validate and return a branch name. Raises LocalProtocolError."""
-    return Branch(checked_name(value, "branch"))
+    return Branch(validate_name(value, "branch"))
 
 
-def checked_cluster_id(value: object) -> str:
+def validate_cluster_id(value: object) -> str:
     """Validate and return a cluster id (16 hex digits). Raises LocalProtocolError."""
     if not isinstance(value, str) or _CLUSTER_ID_PATTERN.fullmatch(value) is None:
         raise LocalProtocolError(f"{_short_repr(value)} is not a cluster id: expected 16 lower-case hex digits")
@@ -151,7 +151,7 @@ class TxId(bytes):
 _new_bytes: Final = bytes.__new__
 
 
-def received_txid(raw: object) -> TxId:
+def decode_txid(raw: object) -> TxId:
     """Validate bytes from the network, and return them as a TxId.
 
     This is a hot path. It takes two thirds of the time of ``TxId(raw)``.
@@ -193,7 +193,7 @@ BranchesByTxid = tuple[tuple[TxId, tuple[str, ...]], ...]
 """Pairs of a transaction and some of its branches."""
 
 
-def first_txid_of(ms: int) -> bytes:
+def txid_lower_bound(ms: int) -> bytes:
     """Return a 16-byte lower bound for the txids created at or after ``ms``. All earlier txids sort before it."""
     return (ms << 80).to_bytes(16, "big")
 
@@ -298,8 +298,8 @@ class Outcome:
 
     def __post_init__(self) -> None:
         if not self.committed and self.cause is None:  # created with the arguments of an earlier release
-            object.__setattr__(self, "cause", cause_of(self.reason, self.branch))
-            object.__setattr__(self, "code", code_of(self.reason))
+            object.__setattr__(self, "cause", infer_cause(self.reason, self.branch))
+            object.__setattr__(self, "code", extract_code(self.reason))
 
     @property
     def state(self) -> State:
@@ -403,7 +403,7 @@ class Vote(_VoteFields):
             code: A machine-readable error code such as ``sold-out``, of up to 40 letters, digits, '.', '_' or '-'.
             cause: Pass ``AbortCause.UNAVAILABLE`` for a temporary failure, so that ``Client.run`` retries the request.
         """
-        return cls(VoteKind.NO, with_code(reason, code)[: limits.REASON_LENGTH_MAX], None, cause, code or None)
+        return cls(VoteKind.NO, prefix_with_code(reason, code)[: limits.REASON_LENGTH_MAX], None, cause, code or None)
 
     @classmethod
     def read_only(cls) -> Vote:

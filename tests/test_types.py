@@ -24,10 +24,10 @@ from raftcoord.types import (
     Verdict,
     Vote,
     VoteKind,
-    checked_branch,
-    checked_cluster_id,
-    checked_name,
-    first_txid_of,
+    txid_lower_bound,
+    validate_branch,
+    validate_cluster_id,
+    validate_name,
 )
 
 times = st.integers(0, (1 << 48) - 1)
@@ -75,8 +75,8 @@ def test_txids_sort_by_time(one_ms: int, other_ms: int, one: bytes, other: bytes
 
 @given(times, tails)
 def test_first_txid_of_is_lower_bound_for_millisecond(ms: int, tail: bytes) -> None:
-    assert first_txid_of(ms) <= TxId.new(ms, tail)
-    assert ms == 0 or TxId.new(ms - 1, b"\xff" * 10) < first_txid_of(ms)
+    assert txid_lower_bound(ms) <= TxId.new(ms, tail)
+    assert ms == 0 or TxId.new(ms - 1, b"\xff" * 10) < txid_lower_bound(ms)
 
 
 @pytest.mark.parametrize(
@@ -157,7 +157,7 @@ def test_txids_follow_clock_after_large_reset(monkeypatch: pytest.MonkeyPatch) -
 
 @pytest.mark.parametrize("name", ["a", "9", "n1", "bank-a", "a" * limits.NAME_LENGTH_MAX])
 def test_valid_names_are_accepted(name: str) -> None:
-    assert checked_name(name, "node") == checked_branch(name) == name
+    assert validate_name(name, "node") == validate_branch(name) == name
 
 
 @pytest.mark.parametrize(
@@ -165,19 +165,19 @@ def test_valid_names_are_accepted(name: str) -> None:
 )
 def test_invalid_names_are_refused(name: Any) -> None:
     with pytest.raises(LocalProtocolError, match=r"branch .* is not a name"):
-        checked_branch(name)
+        validate_branch(name)
 
 
 def test_cluster_id_must_be_16_hex_digits() -> None:
-    assert checked_cluster_id("0123456789abcdef") == "0123456789abcdef"
+    assert validate_cluster_id("0123456789abcdef") == "0123456789abcdef"
     for wrong in ("0123456789abcde", "0123456789abcdef0", "0123456789ABCDEF", "", None, b"0123456789abcdef"):
         with pytest.raises(LocalProtocolError, match="is not a cluster id"):
-            checked_cluster_id(wrong)
+            validate_cluster_id(wrong)
 
 
 def test_error_truncates_long_value() -> None:
     with pytest.raises(LocalProtocolError) as error:
-        checked_name("x" * 10_000, "node")
+        validate_name("x" * 10_000, "node")
     assert len(str(error.value)) < 250
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import FILE, Number, Output, confirm, format_time, with_cluster, with_yes
+from raftcoord_cli.options import FILE, FiniteFloatRange, Output, confirm, format_time, with_cluster, with_yes
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -40,7 +40,7 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
             err=True,
         )
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
-    output.outcome(
+    output.print_outcome(
         {**made._asdict(), "file": str(file), "newest_decision_ms": newest_decision_ms, "node_runs": source.runs},
         f"{file}: cluster {made.cluster_name} {entry}, from node {made.node} ({size_mb:,.1f} MB); "
         f"{_describe_newest_decision(newest_decision_ms)}",
@@ -84,9 +84,9 @@ def _choose_backup_source(name: str | None, config: Config) -> BackupSource:
 
 
 def _local_data_dirs(config: Config) -> list[Path]:
-    from raftcoord.storage.files import has_node
+    from raftcoord.storage.files import has_node_data
 
-    return [node.data_dir for node in config.nodes if has_node(node.data_dir)]
+    return [node.data_dir for node in config.nodes if has_node_data(node.data_dir)]
 
 
 def _surviving_data_dirs(config: Config) -> list[Path]:
@@ -105,7 +105,7 @@ def _surviving_data_dirs(config: Config) -> list[Path]:
 
 _with_ahead = click.option(
     "--ahead",
-    type=Number(0, 300),
+    type=FiniteFloatRange(0, 300),
     default=300.0,
     help=(
         "How far a client's clock may have been ahead, in seconds. The cluster waits this long before it "
@@ -140,15 +140,17 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         made_at = f"made {format_time(manifest.made_at_ms)} from node {manifest.node}"
         what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_describe_newest_decision(newest_decision_ms)}"
         if check:
-            output.result(
+            output.print_result(
                 {**manifest._asdict(), "newest_decision_ms": newest_decision_ms}, f"{file} is complete: {what}"
             )
             return
         _check_cluster_name(manifest.cluster_name, config)
         name = _choose_target_node(config, node)
-        head = check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
+        head = check_snapshot(
+            copy, manifest.snapshot_info, cluster_name=manifest.cluster_name, cluster=manifest.cluster
+        )
         others = _nodes_to_add_back(config, name, head.fields["members"], head.index)
-        output.progress(what)
+        output.print_progress(what)
         empty = _is_empty_node(config.node(name).data_dir)
         if left := [each for each in _local_data_dirs(config) if not (empty and each.name == name)]:
             click.echo(
@@ -165,7 +167,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
             config, name, head.fields["members"], _warn
         )  # a node may have started during the prompt
         now_ms = recovery.checked_now_ms(_now_ms(), copy)
-        until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
+        until_ms = recovery.lost_range_end_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
             config, name, copy, until_ms, _archive_path(config, name) if empty else None, now_ms=now_ms
         )
@@ -205,12 +207,12 @@ def recover(
         )
     if check:
         value = {"survivors": [_survivor_to_json(each) for each in found], "latest": str(best.directory)}
-        output.result(value, lambda: _survivors_table(found, best))
+        output.print_result(value, lambda: _survivors_table(found, best))
         return
     _check_cluster_name(best.cluster_name, config)
     for each in found:
         summary = f"node {each.node} in {each.directory} has entries up to {each.last.index} of term {each.last.term}"
-        output.progress(f"{summary}{', the latest' if each is best else ''}")
+        output.print_progress(f"{summary}{', the latest' if each is best else ''}")
     name = best.node if best.node in [node.name for node in local_nodes(config)] else _choose_target_node(config, None)
     others = _nodes_to_add_back(config, name, best.members, best.applied)
     lost = "Decisions stored only on the lost nodes cannot be recovered."
@@ -223,7 +225,7 @@ def recover(
     with survivors.recovery_scratch_directory(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
         now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
-        until_ms = recovery.latest_lost_ms(now_ms, round(ahead * 1000))
+        until_ms = recovery.lost_range_end_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
     _print_recovery(made, copied.uncertain, others, config, output)
 
@@ -232,7 +234,7 @@ def _inspect_directories(directories: tuple[Path, ...], config: Config) -> list[
     """Inspect each data directory, skipping corrupt or unreadable directories with a warning."""
     from raftcoord.admin.backup import survivors
     from raftcoord.errors import ConfigError, CorruptionError, StorageError
-    from raftcoord.storage.known_members import is_grown, other_members
+    from raftcoord.storage.known_members import other_members, uses_invitations
 
     found = []
     for directory in directories or _surviving_data_dirs(config):
@@ -240,7 +242,7 @@ def _inspect_directories(directories: tuple[Path, ...], config: Config) -> list[
             found.append(survivors.read_survivor(directory))
         except (CorruptionError, StorageError) as error:
             click.echo(f"left out: {error}", err=True)  # on stderr, even with -o json
-    if is_grown(config) and (others := other_members(config)) and not any(each.members for each in found):
+    if uses_invitations(config) and (others := other_members(config)) and not any(each.members for each in found):
         hosts = ", ".join(f"{node.name} on {node.peer.host}" for node in others)
         raise ConfigError(
             f"this machine has no data of the cluster, so nothing was changed. Run this command on a member that still "
@@ -270,21 +272,21 @@ def _warn(text: str) -> None:
 def _choose_target_node(config: Config, given: str | None) -> str:
     """Return the name of the node that receives the data, after checking that it can run from this directory."""
     from raftcoord.errors import ConfigError
-    from raftcoord.storage.known_members import joined_name, local_nodes
+    from raftcoord.storage.known_members import local_nodes, read_joined_node_name
 
     own = local_nodes(config)[0].name
-    if given not in (None, own) and joined_name(config):
+    if given not in (None, own) and read_joined_node_name(config):
         raise ConfigError(f"only node {own} can run from {config.path}. Nothing was changed. Omit --node")
     return given or own
 
 
 def _nodes_to_add_back(config: Config, name: str, members: Members | None, applied: int) -> list[NodeConfig]:
     """Return the nodes to add back after a recovery. ``members`` is the membership as of log index ``applied``."""
-    from raftcoord.storage.known_members import as_nodes, is_grown, members_of, read_record, to_rows
+    from raftcoord.storage.known_members import load_members, read_record, to_node_configs, to_rows, uses_invitations
 
     record = read_record(config)
-    known = members_of(config) if record and record.applied > applied else as_nodes(config, to_rows(members))
-    return [node for node in (known if is_grown(config) else config.nodes) if node.name != name]
+    known = load_members(config) if record and record.applied > applied else to_node_configs(config, to_rows(members))
+    return [node for node in (known if uses_invitations(config) else config.nodes) if node.name != name]
 
 
 def _old_nodes_warning(others: list[NodeConfig]) -> str:
@@ -314,17 +316,17 @@ def _archive_path(config: Config, name: str) -> Path | None:
 
 
 def _format_next_steps(name: str, others: list[NodeConfig], config: Config) -> list[str]:
-    from raftcoord.storage.known_members import is_grown, joined_name
+    from raftcoord.storage.known_members import read_joined_node_name, uses_invitations
     from raftcoord.tls.listing import list_credentials
 
-    if not is_grown(config):
+    if not uses_invitations(config):
         lines = [f"  raftcoord node start {name}"]
         lines += [f"  raftcoord node start {node.name}; raftcoord node add {node.name}" for node in others]
         return lines + ["The data directories of the added nodes must be empty: move old files away."] * bool(others)
     assert config.tls is not None
     usable = [row.who for row in list_credentials(config.tls) if not row.fault] if config.tls.is_dir() else []
     lines = [] if f"node:{name}" in usable else [f"  raftcoord certs issue node:{name}"]
-    lines.append(f"  raftcoord node start {name}{' (or start its service)' if joined_name(config) else ''}")
+    lines.append(f"  raftcoord node start {name}{' (or start its service)' if read_joined_node_name(config) else ''}")
     if others:
         lines.append("Then, in the directory of the authority:")
         lines.append(f"  raftcoord certs revoke {' '.join(f'node:{node.name}' for node in others)}")
@@ -388,7 +390,7 @@ def _print_recovery(
             {"txid": str(each.txid), "outcome": _format_outcome(each), "branches": each.branches} for each in uncertain
         ],
     }
-    output.outcome(value, "\n".join(lines))
+    output.print_outcome(value, "\n".join(lines))
 
 
 def _format_outcome(proposed: Decide) -> str:

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import INTERRUPTED
-from raftcoord_cli.options import Commands, Function, Number, Output, with_options, with_output
+from raftcoord_cli.options import CommandGroup, FiniteFloatRange, Function, Output, with_options, with_output
 from raftcoord_cli.reports import EventPrinter, show_report
-from raftcoord_cli.tables import Column, PrintedTable, table_of
+from raftcoord_cli.tables import Column, PrintedTable, build_table
 
 if TYPE_CHECKING:
     from pathlib import Path
@@ -29,7 +29,7 @@ _SUFFIX_MULTIPLIERS: Final = {"": 1, "k": 1_000, "M": 1_000_000}
 
 
 def _seconds_option(what: str) -> Callable[[Function], Function]:
-    return click.option("--seconds", "--duration", "seconds", type=Number(0, min_open=True), help=what)
+    return click.option("--seconds", "--duration", "seconds", type=FiniteFloatRange(0, min_open=True), help=what)
 
 
 _SECONDS_OPTION: Final = _seconds_option("Duration of each measurement. [default: 5]")
@@ -38,13 +38,13 @@ _TLS_OPTION: Final = click.option("--tls", is_flag=True, default=None, help="Use
 _DELAY_OPTION: Final = click.option(
     "--delay",
     "delay_ms",
-    type=Number(0),
+    type=FiniteFloatRange(0),
     help="Simulated network delay between nodes, in milliseconds. [default: 0]",
 )
 _ROUND_TRIP_OPTION: Final = click.option(
     "--round-trip",
     "round_trip_ms",
-    type=Number(0),
+    type=FiniteFloatRange(0),
     help="Simulated network delay, in milliseconds: added to each round trip from a client to a database or node, also "
     "for the plain baseline. The column 'RTT ms' shows the measured time of SELECT 1. [default: 0]",
 )
@@ -58,7 +58,7 @@ _with_measurement = with_options(
 )
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def bench() -> None:
     """Run benchmarks."""
 
@@ -97,7 +97,7 @@ def decide(config: Path | None, output: Output, **given: Any) -> None:
 @click.option(
     "--rate",
     "rate_per_s",
-    type=Number(1),
+    type=FiniteFloatRange(1),
     help="Run each cluster at this many transactions per second, instead of at a fixed concurrency.",
 )
 @_with_measurement
@@ -189,7 +189,7 @@ def hops(output: Output, **given: Any) -> None:
     from raftcoord.tools.bench.hops import bench_hops
 
     report = bench_hops(**_drop_unset_options(given))
-    output.result(report.to_json(), lambda: _build_hops_table(report))
+    output.print_result(report.to_json(), lambda: _build_hops_table(report))
 
 
 @bench.command()
@@ -240,8 +240,8 @@ def databases(output: Output, **given: Any) -> None:
     from raftcoord.tools.bench import databases
 
     options = _make_options({"seconds": 6.0} | _drop_unset_options(given))
-    report = databases.bench_databases(options, lambda compared: output.progress(_format_comparison(compared)))
-    output.result(report.to_json(), lambda: _databases_table(report))
+    report = databases.bench_databases(options, lambda compared: output.print_progress(_format_comparison(compared)))
+    output.print_result(report.to_json(), lambda: _databases_table(report))
 
 
 @bench.command()
@@ -298,9 +298,9 @@ def growth(output: Output, **given: Any) -> int:
     options = GrowthOptions(**_drop_unset_options(given))
     with EventPrinter(output) as printer:
         report = bench_growth(options, printer)
-    output.result(report.to_json(), lambda: _growth_table(report))
+    output.print_result(report.to_json(), lambda: _growth_table(report))
     for line in _describe_recoveries(report):
-        output.progress(line)
+        output.print_progress(line)
     return INTERRUPTED if report.interrupted else 0
 
 
@@ -340,10 +340,10 @@ def outbox(output: Output, **given: Any) -> None:
     from raftcoord.tools.bench.outbox import RelayRate, bench_outbox
 
     def print_progress(rate: RelayRate) -> None:
-        output.progress(f"{rate.broker}, {rate.messages:,} messages: ratio {rate.ratio:.2f}")
+        output.print_progress(f"{rate.broker}, {rate.messages:,} messages: ratio {rate.ratio:.2f}")
 
     report = bench_outbox(**_drop_unset_options(given), on_result=print_progress)
-    output.result(report.to_json(), lambda: _build_outbox_table(report))
+    output.print_result(report.to_json(), lambda: _build_outbox_table(report))
 
 
 _DATABASE_OPTION: Final = click.option(
@@ -373,7 +373,9 @@ _DATABASE_OPTION: Final = click.option(
     "updating the stock after it.",
 )
 @click.option(
-    "--provider", type=Number(0), help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]"
+    "--provider",
+    type=FiniteFloatRange(0),
+    help="Duration of a charge, in milliseconds. [default: 0; 200 with --popular]",
 )
 @_SECONDS_OPTION
 @_ROUND_TRIP_OPTION
@@ -392,14 +394,14 @@ def orders(output: Output, names: Sequence[str], provider: float | None, *, popu
     from raftcoord.tools.bench.orders import OrderRates, bench_orders
 
     def print_progress(rates: OrderRates) -> None:
-        output.progress(f"{rates.database}, {rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
+        output.print_progress(f"{rates.database}, {rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
     options, provider_ms = (
         _make_options({"workers": (1, 8)} | _drop_unset_options(given)),
         200 * popular if provider is None else provider,
     )
     report = bench_orders(options, names, provider_ms, popular=popular, on_result=print_progress)
-    output.result(report.to_json(), lambda: _build_orders_table(report))
+    output.print_result(report.to_json(), lambda: _build_orders_table(report))
 
 
 @bench.command()
@@ -433,11 +435,11 @@ def tasks(
     from raftcoord.tools.bench.tasks import TaskRates, bench_tasks
 
     def print_progress(rates: TaskRates) -> None:
-        output.progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
+        output.print_progress(f"{rates.database}, {rates.backlog:,} tasks: ratio {rates.ratio:.2f}")
 
     options = _make_options({"seconds": seconds or 2.0, "round_trip_ms": round_trip_ms})
     report = bench_tasks(options, names, **_drop_unset_options(given), on_result=print_progress)
-    output.result(report.to_json(), lambda: _build_tasks_table(report))
+    output.print_result(report.to_json(), lambda: _build_tasks_table(report))
 
 
 @bench.command()
@@ -461,10 +463,10 @@ def services(output: Output, **given: Any) -> None:
     from raftcoord.tools.bench.services import CheckoutRates, bench_services
 
     def print_progress(rates: CheckoutRates) -> None:
-        output.progress(f"{rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
+        output.print_progress(f"{rates.case}, {rates.workers} workers: ratio {rates.ratio:.2f}")
 
     report = bench_services(_make_options({"workers": (1, 8)} | _drop_unset_options(given)), print_progress)
-    output.result(report.to_json(), lambda: _build_services_table(report))
+    output.print_result(report.to_json(), lambda: _build_services_table(report))
 
 
 def _build_services_table(report: BenchReport) -> PrintedTable:
@@ -576,11 +578,11 @@ def _make_options(options: dict[str, Any]) -> BenchOptions:
 
 def _print_measurement(output: Output, measured: Measurement) -> None:
     load = f", {measured.in_flight} in flight" if measured.in_flight else ""
-    output.progress(f"{measured.what}{load}: {measured.rate_per_s:,.0f}/s")
+    output.print_progress(f"{measured.what}{load}: {measured.rate_per_s:,.0f}/s")
 
 
 def _print_report(report: BenchReport, output: Output) -> None:
-    output.result(report.to_json(), lambda: _measurements_table(report))
+    output.print_result(report.to_json(), lambda: _measurements_table(report))
 
 
 def _measurements_table(report: BenchReport) -> PrintedTable:
@@ -611,7 +613,7 @@ def _format_cpu_cells(cpu_us: Mapping[str, float], roles: Sequence[str]) -> list
 def _build_compact_table(columns: Sequence[Column], rows: Sequence[Sequence[str]]) -> PrintedTable:
     """Build a table, omitting columns that are empty in every row."""
     known = [number for number in range(len(columns)) if any(row[number] for row in rows)]
-    return table_of([columns[number] for number in known], ([row[number] for number in known] for row in rows))
+    return build_table([columns[number] for number in known], ([row[number] for number in known] for row in rows))
 
 
 def _format_comparison(compared: Comparison) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.options import (
-    Commands,
+    CommandGroup,
     Output,
     confirm,
     connect,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 _STATUS_TIMEOUT_S: Final = 3.0
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def certs() -> None:
     """Manage the certificates and tokens of a cluster with TLS."""
 
@@ -49,7 +49,7 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
     The line 'tls: certs' is added to cluster.yaml if it is missing. Existing certificates are kept, unless they expire
     within 30 days.
     """
-    from raftcoord.processes.certificates import authority_of, enable_tls, prepare, replace_lost_authority
+    from raftcoord.processes.certificates import enable_tls, ensure_certificates, load_authority, replace_lost_authority
 
     if new_authority:
         files = [str(path) for path in replace_lost_authority(config)]
@@ -58,14 +58,14 @@ def init(new_authority: bool, config: Config, output: Output) -> None:
             "(raftcoord certs issue client:NAME), and copy it too. Old and new certificates do not work together"
         )
         lines = [*(f"issued {path}" for path in files), advice]
-        output.result({"directory": str(config.tls), "issued": files}, "\n".join(lines))
+        output.print_result({"directory": str(config.tls), "issued": files}, "\n".join(lines))
         return
     config = enable_tls(config)
-    issued = prepare(config)
-    lists = authority_of(config).create_lists()  # directories from earlier releases may lack these files
+    issued = ensure_certificates(config)
+    lists = load_authority(config).create_lists()  # directories from earlier releases may lack these files
     changes = f"created {' and '.join(path.name for path in lists)}" if lists else "nothing was changed"
     written = "\n".join(f"  {path}" for path in issued)
-    output.result(
+    output.print_result(
         {"directory": str(config.tls), "issued": [str(path) for path in issued]},
         f"issued {format_count(len(issued), 'certificate')}:\n"
         f"{written}\n"
@@ -93,31 +93,31 @@ def issue(who: tuple[str, ...], days: int, token: bool, config: Config, output: 
     observer:NAME          read-only access, as for Prometheus
     """
     from raftcoord.errors import LocalProtocolError
-    from raftcoord.processes.certificates import authority_of, hosts_of
-    from raftcoord.storage.known_members import members_of, other_members
+    from raftcoord.processes.certificates import certificate_hosts, load_authority
+    from raftcoord.storage.known_members import load_members, other_members
     from raftcoord.tls.principals import Principal, Role
 
     wanted = [Principal.parse(each) for each in who]
     for each in wanted:
         if each.role is Role.NODE:
-            if each.name not in [node.name for node in members_of(config)]:
+            if each.name not in [node.name for node in load_members(config)]:
                 config.node(each.name)
             if token:
                 raise LocalProtocolError(
                     f"{each} needs a certificate, because nodes do not accept tokens from each other; omit --token"
                 )
-    authority = authority_of(config)
+    authority = load_authority(config)
     if token:
         issued = [authority.issue_token(each, days=days) for each in wanted]
     else:
-        issued = [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted]
+        issued = [authority.issue(each, days=days, hosts=certificate_hosts(config, each)) for each in wanted]
     told = _reload_local_nodes(config) if token or any(each.role is Role.NODE for each in wanted) else ""
     for node in other_members(config):
         if token or Principal(Role.NODE, node.name) in wanted:
             file = "tokens" if token else f"node.{node.name}.pem"
             told += f"\ncopy {_certs_directory(config) / file} into the certs folder of {node.name} on {node.peer.host}"
     written = "\n".join(f"issued {path}" for path in issued)
-    output.result(
+    output.print_result(
         {"issued": [str(path) for path in issued]},
         f"{written}\n"
         "The file contains the complete credentials, so keep it secret. For a program, set "
@@ -137,25 +137,25 @@ def renew(every: bool, days: int, config: Config, output: Output) -> None:
     """
     import asyncio
 
-    from raftcoord.processes.certificates import authority_of
-    from raftcoord.storage.known_members import members_of
-    from raftcoord.tls.expiry import expiring
+    from raftcoord.processes.certificates import load_authority
+    from raftcoord.storage.known_members import load_members
+    from raftcoord.tls.expiry import find_expiry_warnings
     from raftcoord.tls.listing import list_remote_certificates
 
     directory = _certs_directory(config)
-    authority = authority_of(config)
+    authority = load_authority(config)
     asyncio.run(_send_revocations(config, authority))  # a restored directory may lack revocations
     issued = authority.renew(days, only_due=not every)
-    names = [node.name for node in members_of(config) if not (directory / f"node.{node.name}.pem").exists()]
-    valid = [] if every else [row.who for row in list_remote_certificates(directory, names) if not row.is_late]
+    names = [node.name for node in load_members(config) if not (directory / f"node.{node.name}.pem").exists()]
+    valid = [] if every else [row.who for row in list_remote_certificates(directory, names) if not row.is_renewal_due]
     due = [name for name in names if f"node:{name}" not in valid]
     lines = [f"issued {path}" for path in issued]
     if issued:
         lines.append(f"If a file is used in another directory, copy it there{_reload_local_nodes(config)}")
     lines += [f"next: raftcoord node invite {name} --renew" for name in due]
-    lines += [f"{each.what}; {each.fix}" for each in expiring(directory) if each.who == "authority"]
+    lines += [f"{each.what}; {each.fix}" for each in find_expiry_warnings(directory) if each.who == "authority"]
     value = {"issued": [str(path) for path in issued], "invite": due}
-    output.result(value, "\n".join(lines) or "no certificate expires within 30 days; nothing was changed")
+    output.print_result(value, "\n".join(lines) or "no certificate expires within 30 days; nothing was changed")
 
 
 @certs.command()
@@ -173,14 +173,14 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
     """
     import asyncio
 
-    from raftcoord.processes.certificates import authority_of
+    from raftcoord.processes.certificates import load_authority
     from raftcoord.tls.issued import ISSUED, REVOKED, TOKENS, read
     from raftcoord.tls.principals import Principal
 
     if not who and (older or not resend):
         raise click.UsageError("missing argument 'WHO'; write: raftcoord certs revoke client:NAME")
     wanted = [Principal.parse(each) for each in who]
-    authority = authority_of(config)
+    authority = load_authority(config)
     counts = {str(each): authority.revoke(each, older=older) for each in wanted}
     theirs = ", ".join(each for each, count in counts.items() if count)
     none = ", ".join(each for each, count in counts.items() if not count)
@@ -198,7 +198,7 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
         if lacking
         else "every node has all revocations"
     )
-    output.result({"revoked": count, "lacking": list(lacking)}, "\n".join(told))
+    output.print_result({"revoked": count, "lacking": list(lacking)}, "\n".join(told))
 
 
 async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
@@ -209,8 +209,8 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
     """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError
-    from raftcoord.storage.known_members import members_of
-    from raftcoord.storage.started import with_data
+    from raftcoord.storage.known_members import load_members
+    from raftcoord.storage.started import nodes_with_data
 
     try:
         async with connect_async(config, "certs") as client:
@@ -218,8 +218,8 @@ async def _send_revocations(config: Config, authority: Authority) -> dict[str, s
             authority.add_revoked(found.revoked)
             lacking = await revocations.send(client, found)
     except ConfigError as error:  # this operator's certificate may be among the revoked ones
-        lacking = {node.name: str(error) for node in members_of(config)}
-    here = with_data(config) if config.data_dir.parent == _certs_directory(config).parent else []
+        lacking = {node.name: str(error) for node in load_members(config)}
+    here = nodes_with_data(config) if config.data_dir.parent == _certs_directory(config).parent else []
     return {name: why for name, why in lacking.items() if name not in here}
 
 
@@ -230,12 +230,12 @@ def show(config: Config, output: Output) -> int:
 
     Exit code 2 if one cannot be used.
     """
-    from raftcoord.storage.known_members import members_of
+    from raftcoord.storage.known_members import load_members
     from raftcoord.tls.listing import list_credentials, list_remote_certificates
 
     rows = list_credentials(_certs_directory(config))
-    rows += list_remote_certificates(_certs_directory(config), [node.name for node in members_of(config)])
-    output.result({"credentials": [row.to_json() for row in rows]}, lambda: _render_credentials(rows))
+    rows += list_remote_certificates(_certs_directory(config), [node.name for node in load_members(config)])
+    output.print_result({"credentials": [row.to_json() for row in rows]}, lambda: _render_credentials(rows))
     return 2 if any(row.fault for row in rows) else 0
 
 
@@ -248,10 +248,10 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
     Each run performs the next step: (1) all processes trust both authorities, (2) the new one issues all certificates,
     (3) the old one is no longer trusted. After each step, copy the files to their machines.
     """
-    from raftcoord.processes.certificates import authority_of
-    from raftcoord.storage.known_members import members_of
+    from raftcoord.processes.certificates import load_authority
+    from raftcoord.storage.known_members import load_members
 
-    authority = authority_of(config)
+    authority = load_authority(config)
     number = authority.next_step
     if number > 1:
         silent = _check_ready_to_rotate(config, authority)
@@ -265,11 +265,11 @@ def rotate(yes: bool, config: Config, output: Output) -> None:
         )
     step = authority.rotate()
     invited = [
-        node for node in members_of(config) if f"node.{node.name}.pem" not in [each.name for each in step.written]
+        node for node in load_members(config) if f"node.{node.name}.pem" not in [each.name for each in step.written]
     ]
     what = _ROTATION_STEPS[step.number - 1]
     files = "\n".join(f"  {path}" for path in step.written)
-    output.result(
+    output.print_result(
         {"step": step.number, "written": [str(path) for path in step.written]},
         f"step {step.number} of 3: {what}\n"
         f"{files}\n"
@@ -291,7 +291,11 @@ def _check_ready_to_rotate(config: Config, authority: Authority) -> list[str]:
     found = {
         name: info["certificate"] for name, info in told.items() if isinstance(info, dict) and "certificate" in info
     }
-    late = [name for name, info in found.items() if not authority.is_ready(info["issuer"], info["authorities"])]
+    late = [
+        name
+        for name, info in found.items()
+        if not authority.is_node_ready_to_rotate(info["issuer"], info["authorities"])
+    ]
     if late:
         files = ", ".join(f"node.{name}.pem" for name in late)
         raise LocalProtocolError(
@@ -335,6 +339,12 @@ def _render_credentials(rows: list[CredentialsRow]) -> Group:
 
     table = PrintedTable([Column("who"), Column("valid until"), Column("file"), Column("", wrap=True)])
     for row in rows:
-        style = "red" if row.fault else "yellow" if row.is_late else ""
-        table.add(row.who, row.until, row.file, row.fault or ("expires soon" if row.is_late else ""), style=style)
+        style = "red" if row.fault else "yellow" if row.is_renewal_due else ""
+        table.add(
+            row.who,
+            row.formatted_expiry,
+            row.file,
+            row.fault or ("expires soon" if row.is_renewal_due else ""),
+            style=style,
+        )
     return Group(table)

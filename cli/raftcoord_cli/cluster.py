@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
-from raftcoord_cli.options import FILE, Number, Output, connect_async, console, format_count, with_cluster, with_output
+from raftcoord_cli.options import (
+    FILE,
+    FiniteFloatRange,
+    Output,
+    connect_async,
+    console,
+    format_count,
+    with_cluster,
+    with_output,
+)
 from raftcoord_cli.reports import make_loading_reporter
 
 if TYPE_CHECKING:
@@ -57,7 +66,7 @@ def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Out
     config = write_new_config(path, int(nodes), name, http=http, force=force)
     members = [{"name": node.name, "peer": str(node.peer), "client": str(node.client)} for node in config.nodes]
     file = "" if path == Path("cluster.yaml") else f" -c {path}"
-    output.result(
+    output.print_result(
         {"path": str(path), "cluster": config.cluster, "nodes": members},
         f"wrote {path}: cluster {config.cluster}, {len(members)} node{'s' if len(members) > 1 else ''} on "
         "this machine\n"
@@ -99,7 +108,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     logs = [_LogTail(name, cluster.log_path(name)) for name in names]
     if config.resources:
         logs.append(_LogTail(_RESOLVER, cluster.resolver.log_path))
-    output.progress(f"starting the nodes of {config.path}: {', '.join(names)}")
+    output.print_progress(f"starting the nodes of {config.path}: {', '.join(names)}")
     assert config.path is not None
     with locked_directory(config.path.parent) if restart else nullcontext():  # programs may race to start the nodes
         started = cluster.start_all(on_reading=make_loading_reporter(output))
@@ -123,17 +132,17 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     others = len(names) - len(started)
     stays = f"{others} of {len(names)} were already running and will keep running; " if others else ""
     ending = [*([_RESOLVER] if resolver_started else []), *started]
-    output.progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
+    output.print_progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
     try:
         asyncio.run(_ForegroundMonitor(config, cluster, logs, output).watch())
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
         if resolver_started and started:  # if the nodes keep running, their programs need a resolver
-            cluster.resolver.keep_stopped()
+            cluster.resolver.mark_stopped()
         stopped = [_RESOLVER] if resolver_started and cluster.resolver.stop() else []
         stopped += cluster.stop_nodes(started)
-        output.line({"stopped": stopped}, _format_stopped_processes(stopped))
+        output.print_line({"stopped": stopped}, _format_stopped_processes(stopped))
     return 0
 
 
@@ -152,11 +161,11 @@ def down(config: Config, output: Output) -> None:
     cluster = LocalCluster(config)
     stopped = cluster.stop_all()
     lines = [f"stopped: {', '.join(stopped)}" if stopped else "nothing was running"]
-    left = cluster.former()
+    left = cluster.former_nodes()
     lines += [
         f"node {name} is running but is no longer in {config.path}; next: raftcoord node stop {name}" for name in left
     ]
-    output.result({"stopped": stopped, "left": left}, "\n".join(lines))
+    output.print_result({"stopped": stopped, "left": left}, "\n".join(lines))
 
 
 @click.command()
@@ -173,21 +182,23 @@ def status(config: Config, output: Output) -> int:
     from dataclasses import replace
 
     from raftcoord.client.members import save_latest_members
-    from raftcoord.tls.expiry import expiring
+    from raftcoord.tls.expiry import find_expiry_warnings
     from raftcoord_cli.view import fetch_view
 
     async def query_nodes() -> ClusterView:
         async with connect_async(config, "status") as client:
             return await fetch_view(client, config)
 
-    view = replace(asyncio.run(query_nodes()), expiring=expiring(config.tls))
+    view = replace(asyncio.run(query_nodes()), expiring=find_expiry_warnings(config.tls))
     save_latest_members(config, view.answers)
-    output.result(view.to_json(), view.render)
+    output.print_result(view.to_json(), view.render)
     return 0 if view.leader else UNAVAILABLE
 
 
 @click.command()
-@click.option("--every", type=Number(0.1, 60), default=0.5, show_default=True, help="Seconds between updates.")
+@click.option(
+    "--every", type=FiniteFloatRange(0.1, 60), default=0.5, show_default=True, help="Seconds between updates."
+)
 @click.option("-n", "--count", type=click.IntRange(1), help="Stop after this many updates.")
 @with_cluster
 def top(every: float, count: int | None, config: Config, output: Output) -> None:
@@ -220,30 +231,30 @@ def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> No
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.processes.supervisor import CHECK_EVERY_S, LocalSupervisor
 
-    stop, supervisor = daemon.stop_event(), LocalSupervisor(path.absolute())
-    output.progress("ready; processes that die are restarted")
+    stop, supervisor = daemon.install_stop_handlers(), LocalSupervisor(path.absolute())
+    output.print_progress("ready; processes that die are restarted")
     while not stop.wait(CHECK_EVERY_S):
-        supervisor.check(monotonic())
+        supervisor.restart_dead_processes(monotonic())
         for log in logs:
             for line in log.new_lines():
-                output.line({"node": log.node, "line": line}, f"{log.node:>8} | {line}")
+                output.print_line({"node": log.node, "line": line}, f"{log.node:>8} | {line}")
     stopped = LocalCluster(Config.load(path)).stop_all()
-    output.line({"stopped": stopped}, _format_stopped_processes(stopped))
+    output.print_line({"stopped": stopped}, _format_stopped_processes(stopped))
 
 
 def _enable_tls(config: Config, output: Output) -> Config:
     """Enable TLS and return the updated configuration. If the CA is on this machine, issue missing certificates."""
-    from raftcoord.processes.certificates import enable_tls, is_authority_elsewhere, prepare
+    from raftcoord.processes.certificates import enable_tls, ensure_certificates, is_authority_elsewhere
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.tls.listing import list_credentials
 
     config = enable_tls(config)
     assert config.tls is not None
-    if not is_authority_elsewhere(config) and (issued := prepare(config)):
-        output.progress(f"issued {format_count(len(issued), 'certificate')} in {config.tls}")
+    if not is_authority_elsewhere(config) and (issued := ensure_certificates(config)):
+        output.print_progress(f"issued {format_count(len(issued), 'certificate')} in {config.tls}")
         LocalCluster(config).reload()  # nodes that are already running
-    if late := [row.who for row in list_credentials(config.tls) if row.fault or row.is_late]:
-        output.progress(f"invalid, or expiring soon: {', '.join(late)}; run raftcoord certs show for details")
+    if late := [row.who for row in list_credentials(config.tls) if row.fault or row.is_renewal_due]:
+        output.print_progress(f"invalid, or expiring soon: {', '.join(late)}; run raftcoord certs show for details")
     return config
 
 
@@ -254,7 +265,7 @@ def _format_stopped_processes(stopped: list[str]) -> str:
 def _report_startup(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
     import asyncio
 
-    from raftcoord.api.leader import Leader, not_voting
+    from raftcoord.api.leader import Leader, find_non_voting_nodes
     from raftcoord.storage.known_members import local_nodes
     from raftcoord_cli.view import ClusterView, stopped_nodes, wait_for_leader
 
@@ -264,7 +275,10 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
             until = asyncio.get_running_loop().time() + _VOTER_TIMEOUT_S
             while True:
                 view = ClusterView(config.cluster, await client.nodes())
-                if not_voting(view.answers).keys().isdisjoint(started) or asyncio.get_running_loop().time() >= until:
+                if (
+                    find_non_voting_nodes(view.answers).keys().isdisjoint(started)
+                    or asyncio.get_running_loop().time() >= until
+                ):
                     return leader, view
                 await asyncio.sleep(_POLL_INTERVAL_S)
 
@@ -282,7 +296,7 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
     page = next((f"{scheme}://{node.http}/" for node in config.nodes if node.http and node.name not in missing), None)
     if page:
         value["dashboard"] = page
-    output.result(
+    output.print_result(
         value,
         f"cluster {config.cluster} is up: {voting}{already}, {leader.name} leads in term "
         f"{leader.term}\n{''.join(f'{name}: {why}{chr(10)}' for name, why in missing.items())}"
@@ -298,7 +312,7 @@ class _LogTail:
         from raftcoord._internal.logs import LogFollower
 
         self.node = node
-        self.new_lines = LogFollower(path).new_lines
+        self.new_lines = LogFollower(path).read_new_lines
 
 
 class _ForegroundMonitor:
@@ -365,4 +379,4 @@ class _ForegroundMonitor:
 
     def _print_line(self, who: str, text: str, colour: str) -> None:
         styled = click.style(f"{who:>8}", fg=colour)
-        self._output.line({"node": who, "line": text}, f"{styled} | {text}")
+        self._output.print_line({"node": who, "line": text}, f"{styled} | {text}")

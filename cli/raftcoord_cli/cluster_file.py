@@ -14,9 +14,9 @@ from typing import Final
 from raftcoord._internal import permissions
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.storage.started import list_path
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 DEFAULT_CLUSTER_NAME: Final = "demo"
 """The cluster name to use if the directory name is not a valid one."""
@@ -87,9 +87,9 @@ def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = 
     The cluster name defaults to the directory name. An invalid name raises LocalProtocolError. An existing file is
     overwritten only if ``force`` is set. Raises ConfigError if the file cannot be written.
     """
-    name = checked_name(cluster, "cluster") if cluster else _default_cluster_name(path.absolute().parent)
+    name = validate_name(cluster, "cluster") if cluster else _default_cluster_name(path.absolute().parent)
     kinds = 3 if http else 2
-    free = [Address("127.0.0.1", port) for port in free_ports(kinds * nodes)]
+    free = [Address("127.0.0.1", port) for port in find_free_ports(kinds * nodes)]
     text = render_config(name, [free[first : first + kinds] for first in range(0, len(free), kinds)])
     config = Config.parse(text, path)
     try:
@@ -108,6 +108,6 @@ def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = 
 
 def _default_cluster_name(directory: Path) -> str:
     try:
-        return checked_name(directory.name, "cluster")
+        return validate_name(directory.name, "cluster")
     except LocalProtocolError:
         return DEFAULT_CLUSTER_NAME

@@ -9,8 +9,17 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, UNAVAILABLE, USAGE
-from raftcoord_cli.options import Commands, Output, connect, format_count, format_time, with_cluster, with_who, with_why
-from raftcoord_cli.tables import Column, PrintedTable, table_of
+from raftcoord_cli.options import (
+    CommandGroup,
+    Output,
+    connect,
+    format_count,
+    format_time,
+    with_cluster,
+    with_who,
+    with_why,
+)
+from raftcoord_cli.tables import Column, PrintedTable, build_table
 
 if TYPE_CHECKING:
     from rich.console import Group
@@ -79,23 +88,23 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
         raise click.UsageError("--participant goes with --audit")
     from raftcoord.admin.doctor.findings import DAMAGE, LEADER, REACHABLE, Severity
     from raftcoord.admin.doctor.nodes import escalate_work_warning
-    from raftcoord.admin.doctor.runner import examine
+    from raftcoord.admin.doctor.runner import run_checks
 
     def print_line(text: str) -> None:
         if not output.as_json:
             click.echo(text, err=True)
 
-    report = examine(config, print_line)
+    report = run_checks(config, print_line)
     if strict:
         report = report._replace(rows=[escalate_work_warning(row) for row in report.rows])
     found = {verdict.name.lower(): report.count(verdict) for verdict in Severity}
     rows = [row.to_json() for rows in report.by_subject().values() for row in rows]
-    output.result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _render_report(report))
-    if report.fails(DAMAGE):
+    output.print_result({"cluster": config.cluster, "rows": rows, "counted": found}, lambda: _render_report(report))
+    if report.has_errors(DAMAGE):
         return BROKEN
-    if report.fails(REACHABLE, LEADER):
+    if report.has_errors(REACHABLE, LEADER):
         return UNAVAILABLE
-    return USAGE if report.fails() else 0
+    return USAGE if report.has_errors() else 0
 
 
 @click.command("audit-log")
@@ -111,10 +120,12 @@ def audit_log(limit: int, config: Config, output: Output) -> None:
     """
     with connect(config, "audit-log") as client:
         rows = client.acts(limit=limit)
-    output.result({"acts": [{**row._asdict(), "key": str(row.key)} for row in rows]}, lambda: _audit_log_table(rows))
+    output.print_result(
+        {"acts": [{**row._asdict(), "key": str(row.key)} for row in rows]}, lambda: _audit_log_table(rows)
+    )
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def horizon() -> None:
     """Correct the horizon, the time before which outcomes are forgotten."""
 
@@ -155,7 +166,7 @@ def lower(who: str, after: object, say: str, why: str, config: Config, output: O
     after_ms = int(after.timestamp() * 1000) if isinstance(after, datetime) else 0
     with connect(config, "horizon") as client:
         found = client.lower_horizon(who, after_ms=after_ms, why=why)
-    output.result(
+    output.print_result(
         found,
         f"the horizon was lowered from {format_time(found['was_ms'])} to {format_time(found['horizon_ms'])}; "
         "new txids are "
@@ -172,7 +183,7 @@ def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
             f"{found.txid} {found.branch}: {found.shown}; the ledger records: {found.ledger}\n"
             f"    to fix it: {found.fix}"
         )
-        output.line(found.to_json(), text)
+        output.print_line(found.to_json(), text)
 
     if not config.resources and not files:
         click.echo(
@@ -182,8 +193,8 @@ def _run_audit(config: Config, files: dict[str, Path], output: Output) -> int:
         )
     report = audit.audit(config, files, print_line)
     for name, why in report.unheard.items():
-        output.progress(f"{name} was not compared: {why}")
-    output.line(
+        output.print_progress(f"{name} was not compared: {why}")
+    output.print_line(
         asdict(report),
         f"{format_count(report.contradictions, 'contradiction')}; "
         f"{format_count(report.agree, 'branch agrees', 'branches agree')}, {report.lost} wait for an operator, "
@@ -235,4 +246,4 @@ def _audit_log_table(rows: list[ActRow]) -> PrintedTable | str:
     if not rows:
         return "the audit log is empty"
     columns = [Column("when"), Column("who"), Column("what", wrap=True), Column("why", wrap=True)]
-    return table_of(columns, ((format_time(row.at_ms), row.who or "?", row.what, row.why) for row in rows))
+    return build_table(columns, ((format_time(row.at_ms), row.who or "?", row.what, row.why) for row in rows))

@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERRUPTED
-from raftcoord_cli.options import FILE, Commands, Number, Output, with_options, with_output
+from raftcoord_cli.options import FILE, CommandGroup, FiniteFloatRange, Output, with_options, with_output
 from raftcoord_cli.reports import DRILL_COLUMNS, EventPrinter, format_drill_result, show_plan, show_report, show_series
-from raftcoord_cli.tables import Column, PrintedTable, table_of
+from raftcoord_cli.tables import Column, PrintedTable, build_table
 
 if TYPE_CHECKING:
     from raftcoord.tools.demos.interactive import DemoConnectionInfo
@@ -32,12 +32,16 @@ _REPORT_OPTIONS: Final = (
 )
 _FAULT_OPTIONS: Final = (
     click.option(
-        "--duration", "--seconds", "duration_s", type=Number(1), help="Seconds of fault injection. [default: 15]"
+        "--duration",
+        "--seconds",
+        "duration_s",
+        type=FiniteFloatRange(1),
+        help="Seconds of fault injection. [default: 15]",
     ),
     click.option(
         "--rounds", type=click.IntRange(1), help="Inject this many faults instead of running for a fixed duration."
     ),
-    click.option("--rate", type=Number(0, min_open=True), help="Orders per second. [default: 200]"),
+    click.option("--rate", type=FiniteFloatRange(0, min_open=True), help="Orders per second. [default: 200]"),
 )
 _CLUSTER_OPTIONS: Final = (
     click.option(
@@ -182,7 +186,7 @@ class _DrillRunCommand(click.Command):
             formatter.write_dl(records)
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def drill() -> None:
     """Cause real failures under load, and check every outcome."""
 
@@ -203,7 +207,7 @@ def ls(output: Output) -> None:
         for name, drill in DRILLS.items()
     ]
     width = max(map(len, DRILLS))
-    output.result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
+    output.print_result({"drills": drills}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in drills))
 
 
 def _complete_drill_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
@@ -262,7 +266,7 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
     return _run_drills(names, output, given, files, dry_run)
 
 
-@drill.group(cls=Commands)
+@drill.group(cls=CommandGroup)
 def databases() -> None:
     """Run the drills with real PostgreSQL, MariaDB, MySQL and SQLite."""
 
@@ -313,7 +317,7 @@ def _run_drills(
             return show_plan(plan, output)
         with EventPrinter(output) as printer:
             ran = series.run(
-                plan, printer, lambda report: None if single else output.progress(format_drill_result(report))
+                plan, printer, lambda report: None if single else output.print_progress(format_drill_result(report))
             )
         if not (single and ran.error):
             code = show_report(ran.reports[0], output) if single else show_series(ran, output)
@@ -345,8 +349,8 @@ def report(files: tuple[Path, ...], page: Path | None, junit: Path | None, outpu
         if path is not None:
             with ReportFile(path) as file:
                 file.write(render(results))
-    output.result(results, lambda: _merged_table(report_files.summary_rows(results)))
-    output.progress(f"\n{words.format_verdict_counts(results)}")
+    output.print_result(results, lambda: _merged_table(report_files.summary_rows(results)))
+    output.print_progress(f"\n{words.format_verdict_counts(results)}")
     return _merged_exit_code(results["drills"])
 
 
@@ -359,7 +363,7 @@ def _merged_exit_code(runs: list[dict[str, Any]]) -> int:
 
 
 def _merged_table(rows: Iterable[tuple[str, SeriesRow]]) -> PrintedTable:
-    return table_of([Column("file", wrap=True), *DRILL_COLUMNS], ((file, *row) for file, row in rows))
+    return build_table([Column("file", wrap=True), *DRILL_COLUMNS], ((file, *row) for file, row in rows))
 
 
 def _print_dashboard_url(held: DemoConnectionInfo, output: Output, printer: EventPrinter) -> None:

@@ -131,9 +131,9 @@ def _format_usage_error(error: click.ClickException) -> str:
     context = getattr(error, "ctx", None)
     if isinstance(error, click.NoSuchOption) and context is not None:
         from raftcoord.errors import did_you_mean
-        from raftcoord_cli.options import Commands
+        from raftcoord_cli.options import CommandGroup
 
-        if isinstance(context.command, Commands) and context.command.has_nested_option(context, error.option_name):
+        if isinstance(context.command, CommandGroup) and context.command.has_nested_option(context, error.option_name):
             return f"the option {error.option_name!r} must come after the command"
         known = [name for parameter in context.command.get_params(context) for name in parameter.opts]
         return f"there is no option {error.option_name!r}{did_you_mean(error.option_name, known)}"

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.options import (
-    Commands,
+    CommandGroup,
     Output,
     confirm,
     connect,
@@ -26,7 +26,7 @@ from raftcoord_cli.reports import sanitize_line
 
 if TYPE_CHECKING:
     from raftcoord.admin.job_changes import Changes, Page
-    from raftcoord.admin.jobs import Homes, Selection
+    from raftcoord.admin.jobs import HomeDatabases, Selection
     from raftcoord.config import Config
     from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
 
@@ -90,7 +90,7 @@ def _with_selection(command: Callable[..., None]) -> Callable[..., None]:
     return run
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def job() -> None:
     """Inspect and manage undos and tasks."""
 
@@ -114,7 +114,7 @@ def ls(every: bool, limit: int, filters: dict[str, Any], config: Config, output:
     nothing = "matches" if filters else "is unfinished" if every else "is failing or overdue"
     filters = filters or {"only_problems": not every}
     with _open_home_databases(config) as homes:
-        rows, totals = homes.unfinished(limit + 1, **filters), homes.totals(**filters)
+        rows, totals = homes.list_unfinished(limit + 1, **filters), homes.count_by_function(**filters)
     lines, total = [_format_job_line(row) for row in rows[:limit]], sum(each.total for each in totals)
     if has_more := len(rows) > limit:
         lines.append(f"{limit} of {total} jobs are listed; increase --limit, or add a filter such as --function")
@@ -125,7 +125,7 @@ def ls(every: bool, limit: int, filters: dict[str, Any], config: Config, output:
     ]
     counts = {"more": has_more, "total": total, "functions": [each._asdict() for each in totals]}
     text = "\n".join(lines) or f"no undo or task {nothing}"
-    output.result({"jobs": [row._asdict() for row in rows[:limit]], **counts}, text)
+    output.print_result({"jobs": [row._asdict() for row in rows[:limit]], **counts}, text)
 
 
 @job.command()
@@ -136,10 +136,10 @@ def show(selection: Selection, config: Config, output: Output) -> None:
 
     These values can contain customers' data. They are erased when the job is finished or given up.
     """
-    from raftcoord.admin.jobs import details
+    from raftcoord.admin.jobs import iter_details
 
     with _open_home_databases(config) as homes:
-        found = sorted(details(homes.select(selection, allows_finished=True)), key=lambda each: each[0].at_ms)
+        found = sorted(iter_details(homes.select(selection, allows_finished=True)), key=lambda each: each[0].at_ms)
     lines = []
     for row, values in found:
         lines += [_format_job_line(row), f"  transaction: {row.txid}"]
@@ -149,7 +149,7 @@ def show(selection: Selection, config: Config, output: Output) -> None:
         elif row.kind == "step" and "result" not in values:
             lines.append(f"  result: unknown; look for the key {row.id} at the provider")
     text = "\n".join(lines) or "no undo or task matches"
-    output.result({"jobs": [row._asdict() | values for row, values in found]}, text)
+    output.print_result({"jobs": [row._asdict() | values for row, values in found]}, text)
 
 
 @job.command()
@@ -185,9 +185,9 @@ def retry(selection: Selection, by_name: bool, yes: bool, config: Config, output
         if selection.ids:
             count = homes.retry(selection.ids, by_name=by_name)
         else:
-            count = jobs.change(homes.select(selection), job_changes.retry).count
+            count = jobs.apply_change(homes.select(selection), job_changes.retry).count
     text = f"{format_count(count, 'job is', 'jobs are')} due now" if count else "no matching job is waiting for a retry"
-    output.result({"retried": count}, text)
+    output.print_result({"retried": count}, text)
 
 
 @job.command()
@@ -250,13 +250,13 @@ def give_up(selection: Selection, who: str, why: str, yes: bool, config: Config,
         row = homes.give_up(pages[0].ids[0], who, why)
     if row.running:
         _warn_job_running(row.id, _CHECK_PROVIDER_HINT)
-    output.result(row._asdict(), f"{row.id}  {_describe_job(row)}")
+    output.print_result(row._asdict(), f"{row.id}  {_describe_job(row)}")
 
 
 def _summarize_jobs(pages: list[Page]) -> str:
-    from raftcoord.admin.jobs import rows_of
+    from raftcoord.admin.jobs import iter_jobs
 
-    counts = Counter(f"of {row.kind} {row.name}{' that may be running' * row.running}" for row in rows_of(pages))
+    counts = Counter(f"of {row.kind} {row.name}{' that may be running' * row.running}" for row in iter_jobs(pages))
     parts = ", ".join(f"{count} {sanitize_line(what)}" for what, count in counts.most_common())
     return f"{format_count(counts.total(), 'job')} ({parts})"
 
@@ -269,11 +269,11 @@ def _apply_change(
     advice: str = _CHECK_PROVIDER_HINT,
 ) -> None:
     from raftcoord.admin.job_changes import Changes
-    from raftcoord.admin.jobs import change
+    from raftcoord.admin.jobs import apply_change
 
     changes = Changes()
     try:
-        change(pages, action, changes)
+        apply_change(pages, action, changes)
     except BaseException:
         click.echo(f"at least {format_count(changes.count, 'job was', 'jobs were')} {done} before this error", err=True)
         raise
@@ -285,7 +285,7 @@ def _apply_change(
     if len(changes.skipped) > _SKIPPED_LINES_MAX:
         lines.append(f"{len(changes.skipped)} jobs were skipped in total")
     result = {done.replace(" ", "_"): changes.count, "running": changes.running, "skipped": changes.skipped}
-    output.result(result, "\n".join(lines))
+    output.print_result(result, "\n".join(lines))
 
 
 def _warn_job_running(job_id: str, advice: str) -> None:
@@ -297,18 +297,18 @@ def _warn_job_running(job_id: str, advice: str) -> None:
 def explain_key(key: str, scope: str | None, config: Config, output: Output) -> None:
     """Print the attempts, steps, undos and tasks of the requests with ``key``."""
     with _open_home_databases(config) as homes:
-        found = homes.history(key, scope)
+        found = homes.read_history(key, scope)
     found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
         "its commit"
     )
     text = "\n".join(line for each in found for line in _format_history(key, each))
-    output.result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
+    output.print_result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
 
 
 @contextmanager
-def _open_home_databases(config: Config) -> Iterator[Homes]:
+def _open_home_databases(config: Config) -> Iterator[HomeDatabases]:
     from raftcoord.admin.jobs import open_homes
 
     with open_homes(config) as homes:

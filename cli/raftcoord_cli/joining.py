@@ -8,7 +8,7 @@ from typing import IO, TYPE_CHECKING, Any, Final
 
 import click
 
-from raftcoord_cli.options import Number, Output, with_cluster, with_days, with_output, with_why
+from raftcoord_cli.options import FiniteFloatRange, Output, with_cluster, with_days, with_output, with_why
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -40,7 +40,9 @@ _with_http_port = click.option(
 @click.option(
     "--port", type=_PORT, default=7301, show_default=True, help="The port on which to wait for the joining node."
 )
-@click.option("--minutes", type=Number(0.01, 1440), default=15, show_default=True, help="How long the token is valid.")
+@click.option(
+    "--minutes", type=FiniteFloatRange(0.01, 1440), default=15, show_default=True, help="How long the token is valid."
+)
 @click.option("--renew", is_flag=True, help="Renew the certificate of the member NAME. This needs no quorum.")
 @with_days
 @_with_listen
@@ -68,16 +70,16 @@ def invite(
     A single local node is first restarted with TLS at --address, and keeps its data. --peer-port, --client-port
     and --http-port are those of that node.
     """
-    from raftcoord.processes.certificates import check_installed
+    from raftcoord.processes.certificates import require_cryptography
 
-    check_installed()
+    require_cryptography()
     from raftcoord.admin.joining import inviter
     from raftcoord.admin.joining.addresses import AddressOptions
     from raftcoord.admin.joining.tokens import COMMAND, JoinToken
 
     def show(node: str, token: JoinToken) -> None:
         value = {"node": node, "token": token.text, "expires_ms": token.expires_s * 1000}
-        output.line(value, f"{COMMAND} {token.text}")
+        output.print_line(value, f"{COMMAND} {token.text}")
 
     options = inviter.InviteOptions(name, renew, minutes, port, why, AddressOptions(**addresses), days)
     inviter.invite(config, options, show, lambda line: click.echo(line, err=True))
@@ -121,9 +123,9 @@ def join(
     The token can also be in the variable RAFTCOORD_JOIN_TOKEN. Repeat the same command after an interruption or a
     restart: once the node has its certificate, the command only starts it, even if the token has expired.
     """
-    from raftcoord.processes.certificates import check_installed
+    from raftcoord.processes.certificates import require_cryptography
 
-    check_installed()
+    require_cryptography()
     from raftcoord.admin.joining import joiner
     from raftcoord.admin.joining.addresses import AddressOptions
     from raftcoord.admin.joining.tokens import JoinToken
@@ -141,18 +143,18 @@ def join(
         if is_down and detach:
             cluster.start(name)
         advice = f"; start its service, or run `raftcoord node start {name}`" if is_down and not detach else ""
-        output.result({"node": name, "reloaded": reloaded}, f"node {name} has a new certificate{advice}")
+        output.print_result({"node": name, "reloaded": reloaded}, f"node {name} has a new certificate{advice}")
     elif no_start:
         text = f"node {name} is set up in {directory}; start its service, and it becomes a voter"
-        output.result({"node": name, "directory": str(directory)}, text)
+        output.print_result({"node": name, "directory": str(directory)}, text)
     elif detach:
         members = joiner.start_in_background(config, name)
         text = f"node {name} is a voting member; the members are {', '.join(members)}"
-        output.result({"node": name, "members": members}, text)
+        output.print_result({"node": name, "members": members}, text)
     else:
         from raftcoord.node.main import run
 
-        run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
+        run(config, name, lambda ready: output.print_line({"node": name, "ready": True}, ready))
 
 
 def _read_token(words: tuple[str, ...], file: IO[bytes] | None) -> str:

@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
-from raftcoord_cli.options import FILE, Commands, Output, add_cwd_to_path, with_output
+from raftcoord_cli.options import FILE, CommandGroup, Output, add_cwd_to_path, with_output
 from raftcoord_cli.reports import ProgressBar
 from raftcoord_cli.sim import parse_fault_kinds, parse_seed, parse_seed_range
-from raftcoord_cli.tables import Column, PrintedTable, table_of
+from raftcoord_cli.tables import Column, PrintedTable, build_table
 
 if TYPE_CHECKING:
     from raftcoord.tools.lab.catalog import CommitProtocol
@@ -47,7 +47,7 @@ def _complete_protocol(ctx: click.Context, parameter: click.Parameter, incomplet
     return [name for name in PROTOCOLS if name.startswith(incomplete)]
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def lab() -> None:
     """Compare commit protocols under the same failures."""
 
@@ -88,13 +88,13 @@ def run(
     from raftcoord.tools.lab import page, study
     from raftcoord.tools.lab.catalog import PROTOCOLS
     from raftcoord.tools.lab.page import LabFindings
-    from raftcoord.tools.lab.study import measure
+    from raftcoord.tools.lab.study import measure_protocols
 
     protocols = [_load_protocol(name) for name in dict.fromkeys(names or PROTOCOLS)]
     seeds, kinds = parse_seed_range(span), _parse_faults(faults)
     records = {protocol.name: study.ProtocolStats(protocol.name) for protocol in protocols}
     findings = LabFindings(protocols, seeds, kinds, records)
-    results = study.study(list(records), seeds, kinds, workers=workers)
+    results = study.run_study(list(records), seeds, kinds, workers=workers)
     with contextlib.ExitStack() as stack:
         file = None if report is None else stack.enter_context(ReportFile(report))
         try:
@@ -103,14 +103,14 @@ def run(
                     for ruling in rulings:
                         records[ruling.protocol].add(ruling)
                     bar.step("seeds")
-            findings.prices = measure(list(records), workers)
+            findings.prices = measure_protocols(list(records), workers)
         except (KeyboardInterrupt, RaftcoordError) as error:  # the results so far are still shown
             findings.ended_early = str(error) or "Ctrl-C"
         finally:
             results.close()  # type: ignore[attr-defined]
         if file is not None:
-            file.write(page.page(findings))
-    output.result(findings.to_json(), lambda: _results_table(page.RESULT_HEADERS, page.rows(findings)))
+            file.write(page.render_page(findings))
+    output.print_result(findings.to_json(), lambda: _results_table(page.RESULT_HEADERS, page.result_rows(findings)))
     _print_details(findings, output)
     own = records.get("raftcoord")
     if own is not None and own.worst is not None and own.worst.severity[0]:
@@ -134,18 +134,18 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
     """
     from raftcoord.tools.lab.diagram import SequenceDiagram
     from raftcoord.tools.lab.page import describe_result
-    from raftcoord.tools.lab.play import play
-    from raftcoord.tools.lab.scenario import draw
+    from raftcoord.tools.lab.play import run_scenario
+    from raftcoord.tools.lab.scenario import draw_scenario
     from raftcoord.tools.lab.study import evaluate_run
 
     protocol = _load_protocol(name)
-    scenario = draw(parse_seed(seed), _parse_faults(faults))
+    scenario = draw_scenario(parse_seed(seed), _parse_faults(faults))
     with _open_svg(svg) as draws:
-        course = play(protocol, scenario, letters=True)
+        course = run_scenario(protocol, scenario, letters=True)
         ruling = evaluate_run(course)
-        diagram = SequenceDiagram(course, ruling.worst.transaction)
+        diagram = SequenceDiagram(course, ruling.worst_transaction.transaction)
         draws(diagram)
-    lines = diagram.text()
+    lines = diagram.render_text()
     messages = Counter(letter.transaction for letter in course.letters)
     value = {
         "protocol": name,
@@ -153,13 +153,13 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
         "faults": [str(fault) for fault in scenario.faults],
         "transactions": {
             fate.transaction: {
-                "outcome": fate.word,
+                "outcome": fate.outcome_label,
                 "what": describe_result(fate),
                 "messages": messages[fate.transaction],
             }
             for fate in ruling.fates
         },
-        "shown": ruling.worst.transaction,
+        "shown": ruling.worst_transaction.transaction,
         "cut_short": course.cut_short,
         "timeline": lines,
     }
@@ -172,11 +172,11 @@ def replay(name: str, seed: str, faults: str, svg: Path | None, output: Output) 
             for fate in ruling.fates
         ),
         "",
-        f"{ruling.worst.transaction}:",
+        f"{ruling.worst_transaction.transaction}:",
         *lines,
         *([f"The run is incomplete: {course.cut_short}"] if course.cut_short else []),
     ]
-    output.result(value, "\n".join(text))
+    output.print_result(value, "\n".join(text))
     return BROKEN if protocol.is_own_code and ruling.severity[0] else 0
 
 
@@ -193,16 +193,16 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
 
     if not name:
         listed = {each.name: each.title for each in PROTOCOLS.values()}
-        output.result({"protocols": listed}, "\n".join(f"{key:<13} {title}" for key, title in listed.items()))
+        output.print_result({"protocols": listed}, "\n".join(f"{key:<13} {title}" for key, title in listed.items()))
         return
     from raftcoord.tools.lab.catalog import about, rules
     from raftcoord.tools.lab.diagram import SequenceDiagram
-    from raftcoord.tools.lab.play import play
-    from raftcoord.tools.lab.scenario import alone
+    from raftcoord.tools.lab.play import run_scenario
+    from raftcoord.tools.lab.scenario import make_fault_free_scenario
 
     protocol = _load_protocol(name)
     with _open_svg(svg) as draws:
-        diagram = SequenceDiagram(play(protocol, alone(2), steady=True), "t1")
+        diagram = SequenceDiagram(run_scenario(protocol, make_fault_free_scenario(2), steady=True), "t1")
         draws(diagram)
     tables = rules(protocol)
     value = {
@@ -210,14 +210,14 @@ def explain(name: str, svg: Path | None, output: Output) -> None:
         "title": protocol.title,
         "about": about(protocol),
         "tables": tables,
-        "commit": diagram.text(),
+        "commit": diagram.render_text(),
     }
     text = ["\n\n".join(about(protocol)), ""]
     for role, rows in tables.items():
         width = max(len(row["when"]) for row in rows)
         text += [f"{role}:", *(f"  {row['when']:<{width}}  {row['then']}" for row in rows), ""]
-    text += ["A commit with two participants and a message delay of 10 ms:", "", *diagram.text()]
-    output.result(value, "\n".join(text))
+    text += ["A commit with two participants and a message delay of 10 ms:", "", *diagram.render_text()]
+    output.print_result(value, "\n".join(text))
 
 
 def _load_protocol(name: str) -> CommitProtocol:
@@ -229,10 +229,10 @@ def _load_protocol(name: str) -> CommitProtocol:
 
 
 def _parse_faults(faults: str) -> tuple[str, ...]:
-    from raftcoord.tools.lab.scenario import FAULTS, check_faults
+    from raftcoord.tools.lab.scenario import FAULTS, check_fault_kinds
 
     kinds = parse_fault_kinds(faults, FAULTS)
-    check_faults(kinds)
+    check_fault_kinds(kinds)
     return kinds
 
 
@@ -248,12 +248,12 @@ def _open_svg(path: Path | None) -> Iterator[Callable[[SequenceDiagram], None]]:
         yield lambda diagram: None
         return
     with ReportFile(path) as file:
-        yield lambda diagram: file.write(diagram.svg(alone=True))
+        yield lambda diagram: file.write(diagram.render_svg(alone=True))
 
 
 def _results_table(heads: Sequence[str], rows: Sequence[Sequence[str]]) -> PrintedTable:
     columns = [Column(heads[0]), *(Column(head, _DROP_PRIORITIES.get(head, 0), right=True) for head in heads[1:])]
-    return table_of(columns, rows)
+    return build_table(columns, rows)
 
 
 def _print_details(findings: LabFindings, output: Output) -> None:
@@ -267,7 +267,7 @@ def _print_details(findings: LabFindings, output: Output) -> None:
         record = findings.records[protocol.name]
         if record.worst is not None and any(record.worst.severity):
             lines += [
-                f"{protocol.name}, seed {record.worst.seed}: {describe_result(record.worst.worst)}",
+                f"{protocol.name}, seed {record.worst.seed}: {describe_result(record.worst.worst_transaction)}",
                 f"  {replay_command(protocol.name, record.worst.seed, findings.kinds)}",
             ]
         lines += [f"{protocol.name}, seed {seed}, is incomplete: {why}" for seed, why in record.cut_short.items()]
@@ -279,4 +279,4 @@ def _print_details(findings: LabFindings, output: Output) -> None:
         lines += ["", *(find_cost_mismatches(findings) or [text])]
     if findings.ended_early:
         lines.append(f"interrupted after {findings.seeds_run:,} seeds: {findings.ended_early}")
-    output.progress("\n".join(["", *lines]))
+    output.print_progress("\n".join(["", *lines]))

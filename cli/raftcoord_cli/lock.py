@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from raftcoord_cli.options import (
-    Commands,
-    Number,
+    CommandGroup,
+    FiniteFloatRange,
     Output,
     complete_resource_name,
     connect,
@@ -47,7 +47,7 @@ _COLUMNS: Final = (
 )
 
 
-class _LockGroup(Commands):
+class _LockGroup(CommandGroup):
     """Accepts ``lock NAME -- COMMAND`` as a short form of ``lock run NAME -- COMMAND``."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
@@ -84,11 +84,15 @@ def lock() -> None:
 @click.argument("name")
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED, metavar="-- COMMAND")
 @click.option(
-    "--timeout", type=Number(0.001, 600), default=60.0, show_default=True, help="Seconds to wait for the lock."
+    "--timeout",
+    type=FiniteFloatRange(0.001, 600),
+    default=60.0,
+    show_default=True,
+    help="Seconds to wait for the lock.",
 )
 @click.option(
     "--ttl",
-    type=Number(1, 600),
+    type=FiniteFloatRange(1, 600),
     default=10.0,
     show_default=True,
     help="Seconds until the lock is released if this process dies.",
@@ -133,7 +137,7 @@ def run(
         code = _run_command_under_lock(command, held, output)
         token = held.token
     if output.as_json:
-        output.result({"lock": name, "token": token, "exit_code": code}, "")
+        output.print_result({"lock": name, "token": token, "exit_code": code}, "")
     return code
 
 
@@ -225,11 +229,11 @@ def init(resource: str, config: Config, output: Output) -> None:
     from contextlib import closing
 
     from raftcoord.databases import drivers
-    from raftcoord.databases.fences import make_table
+    from raftcoord.databases.fences import ensure_table
 
     with closing(drivers.connect(config.resource(resource).url())) as session:
-        make_table(session)
-    output.result({"resource": resource}, f"{resource}: the fence table is ready")
+        ensure_table(session)
+    output.print_result({"resource": resource}, f"{resource}: the fence table is ready")
 
 
 @lock.command()
@@ -244,7 +248,7 @@ def ls(name: str | None, limit: int, config: Config, output: Output) -> None:
     with connect(config, "lock ls") as client:
         page = client.held_locks(name, limit=limit)
     rows = {"locks": [row._asdict() for row in page.rows], "more": page.is_cut}
-    output.result(rows, lambda: _render_locks(page) if page.rows else "no locks")
+    output.print_result(rows, lambda: _render_locks(page) if page.rows else "no locks")
 
 
 def _render_locks(page: Page[LockRow]) -> RenderableType:
@@ -280,7 +284,7 @@ def break_(name: str, who: str, why: str, config: Config, output: Output) -> Non
     """
     with connect(config, "lock break") as client:
         client.break_lock(name, who, why)
-    output.result(
+    output.print_result(
         {"lock": name, "who": who, "why": why},
         f"lock {name} was taken from its holder and passes to the next waiter",
     )

@@ -70,13 +70,13 @@ def finish_lost(
     """
     from raftcoord.resolver import lost
     from raftcoord.resolver.listing import named
-    from raftcoord.types import Verdict, checked_cluster_id
+    from raftcoord.types import Verdict, validate_cluster_id
 
-    cluster, resources = checked_cluster_id(cluster), named(config)
+    cluster, resources = validate_cluster_id(cluster), named(config)
     chosen = _parse_chosen_verdicts(cluster, commit, roll_back)
     _check_ledger_is_lost(config, cluster, has_choices=bool(chosen))
     survey = lost.EvidenceCollector(resources, cluster, lost.chosen_txids(chosen))
-    plans = lost.plans(survey, chosen)
+    plans = lost.build_plans(survey, chosen)
     is_unknown = any(plan.evidence.prepared and not plan.evidence.markers for plan in plans)
     warnings = [_NO_MARKER_WARNING] * is_unknown + [_UNCHECKED_WARNING] * bool(plans)
     for line in (*_format_evidence(survey, plans), *warnings):
@@ -94,7 +94,7 @@ def finish_lost(
     summary = ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.items())
     found = {"transactions": [plan.to_json() for plan in plans], "unreadable": survey.unreadable, "warnings": warnings}
     lines = [*(f"{gid}: {error}" for gid, error in failed.items()), f"branches of cluster {cluster}: {summary}"]
-    output.result({"cluster": cluster, **found, **counts, "failed": failed}, "\n".join(lines))
+    output.print_result({"cluster": cluster, **found, **counts, "failed": failed}, "\n".join(lines))
     return UNAVAILABLE if survey.unreadable else IN_DOUBT if left else 0
 
 

@@ -16,7 +16,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from raftcoord_cli.errors import report, report_interrupt, report_usage_error, wants_json
-from raftcoord_cli.options import Commands, command_summary
+from raftcoord_cli.options import CommandGroup, command_summary
 
 _SECTIONS: Final = {
     "Start": {"demo": "drill", "shell": "shell", "init": "cluster", "up": "cluster", "down": "cluster"},
@@ -52,7 +52,7 @@ _ALIASES: Final = {"acts": "audit-log"}
 """Former command names, which still work but are hidden from the help."""
 
 
-class RootGroup(Commands):
+class RootGroup(CommandGroup):
     """The root command group, which imports commands on demand."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:

@@ -13,7 +13,7 @@ import click
 
 from raftcoord_cli.joining import invite, join
 from raftcoord_cli.options import (
-    Commands,
+    CommandGroup,
     Output,
     complete_node_name,
     confirm,
@@ -38,7 +38,7 @@ _CATCH_UP_TIMEOUT_S: Final = 600.0
 _TIMEOUT_S: Final = 15.0
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def node() -> None:
     """Start, stop and manage individual nodes."""
 
@@ -51,7 +51,7 @@ def start(name: str, config: Config, output: Output) -> None:
     _check_node_is_local(config, name)
     cluster = _make_local_cluster(config)
     cluster.start(name, on_reading=make_loading_reporter(output))
-    output.result({"node": name, "pid": cluster.pid(name)}, f"node {name} is ready (pid {cluster.pid(name)})")
+    output.print_result({"node": name, "pid": cluster.pid(name)}, f"node {name} is ready (pid {cluster.pid(name)})")
 
 
 @node.command()
@@ -63,7 +63,7 @@ def stop(name: str, config: Config, output: Output) -> None:
     This also works for a node that was removed from cluster.yaml.
     """
     was_running = _make_local_cluster(config).stop(name)
-    output.result(
+    output.print_result(
         {"node": name, "was_running": was_running}, f"node {name} {'is stopped' if was_running else 'was not running'}"
     )
 
@@ -107,24 +107,24 @@ def resume(name: str, config: Config, output: Output) -> None:
 @with_cluster
 def logs(name: str, lines: int, follow: bool, config: Config, output: Output) -> None:
     """Show the log of node NAME."""
-    from raftcoord._internal.logs import LogFollower, files, last_lines
+    from raftcoord._internal.logs import LogFollower, list_files, read_last_lines
     from raftcoord.errors import ConfigError
 
     _check_node_is_local(config, name)
     path = _make_local_cluster(config).log_path(name)
     following = LogFollower(path)
     try:
-        if not files(path):
+        if not list_files(path):
             raise ConfigError(
                 f"the log {path} does not exist; a log is created only when the node is started in the background on "
                 "this machine"
             )
-        last = last_lines(path, lines)
+        last = read_last_lines(path, lines)
     except PermissionError:
         raise ConfigError(f"{path} can be read only by its owner; use the account that started node {name}") from None
-    output.result({"node": name, "path": str(path), "lines": last}, "\n".join(last))
+    output.print_result({"node": name, "path": str(path), "lines": last}, "\n".join(last))
     while follow and not output.as_json:
-        for line in following.new_lines():
+        for line in following.read_new_lines():
             click.echo(line)
         time.sleep(_FOLLOW_INTERVAL_S)
 
@@ -146,7 +146,7 @@ def run(name: str, config: Config, output: Output) -> None:
         raise click.UsageError(f"missing argument 'NAME'; the nodes are {', '.join(names)}")
     name = name or names[0]
     _check_node_is_local(config, name)
-    run(config, name, lambda ready: output.line({"node": name, "ready": True}, ready))
+    run(config, name, lambda ready: output.print_line({"node": name, "ready": True}, ready))
 
 
 node.add_command(invite)
@@ -193,16 +193,16 @@ def remove(name: str, yes: bool, why: str, config: Config, output: Output) -> No
     The node can be offline. Stop it afterwards. If you maintain cluster.yaml yourself, remove the node from it.
     """
     from raftcoord.client.members import save_latest_members
-    from raftcoord.storage.known_members import is_grown
+    from raftcoord.storage.known_members import uses_invitations
 
     confirm(f"remove node {name} from the cluster permanently?", yes)
     advice = "remove it from cluster.yaml"
     with connect(config, "remove") as client:
         done = client.remove_node(name, why=why, timeout=_TIMEOUT_S)
-        if is_grown(config):
+        if uses_invitations(config):
             save_latest_members(config, client.nodes())
             advice = f"run `raftcoord certs revoke node:{name}`"
-    output.result(
+    output.print_result(
         done, f"node {name} is no longer a member; the members are {_format_members(done)}. Stop it, and {advice}"
     )
 
@@ -241,7 +241,9 @@ def upgrade(yes: bool, why: str, config: Config, output: Output) -> None:
         if done["was"] == done["version"]:
             _check_upgraded(client, done["version"])
     now = f"the cluster is at version {done['version']}"
-    output.result(done, f"{now} already" if done["was"] == done["version"] else f"{now} (upgraded from {done['was']})")
+    output.print_result(
+        done, f"{now} already" if done["was"] == done["version"] else f"{now} (upgraded from {done['was']})"
+    )
 
 
 def _check_upgraded(client: Client, version: int) -> None:
@@ -278,14 +280,14 @@ def _signal_node(
         raise ConfigError(
             f"node {name} is not running on this machine; start it with: raftcoord node start {name} -c {config.path}"
         )
-    output.result({"node": name, "done": done}, f"node {name} is {done}")
+    output.print_result({"node": name, "done": done}, f"node {name} is {done}")
 
 
 def _check_node_is_local(config: Config, name: str) -> None:
     from raftcoord.errors import ConfigError
-    from raftcoord.storage.known_members import is_grown, other_members
+    from raftcoord.storage.known_members import other_members, uses_invitations
 
-    for each in other_members(config) if is_grown(config) else ():
+    for each in other_members(config) if uses_invitations(config) else ():
         if each.name == name and not each.data_dir.exists():
             raise ConfigError(f"node {name} runs on {each.peer.host}; run this command there, in the node's directory")
 
@@ -305,7 +307,7 @@ def _wait_until_voter(client: Client, name: str, done: dict[str, Any], output: O
     of_replacement: dict[str, Any] = {key: done[key] for key in ("identity", "enrolled_by") if key in done}
 
     if not _is_voter(done, name):
-        output.progress(f"node {name} is a member and is receiving the ledger (epoch {done['epoch']})")
+        output.print_progress(f"node {name} is a member and is receiving the ledger (epoch {done['epoch']})")
     end, shown = time.monotonic() + _CATCH_UP_TIMEOUT_S, ""
     while not _is_voter(done, name):
         if time.monotonic() > end:
@@ -329,10 +331,10 @@ def _wait_until_voter(client: Client, name: str, done: dict[str, Any], output: O
             f"{max((status['commit_index'] for status in statuses), default=0):,} entries"
         )
         if line != shown:
-            output.progress(line)
+            output.print_progress(line)
             shown = line
     result: dict[str, Any] = {"node": name, "epoch": done["epoch"], "members": done["members"], **of_replacement}
-    output.result(result, f"node {name} is a voting member; the members are {_format_members(done)}")
+    output.print_result(result, f"node {name} is a voting member; the members are {_format_members(done)}")
 
 
 def _is_voter(status: dict[str, Any], name: str) -> bool:

@@ -44,7 +44,7 @@ _COMMAND_HINTS: Final = {"restart": "; use 'node stop', and then 'node start'"}
 """Hints for commands that users expect from other tools, where the closest match would do something else."""
 
 
-class Number(click.FloatRange):
+class FiniteFloatRange(click.FloatRange):
     """A FloatRange that also rejects infinity and NaN. NaN would otherwise pass every bounds check."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
@@ -64,7 +64,7 @@ class Output:
     def __init__(self, as_json: bool) -> None:
         self.as_json = as_json
 
-    def result(self, value: dict[str, Any], text: str | Callable[[], RenderableType]) -> None:
+    def print_result(self, value: dict[str, Any], text: str | Callable[[], RenderableType]) -> None:
         """Print ``value`` in JSON mode, and ``text`` otherwise.
 
         ``text`` can also be a function that returns a table.
@@ -78,23 +78,23 @@ class Output:
                 text = _print_renderable(text())
             _print_config_hint(text)
 
-    def outcome(self, value: dict[str, Any], text: str) -> None:
+    def print_outcome(self, value: dict[str, Any], text: str) -> None:
         """Print the result of a completed action.
 
         If stdout cannot be written, print to stderr. The exit code is unaffected, because the action has taken effect.
         """
         try:
-            self.result(value, text)
+            self.print_result(value, text)
             sys.stdout.flush()
         except OSError as error:
             discard_stdout()
             click.echo(f"{text} (standard output cannot be written: {error.strerror})", err=True)
 
-    def line(self, value: dict[str, Any], text: str) -> None:
+    def print_line(self, value: dict[str, Any], text: str) -> None:
         """Print one of many results, as a line of text or JSON."""
         click.echo(json.dumps(value) if self.as_json else text)
 
-    def progress(self, text: str) -> None:
+    def print_progress(self, text: str) -> None:
         """Print a progress line, except in JSON mode."""
         if not self.as_json:
             click.echo(text)
@@ -196,15 +196,15 @@ def _discover_cluster(ctx: click.Context, url: str) -> Config:
     from raftcoord._internal import logs
     from raftcoord.client.discovery import discover
     from raftcoord.errors import Unavailable
-    from raftcoord.processes.daemon import wait_for
+    from raftcoord.processes.daemon import retry_until_success
 
     try:
         return discover(url)
     except Unavailable:
         if " ".join(_command_names(ctx)) not in _SERVICE_COMMANDS or ctx.params.get("once"):
             raise
-    logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
-    config = wait_for(
+    logs.log_to_stderr("%(asctime)s %(levelname)s %(message)s")
+    config = retry_until_success(
         "the cluster", lambda: discover(url), lambda why: str(why) if isinstance(why, Unavailable) else ""
     )
     logging.getLogger().handlers.clear()  # the command or the application configures logging later
@@ -372,7 +372,7 @@ def confirm(question: str, yes: bool) -> None:
     click.confirm(question, abort=True, err=True)
 
 
-class Commands(click.Group):
+class CommandGroup(click.Group):
     """A command group that lists commands in definition order and suggests corrections for typos."""
 
     def list_commands(self, ctx: click.Context) -> list[str]:
@@ -417,7 +417,7 @@ class Commands(click.Group):
         """Return whether any command in this group or its subgroups has ``option``."""
         return any(
             command.has_nested_option(ctx, option)
-            if isinstance(command, Commands)
+            if isinstance(command, CommandGroup)
             else any(option in parameter.opts for parameter in command.params)
             for command in self.load_commands(ctx).values()
         )

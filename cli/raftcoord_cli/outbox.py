@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 import click
 
 from raftcoord_cli.options import (
-    Commands,
+    CommandGroup,
+    FiniteFloatRange,
     Function,
-    Number,
     Output,
     complete_resource_name,
     format_count,
@@ -46,7 +46,7 @@ def with_relay_options(*, required: bool) -> Callable[[Function], Function]:
         ),
         click.option(
             "--timeout",
-            type=Number(0.1, 3600),
+            type=FiniteFloatRange(0.1, 3600),
             default=60.0,
             show_default=True,
             metavar="SECONDS",
@@ -118,7 +118,7 @@ def warn_unused_webhook_options(targets: Mapping[str, str]) -> None:
                 click.echo(f"warning: --{option} has no effect, because no target is a webhook; remove it", err=True)
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def outbox() -> None:
     """Send the messages that programs write in their transactions."""
 
@@ -128,10 +128,10 @@ def outbox() -> None:
 @with_cluster
 def init(resource: str, config: Config, output: Output) -> None:
     """Create the outbox tables in RESOURCE, a database in cluster.yaml. Existing tables are not changed."""
-    from raftcoord.outbox.serve import make_tables
+    from raftcoord.outbox.serve import create_tables
 
-    make_tables(config, resource)
-    output.result({"resource": resource}, f"{resource}: the outbox tables are ready")
+    create_tables(config, resource)
+    output.print_result({"resource": resource}, f"{resource}: the outbox tables are ready")
 
 
 @outbox.command()
@@ -159,7 +159,15 @@ def run(
     added = parse_header_options(headers, by_topic)
     warn_unused_webhook_options(by_topic)
     ready = {"outbox": resource, "topics": list(by_topic), "ready": True}
-    serve(config, resource, by_topic, read_secret(secret_file), lambda line: output.line(ready, line), timeout, added)
+    serve(
+        config,
+        resource,
+        by_topic,
+        read_secret(secret_file),
+        lambda line: output.print_line(ready, line),
+        timeout,
+        added,
+    )
 
 
 @outbox.command()
@@ -176,4 +184,4 @@ def ls(resource: str, config: Config, output: Output) -> None:
         f"{format_duration(each.oldest_s * 1000)}"
         for each in found
     ]
-    output.result({"topics": [each._asdict() for each in found]}, "\n".join(lines) or "nothing waits")
+    output.print_result({"topics": [each._asdict() for each in found]}, "\n".join(lines) or "nothing waits")

@@ -11,7 +11,7 @@ import click
 from raftcoord_cli.errors import BROKEN
 from raftcoord_cli.options import (
     FILE,
-    Commands,
+    CommandGroup,
     Output,
     confirm,
     connect,
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from raftcoord.participants.http.checks import ObligationResult
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def participant() -> None:
     """Run and list participants, the services that vote."""
 
@@ -74,7 +74,7 @@ def run(
     clusters = {ready_line(name, config.cluster): {"cluster": config.cluster} for config in configs}
 
     def on_ready(line: str) -> None:
-        output.line({"participant": name, "ready": True} | clusters.get(line, {}), line)
+        output.print_line({"participant": name, "ready": True} | clusters.get(line, {}), line)
 
     serve_accounts(db, name, configs, opened, on_ready, metrics=metrics)
 
@@ -123,7 +123,7 @@ def http(
     secret = read_secret(secret_file)
 
     def on_ready(line: str) -> None:
-        output.line({"participant": name, "ready": True}, line)
+        output.print_line({"participant": name, "ready": True}, line)
 
     serve_http(url, secret, name, configs, on_ready, metrics=metrics)
 
@@ -164,7 +164,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     with ServiceUnderTest(make_trusted_service(url, read_secret(secret_file)), payload, run, watch) as service:
         for each in check_all(service):
             found.append(each)
-            output.progress(_format_obligation(each))
+            output.print_progress(_format_obligation(each))
     held, broken, left_out = (sum(each.held is how for each in found) for how in (True, False, None))
     verdict = (
         f"BROKEN: {format_count(broken, 'obligation')}; {held} held"
@@ -173,7 +173,7 @@ def check(url: str, payload: str, run: str, watch: str, secret_file: Path | None
     )
     if left_out:
         verdict += f"; {left_out} could not be checked"
-    output.result({"held": not broken, "obligations": [each._asdict() for each in found]}, verdict)
+    output.print_result({"held": not broken, "obligations": [each._asdict() for each in found]}, verdict)
     if broken:
         sys.exit(BROKEN)
 
@@ -196,7 +196,7 @@ def ls(config: Config, output: Output) -> None:
     """
     with connect(config, "participant") as client:
         rows = client.participants()
-    output.result({"participants": [row._asdict() for row in rows]}, lambda: _table(rows))
+    output.print_result({"participants": [row._asdict() for row in rows]}, lambda: _table(rows))
 
 
 @participant.command()
@@ -218,7 +218,9 @@ def replace(name: str, who: str, identity: str | None, yes: bool, why: str, conf
     confirm(f"abandon the old state of participant {name} permanently?", yes)
     with connect(config, "participant") as client:
         done = client.replace_participant(name, who, identity=identity, why=why)
-    output.result(done, f"participant {name} now uses state {done['identity'][:8]} instead of {done['before'][:8]}")
+    output.print_result(
+        done, f"participant {name} now uses state {done['identity'][:8]} instead of {done['before'][:8]}"
+    )
 
 
 @participant.command()
@@ -232,7 +234,7 @@ def forget(name: str, who: str, yes: bool, why: str, config: Config, output: Out
     confirm(f"forget the registered state of participant {name}?", yes)
     with connect(config, "participant") as client:
         done = client.forget_participant(name, who, why=why)
-    output.result(done, f"participant {name} (state {done['before'][:8]}) was unregistered")
+    output.print_result(done, f"participant {name} (state {done['before'][:8]}) was unregistered")
 
 
 def _table(rows: list[ParticipantRow]) -> PrintedTable | str:

@@ -13,7 +13,7 @@ import click
 
 from raftcoord_cli.errors import BROKEN, INTERRUPTED, exit_code
 from raftcoord_cli.options import Output, console, format_time
-from raftcoord_cli.tables import Column, PrintedTable, table_of
+from raftcoord_cli.tables import Column, PrintedTable, build_table
 
 if TYPE_CHECKING:
     from rich.progress import Progress
@@ -139,10 +139,10 @@ def show_report(report: DrillReport, output: Output) -> int:
     more = report.more
     next_steps = more.get("next_steps", ())
     if output.as_json:
-        output.result(report.to_json(), "")
+        output.print_result(report.to_json(), "")
         return _report_exit_code(report)
     if more.get("rows"):
-        output.result({}, lambda: _crash_matrix_table(more["rows"]))
+        output.print_result({}, lambda: _crash_matrix_table(more["rows"]))
     untested = [click.style(f"not tested: {each}", fg="yellow") for each in more.get("not_tested", ())]
     parts = [
         *(
@@ -178,7 +178,7 @@ def _format_report_sections(report: DrillReport) -> list[str]:
 
 
 def _report_exit_code(report: DrillReport | SeriesReport) -> int:
-    if report.broken:
+    if report.has_violations:
         return BROKEN
     return INTERRUPTED if report.interrupted else 0
 
@@ -191,13 +191,13 @@ def format_drill_result(report: DrillReport) -> str:
 
 def show_series(series: SeriesReport, output: Output) -> int:
     """Print the results of several drills as a table. Returns the exit code."""
-    output.result(series.to_json(), lambda: table_of(DRILL_COLUMNS, series.rows()))
+    output.print_result(series.to_json(), lambda: build_table(DRILL_COLUMNS, series.rows()))
     if not output.as_json:
         for drill, why in series.left_out:
             click.echo(f"left out: {drill}: {why}")
         for run in series.runs:
             if run.report is None:
-                click.echo(f"{run.verdict.lower()}: {run.name}: {run.why}")
+                click.echo(f"{run.verdict.lower()}: {run.name}: {run.error_message}")
         if series.not_begun:
             click.echo(f"not begun: {', '.join(series.not_begun)}")
     return _report_exit_code(series) or (0 if series.error is None else exit_code(series.error))
@@ -212,7 +212,7 @@ def show_plan(plan: SeriesPlan, output: Output) -> int:
         claim = [f"  claim: {drill['claim']}"] if drill["claim"] else []
         blocks.append("\n".join([f"{drill['drill']}: {drill['summary']}", *claim, *steps, f"  {drill['command']}"]))
     blocks += [f"left out: {each['drill']}: {each['why']}" for each in value["left_out"]]
-    output.result(value, "\n\n".join(blocks))
+    output.print_result(value, "\n\n".join(blocks))
     return 0
 
 

@@ -9,8 +9,8 @@ import click
 from raftcoord_cli.errors import BROKEN, IN_DOUBT, UNAVAILABLE, USAGE
 from raftcoord_cli.lost_ledger import finish_lost
 from raftcoord_cli.options import (
-    Commands,
-    Number,
+    CommandGroup,
+    FiniteFloatRange,
     Output,
     complete_resource_name,
     confirm,
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
     from raftcoord.resolver.serve import OnceResult
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def resource() -> None:
     """Set up the databases in cluster.yaml."""
 
@@ -76,7 +76,7 @@ def init(name: str | None, config: Config, output: Output) -> int:
         lines.append(
             click.style(f"two-phase commit cannot be used in {', '.join(unfit)} until that is fixed", fg="red")
         )
-    output.result({"resources": rows}, "\n".join(lines))
+    output.print_result({"resources": rows}, "\n".join(lines))
     return max(code, USAGE if unfit else 0)
 
 
@@ -103,7 +103,7 @@ def ls(config: Config, output: Output) -> int:
         }
         for each in found
     ]
-    output.result({"resources": rows}, lambda: _render_resources(found))
+    output.print_result({"resources": rows}, lambda: _render_resources(found))
     return UNAVAILABLE if any(each.trouble for each in found) else 0
 
 
@@ -123,7 +123,7 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
     """
     from raftcoord.errors import Unavailable
     from raftcoord.resolver.listing import cluster_of, of_others, roll_back
-    from raftcoord.resolver.lost import end, find_partly_committed
+    from raftcoord.resolver.lost import find_partly_committed, finish_branch
     from raftcoord.types import Verdict
 
     resource = config.resource(name)
@@ -157,13 +157,13 @@ def unlock_copy(name: str, yes: bool, config: Config, output: Output) -> None:
             "changed"
         )
     for gid in proven:
-        if error := end(resource, gid, Verdict.COMMIT).error:
+        if error := finish_branch(resource, gid, Verdict.COMMIT).error:
             raise Unavailable(f"{gid} was not committed: {error}. Nothing was rolled back")
     ended = roll_back(resource, others) if others else 0
     rows = [{"gid": str(each.gid), "cluster": each.gid.cluster} for each in found]
     text = f"{name}: rolled back {format_count(ended, 'branch', 'branches')} of other clusters"
     text += f", and committed {len(proven)}" if proven else ""
-    output.result(
+    output.print_result(
         {"name": name, "found": rows, "rolled_back": ended, "committed": len(proven)},
         text if found else f"{name}: no branch of another cluster is prepared; nothing was changed",
     )
@@ -205,7 +205,7 @@ def _branches_table(each: ListedResource) -> PrintedTable:
     return table
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def resolver() -> None:
     """Finish the prepared branches that crashed programs left in databases."""
 
@@ -214,7 +214,7 @@ def resolver() -> None:
 @click.option("--once", is_flag=True, help="Finish all branches that can be finished now, show the result, and exit.")
 @click.option(
     "--safety",
-    type=Number(0.1, 3600),
+    type=FiniteFloatRange(0.1, 3600),
     default=1.2,
     show_default=True,
     help="Seconds to wait for a program before aborting its undecided transaction.",
@@ -239,10 +239,10 @@ def run(once: bool, safety: float, metrics: Address | None, configs: tuple[Confi
             {"resolver": config.cluster, "resources": [each.name for each in config.resources], "ready": True}
             for config in configs
         )
-        serve.serve(configs, lambda line: output.line(next(ready), line), safety_s=safety, metrics=metrics)
+        serve.serve(configs, lambda line: output.print_line(next(ready), line), safety_s=safety, metrics=metrics)
         return 0
     found = serve.once(configs, safety_s=safety)
-    output.result(
+    output.print_result(
         {"resources": [_resolver_result_json(each) for each in found]}, "\n".join(map(_format_resolver_result, found))
     )
     if any(each.seen is not None and each.seen.damaged for each in found):

@@ -54,7 +54,7 @@ def shell(path: Path | None, output: Output) -> None:
 
     with _temporary_cluster() if path is None else _connect_to_cluster(path) as names:
         banner = f"{_TEMPORARY_BANNER if path is None else _USER_CLUSTER_BANNER}\n\n{_COMMON_BANNER}\n"
-        output.line({"names": sorted(names)}, banner)
+        output.print_line({"names": sorted(names)}, banner)
         run_repl(names)
 
 

@@ -13,7 +13,15 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import BROKEN, INTERNAL, INTERRUPTED
-from raftcoord_cli.options import FILE, Commands, Number, Output, add_cwd_to_path, with_options, with_output
+from raftcoord_cli.options import (
+    FILE,
+    CommandGroup,
+    FiniteFloatRange,
+    Output,
+    add_cwd_to_path,
+    with_options,
+    with_output,
+)
 from raftcoord_cli.reports import ProgressBar, verdict_text
 
 if TYPE_CHECKING:
@@ -40,7 +48,7 @@ _with_recipe = with_options(
         "--duration",
         "--seconds",
         "duration_s",
-        type=Number(0),
+        type=FiniteFloatRange(0),
         help="Virtual seconds of fault injection. [default: 8]",
     ),
     click.option(
@@ -58,7 +66,7 @@ _with_recipe = with_options(
 """The options that define a simulation, which ``_build_recipe`` reads."""
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def sim() -> None:
     """Simulate a cluster with random failures."""
 
@@ -71,7 +79,7 @@ def faults(output: Output) -> None:
 
     kinds = [{"name": kind.name, "most": kind.most, "summary": kind.summary} for kind in KINDS.values()]
     width = max(len(kind) for kind in KINDS)
-    output.result({"faults": kinds}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in kinds))
+    output.print_result({"faults": kinds}, "\n".join(f"{each['name']:<{width}}  {each['summary']}" for each in kinds))
 
 
 @sim.command()
@@ -87,10 +95,10 @@ def run(span: str, workers: int | None, output: Output, **given: Any) -> int:
     A seed that breaks a promise is reduced to as few faults as possible and then reported. Exit code 0: HELD; 6:
     BROKEN; 1: a seed could not be checked; 130: Ctrl-C, after a partial summary.
     """
-    from raftcoord.tools.sim.seed_runner import Summary, hunt
+    from raftcoord.tools.sim.seed_runner import Summary, simulate_seeds
 
     seeds, recipe = parse_seed_range(span), _build_recipe(**given)
-    results = hunt(recipe, seeds, workers=workers)
+    results = simulate_seeds(recipe, seeds, workers=workers)
     summary = Summary()
     interrupted = False
     cases: list[FailureCase] = []
@@ -144,12 +152,12 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
             )
         recipe = replace(recipe, nodes=recipe.nodes or found.nodes, duration_s=recipe.duration_s or found.duration_s)
         plan = found.faults
-        check_plan(plan, recipe.made())
+        check_plan(plan, recipe.build_settings())
     with recipe.build_context():
-        traced = TracedRun(number, recipe.made(), plan)
+        traced = TracedRun(number, recipe.build_settings(), plan)
     report = traced.report
     broken = report.violation
-    lines = traced.format_all() if trace else traced.about(broken.txid if broken is not None else None)
+    lines = traced.format_all() if trace else traced.format_transaction(broken.txid if broken is not None else None)
     verdict = "HELD: every promise kept" if broken is None else f"BROKEN: {broken}"
     digest = f"{report.digest:08x}"
     value = {
@@ -161,12 +169,12 @@ def replay(seed: str, trace: bool, path: Path | None, output: Output, **given: A
         "invariant": None if broken is None else broken.invariant,
         "what": None if broken is None else broken.what,
         "txid": None if broken is None or broken.txid is None else str(broken.txid),
-        "plan": plan_to_json(number, recipe.made(), report.plan),
+        "plan": plan_to_json(number, recipe.build_settings(), report.plan),
         "virtual_s": round(report.virtual_s, 4),
         "timeline": lines,
     }
     text = [*lines, "", f"seed {number}, digest {digest}, {report.virtual_s:.2f} virtual seconds, {describe_build()}"]
-    output.result(value, "\n".join([*text, verdict_text(report.held, verdict)]))
+    output.print_result(value, "\n".join([*text, verdict_text(report.held, verdict)]))
     return 0 if report.held else BROKEN
 
 
@@ -190,11 +198,11 @@ def _build_failure_cases(summary: Summary, recipe: Recipe, cases: list[FailureCa
     Each case uses the lowest failing seed. Cases are appended to ``cases``, and error messages to ``unexplained``.
     """
     from raftcoord.errors import RaftcoordError
-    from raftcoord.tools.sim.case import explain
+    from raftcoord.tools.sim.case import build_failure_case
 
-    for seeds in list(summary.by_invariant.values())[:_EXPLANATIONS_MAX]:
+    for seeds in list(summary.seeds_by_invariant.values())[:_EXPLANATIONS_MAX]:
         try:
-            cases.append(explain(seeds[0], recipe))
+            cases.append(build_failure_case(seeds[0], recipe))
         except RaftcoordError as error:
             unexplained.append(str(error))
 
@@ -214,10 +222,10 @@ def _print_report(
     if output.as_json:
         data = [case.to_json() | {"file": file} for case, file in zip(cases, files, strict=True)]
         value = {**summary.to_json(), "interrupted": interrupted, "raftcoord": describe_build(), "cases": data}
-        output.result({**value, "unexplained": unexplained, "verdict": verdict}, "")
+        output.print_result({**value, "unexplained": unexplained, "verdict": verdict}, "")
         return
     if summary.seeds:
-        output.result({}, lambda: _summary_table(summary))
+        output.print_result({}, lambda: _summary_table(summary))
     for case, file in zip(cases, files, strict=True):
         click.echo("\n".join(_format_case(case, file, recipe)))
     for doubt in unexplained:
@@ -267,7 +275,7 @@ def _summary_table(summary: Summary) -> Table:
         **{f"seed {seed}": why for seed, why in data["failures"].items()},
         "decisions": f"{data['decisions']:,}",
         "faults": _format_counts(data["injected"]),
-        "never injected": ", ".join(summary.unseen) or "-",
+        "never injected": ", ".join(summary.unseen_fault_kinds) or "-",
         "outcomes": _format_counts(data["outcomes"]),
         **({"states": _format_counts(data["states"])} if data["states"] else {}),
         "virtual time": f"{data['virtual_s']:,.0f} s",

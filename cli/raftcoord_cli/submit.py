@@ -14,7 +14,7 @@ from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
 import click
 
 from raftcoord_cli.errors import ABORTED, IN_DOUBT, INTERNAL, UNAVAILABLE, USAGE, exit_code
-from raftcoord_cli.options import Number, Output, connect, with_cluster
+from raftcoord_cli.options import FiniteFloatRange, Output, connect, with_cluster
 from raftcoord_cli.reports import ProgressBar
 
 if TYPE_CHECKING:
@@ -45,7 +45,11 @@ The command exits with the first code in this order that any line produced.
 @click.command()
 @click.argument("file", type=click.File("r", encoding="utf-8-sig", errors="surrogateescape"))
 @click.option(
-    "--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Transaction timeout in seconds."
+    "--timeout",
+    type=FiniteFloatRange(0.001, 600),
+    default=10.0,
+    show_default=True,
+    help="Transaction timeout in seconds.",
 )
 @click.option(
     "--txid",
@@ -143,7 +147,7 @@ def submit(
         if txid is None:  # the txid is new, so its decision cannot be lost
             raise Unavailable(RECOVERED_MESSAGE) from None
         raise
-    output.outcome(_outcome_json(outcome), _format_outcome(outcome))
+    output.print_outcome(_outcome_json(outcome), _format_outcome(outcome))
     return 0 if outcome.committed else ABORTED
 
 
@@ -273,7 +277,7 @@ def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Conf
                 code, value, text = _classify_result(line, result, partial(reasons.shorten, line.number))
                 ended[code] += 1
                 if output.as_json:
-                    output.line({"line": line.number, **value}, "")
+                    output.print_line({"line": line.number, **value}, "")
                 elif code:
                     bar.print_line(f"line {line.number}: {text}")
                 bar.step(_format_totals(ended, None))
@@ -284,7 +288,9 @@ def _submit_all(lines: _TransactionReader, options: dict[str, Any], config: Conf
         )
         error.add_note(_format_totals(ended, lines.count) + more * bool(lines.open))
         raise
-    output.progress(f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}")
+    output.print_progress(
+        f"{_format_totals(ended, lines.count)}, in {time.monotonic() - began:.1f} s{reasons.summary()}"
+    )
     return next((code for code in _EXIT_CODE_LABELS if ended[code]), 0)
 
 

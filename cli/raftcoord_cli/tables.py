@@ -110,7 +110,7 @@ class PrintedTable:
                 yield from (Text(line, style, no_wrap=True) for line in _wrap_text(named, width))
 
 
-def table_of(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> PrintedTable:
+def build_table(columns: Sequence[Column], rows: Iterable[Iterable[object]]) -> PrintedTable:
     """Build a table from unstyled rows."""
     table = PrintedTable(columns)
     for row in rows:

@@ -75,7 +75,7 @@ class TopScreen:
         """Whether the list is frozen because the screen is paused or a row is selected."""
         return self.is_paused or self.chosen is not None
 
-    def press(self, key: str) -> None:
+    def handle_key(self, key: str) -> None:
         """Handle a key press."""
         if key == "q":
             self.is_over = True
@@ -204,7 +204,7 @@ async def print_status_repeatedly(config: Config, every: float, count: int, outp
             if number:
                 await asyncio.sleep(every)
             view = await views.poll()
-            output.result(view.to_json(), view.render)
+            output.print_result(view.to_json(), view.render)
 
 
 async def run_top_screen(config: Config, every: float, count: int | None) -> None:
@@ -216,7 +216,7 @@ async def run_top_screen(config: Config, every: float, count: int | None) -> Non
     screen, changed, pressed = TopScreen(), asyncio.Event(), asyncio.Event()
 
     def press(key: str) -> None:
-        screen.press(key)
+        screen.handle_key(key)
         changed.set()
         pressed.set()
 

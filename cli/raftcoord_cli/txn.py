@@ -10,8 +10,8 @@ import click
 from raftcoord_cli.errors import ABORTED, IN_DOUBT
 from raftcoord_cli.job import explain_key
 from raftcoord_cli.options import (
-    Commands,
-    Number,
+    CommandGroup,
+    FiniteFloatRange,
     Output,
     confirm,
     connect,
@@ -39,7 +39,7 @@ _LONG_POLL_S: Final = 600.0
 """Timeout for each long-poll request when the command itself has no timeout."""
 
 
-@click.group(cls=Commands)
+@click.group(cls=CommandGroup)
 def txn() -> None:
     """Show and settle transactions."""
 
@@ -72,11 +72,11 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
         with connect(config, "txn") as client:
             found = client.damages(limit=min(limit, limits.DAMAGES_MAX))
         shown = [_damage_to_json(damage) for damage in found.shown]
-        output.result({"damages": shown, "pending": found.pending, "total": found.total}, _format_damages(found))
+        output.print_result({"damages": shown, "pending": found.pending, "total": found.total}, _format_damages(found))
         return
     with connect(config, "txn") as client:
         rows = client.transactions(state, limit=limit, before=before)
-    output.result({"transactions": [_row_to_json(row) for row in rows]}, lambda: _transactions_table(rows))
+    output.print_result({"transactions": [_row_to_json(row) for row in rows]}, lambda: _transactions_table(rows))
 
 
 @txn.command()
@@ -105,7 +105,7 @@ def show(txid: str, config: Config, output: Output) -> int:
         shown = "\n".join(
             f"{name:>12}  {sanitize_line(value)}" for name, value in _format_transaction_fields(row).items()
         )
-        output.result({**_row_to_json(row), **more}, shown + below)
+        output.print_result({**_row_to_json(row), **more}, shown + below)
         return 0
     assert answer is not None
     unknown = (
@@ -116,7 +116,7 @@ def show(txid: str, config: Config, output: Output) -> int:
             f"{answer.txid}`{_other_cluster_hint(details)}"
         )
     )
-    output.result(
+    output.print_result(
         {"txid": str(answer.txid), "state": str(answer.state), "term": answer.term, "index": answer.index, **more},
         f"{answer.state} {answer.txid} as of term {answer.term}, index {answer.index}: {unknown}{below}",
     )
@@ -150,7 +150,7 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
         found = client.why(parsed)
-    output.result(found.to_json(), format_explanation(found) + _other_cluster_hint(found))
+    output.print_result(found.to_json(), format_explanation(found) + _other_cluster_hint(found))
 
 
 def _other_cluster_hint(found: Why) -> str:
@@ -176,7 +176,9 @@ def _other_cluster_hint(found: Why) -> str:
         "outcomes can share an index."
     ),
 )
-@click.option("--timeout", type=Number(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no limit]")
+@click.option(
+    "--timeout", type=FiniteFloatRange(0.001, 600), help="Seconds to wait for the outcome of TXID. [default: no limit]"
+)
 @with_cluster
 def watch(txid: str, after: int | None, timeout: float | None, config: Config, output: Output) -> int:
     """Wait for the outcome of a transaction, or follow all of them.
@@ -193,7 +195,7 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
             raise click.UsageError("--timeout needs a whole TXID")
         with connect(config, "txn watch", prefer="any") as client:
             for each in client.watch(txid, after=after):
-                output.line(each.to_json(), _format_watched_outcome(each))
+                output.print_line(each.to_json(), _format_watched_outcome(each))
         return 0
     if after is not None:
         raise click.UsageError("--after cannot be combined with a complete TXID")
@@ -206,7 +208,9 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
 
 @txn.command()
 @click.argument("txid")
-@click.option("--timeout", type=Number(0.001, 600), default=10.0, show_default=True, help="Timeout in seconds.")
+@click.option(
+    "--timeout", type=FiniteFloatRange(0.001, 600), default=10.0, show_default=True, help="Timeout in seconds."
+)
 @with_cluster
 def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     """Get the final outcome of a transaction; an undecided one is aborted.
@@ -253,7 +257,7 @@ def _print_outcome(answer: Answer, output: Output) -> int:
         "index": answer.index,
     }
     why = f": {sanitize_line(answer.reason)}" if answer.reason else ""
-    output.outcome(value, f"{answer.state} {answer.txid} (term {answer.term}, index {answer.index}){why}")
+    output.print_outcome(value, f"{answer.state} {answer.txid} (term {answer.term}, index {answer.index}){why}")
     is_lost = answer.code == LOST_CODE
     return IN_DOUBT if is_lost else {State.ABORTED: ABORTED, State.UNDECIDED: IN_DOUBT}.get(answer.state, 0)
 
@@ -294,14 +298,14 @@ def acknowledge(
                 # Exclude damage reported during the prompt, which the user has not seen.
                 count = client.acknowledge_all(who, upto_ms=found.shown[0].at_ms, branch=of)
         message = f"acknowledged by {who}: {format_count(count, 'damaged branch', 'damaged branches')}"
-        output.result({"acknowledged": count}, message)
+        output.print_result({"acknowledged": count}, message)
         return
     if txid is None or branch is None or of is not None:
         raise click.UsageError("specify either TXID and BRANCH, or --all; --of can be used only with --all")
     with connect(config, "txn") as client:
         damage = client.acknowledge(txid, branch, who)
     first = "" if damage.acknowledged_by == who else f" earlier; {who} is not recorded"
-    output.result(
+    output.print_result(
         _damage_to_json(damage),
         f"acknowledged by {sanitize_line(damage.acknowledged_by)}{first}: {_format_damage(damage)}",
     )
@@ -334,7 +338,7 @@ def close(
             parsed = TxId.parse(txid)
             closed = client.close_branches({parsed: [branch]}, who, why)
             message = "is closed" if closed else "is not outstanding: there is nothing to close"
-            output.result({"closed": closed}, f"branch {branch} of {parsed} {message}")
+            output.print_result({"closed": closed}, f"branch {branch} of {parsed} {message}")
             return
         waiting = _txids_waiting_for(client, branch)
         if waiting:
@@ -343,7 +347,7 @@ def close(
         for start in range(0, len(waiting), _PAGE_ROWS):
             closed += client.close_branches(dict.fromkeys(waiting[start : start + _PAGE_ROWS], (branch,)), who, why)
     message = f"closed branch {branch} of {format_count(closed, 'transaction')}"
-    output.result(
+    output.print_result(
         {"closed": closed},
         message if waiting else f"no transaction is waiting for branch {branch!r}; nothing was closed",
     )
@@ -442,12 +446,12 @@ def _check_no_marker(config: Config, cluster: str, given: str) -> None:
 
     An unreadable database causes only a warning, because the operator may not have access to it.
     """
-    from raftcoord.resolver.lost import EvidenceCollector, refuse_rollback
+    from raftcoord.resolver.lost import EvidenceCollector, check_can_roll_back
     from raftcoord.types import TxId
 
     txid = TxId.parse(given)
     survey = EvidenceCollector(config.resources, cluster, [txid])
-    refuse_rollback(survey, txid, "Record it as committed")
+    check_can_roll_back(survey, txid, "Record it as committed")
     for name, error in survey.unreadable.items():
         click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
 

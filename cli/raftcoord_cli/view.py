@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.admin import advice
-from raftcoord.api.leader import Leader, find_leader, find_waiting_nodes, not_voting
+from raftcoord.api.leader import Leader, find_leader, find_non_voting_nodes, find_waiting_nodes
 from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.api.times import format_duration, quantile_ms
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.storage.known_members import is_grown, local_nodes
+from raftcoord.storage.known_members import local_nodes, uses_invitations
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -99,7 +99,7 @@ class ClusterView:
             if not isinstance(status, dict)
         ]
         not_members = dict(self._describe_non_members())
-        others = [each for each in not_voting(self.answers).items() if each[0] not in not_members]
+        others = [each for each in find_non_voting_nodes(self.answers).items() if each[0] not in not_members]
         names_of: dict[str, list[str]] = {}  # group identical messages about a wiped node
         for name, why in [*self._peer_refusals(), *others]:
             names_of.setdefault(why, []).append(name)
@@ -139,7 +139,7 @@ class ClusterView:
 
         from raftcoord.api.answers import describe_pending_upgrade
         from raftcoord.client.overdue import LATE_THRESHOLD_MS
-        from raftcoord.tls.keyring import expiry_text, is_late, node_renewal_advice
+        from raftcoord.tls.keyring import expiry_text, is_renewal_due, node_renewal_advice
 
         statuses = dict(self._reachable_nodes())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
@@ -165,7 +165,7 @@ class ClusterView:
             name: status["certificate"]["expires_s"] for name, status in statuses.items() if "certificate" in status
         }
         yield from (Text(f"{each.what}; {each.fix}", "yellow") for each in self.expiring)
-        late = [name for name, expires_s in expiring.items() if is_late(expires_s)]
+        late = [name for name, expires_s in expiring.items() if is_renewal_due(expires_s)]
         if self.is_grown:
             for name in late:
                 if not any(each.who in (f"node:{name}", "authority") for each in self.expiring):
@@ -197,7 +197,7 @@ class ClusterView:
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         }
-        for name, why in (*self._describe_non_members(), *not_voting(self.answers).items()):
+        for name, why in (*self._describe_non_members(), *find_non_voting_nodes(self.answers).items()):
             found.setdefault(name, why)
         return found
 
@@ -287,11 +287,11 @@ async def fetch_view(client: AsyncClient, config: Config) -> ClusterView:
 
     if config.url:
         return ClusterView(config.cluster, await client.nodes())
-    local, grown = LocalCluster(config), is_grown(config)
+    local, grown = LocalCluster(config), uses_invitations(config)
     answers = await client.nodes()
     silent = [str(node.name) for node in config.nodes if not isinstance(answers.get(node.name), dict)]
     with contextlib.suppress(ConfigError):  # the PID files belong to another user
-        held = frozenset(name for name in silent if local.paused(name))
+        held = frozenset(name for name in silent if local.is_paused(name))
         return ClusterView(
             config.cluster, answers, held, (local.resolver.pid or 0) if config.resources else None, is_grown=grown
         )

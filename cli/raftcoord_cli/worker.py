@@ -97,7 +97,7 @@ def worker(
         )
 
     def on_ready(running: list[str]) -> None:
-        output.line({"worker": running, "ready": True}, f"raftcoord worker ready: {', '.join(running)}")
+        output.print_line({"worker": running, "ready": True}, f"raftcoord worker ready: {', '.join(running)}")
 
     by_topic = parse_target_options(targets)
     added = parse_header_options(headers, by_topic)

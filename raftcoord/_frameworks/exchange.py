@@ -16,7 +16,7 @@ from raftcoord._frameworks import idempotency
 from raftcoord._frameworks.http import Failure
 from raftcoord._frameworks.idempotency import ErrorResponse, StoredResponse
 from raftcoord._internal.env import monotonic
-from raftcoord.client.txn.joined.join import Join, refuse
+from raftcoord.client.txn.joined.join import Join, reject_ticket
 from raftcoord.client.txn.request import DUPLICATE_WAIT_S, KeyOptions, Request
 from raftcoord.client.txn.retry import BACKOFF_S_MIN
 from raftcoord.errors import LocalProtocolError, RequestInProgress
@@ -77,7 +77,7 @@ class Exchange(ABC):
         """The current Request, set by ``run``. Used to warn about steps that commit despite a server error."""
 
     @abstractmethod
-    def key_options(self) -> KeyOptions:
+    def build_key_options(self) -> KeyOptions:
         """Return the request's idempotency key, scope and fingerprint. Raises InvalidKey.
 
         If the request needs no key, return an empty ``KeyOptions()``.
@@ -120,10 +120,10 @@ class Exchange(ABC):
         409, so a duplicate form waits for as long as the first request can take.
         """
         try:
-            with nullcontext() if self.join is None else self.join.running():
+            with nullcontext() if self.join is None else self.join.track_request():
                 if self.join is not None and not self._rules.join:
-                    raise refuse("this endpoint would commit alone; decorate it with @atomic(join=True)")
-                self._options = self.key_options()
+                    raise reject_ticket("this endpoint would commit alone; decorate it with @atomic(join=True)")
+                self._options = self.build_key_options()
                 wait_s = None if form_timeout_s is None or self.join else form_timeout_s + DUPLICATE_WAIT_S
                 stored = self._retry_while_in_progress(None if wait_s is None else monotonic() + wait_s)
                 if self._last_response is not None and self._last_response[0] == stored:
@@ -150,7 +150,7 @@ class Exchange(ABC):
 
     def _run_view(self) -> StoredResponse | None:
         self._last_response, stored = None, None
-        with nullcontext() if self.join is None else self.join.in_view():
+        with nullcontext() if self.join is None else self.join.track_view():
             response = self.call_view()
             if self.should_roll_back(getattr(response, "status_code", 0)):
                 raise ErrorResponse(response)

@@ -116,12 +116,14 @@ class Caller(NamedTuple):
     """The tenant, if the framework can detect it, such as the name of a schema."""
 
 
-def credentials(headers: Mapping[str, str]) -> list[str | None]:
+def get_auth_headers(headers: Mapping[str, str]) -> list[str | None]:
     """Return the values of the usual authentication headers."""
     return [headers.get(name) for name in ("authorization", "x-api-key", "api-key", "x-auth-token")]
 
 
-def key_options(key: str, caller: Caller, method: str, path: str, content: object, released: object) -> KeyOptions:
+def build_key_options(
+    key: str, caller: Caller, method: str, path: str, content: object, released: object
+) -> KeyOptions:
     """Build a request's KeyOptions. Raises LocalProtocolError if an authenticated caller cannot be identified.
 
     ``content`` is the hashes of the query and body, or the result of the application's ``fingerprint`` function.

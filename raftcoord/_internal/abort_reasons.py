@@ -1,7 +1,7 @@
 """Abort reasons that nodes record, and the parser for reasons written by earlier releases.
 
 Since cluster version 6, an abort's cause and code are fields of the vote, the decision and the response. Earlier
-releases store and send only the reason text, and ``cause_of`` exists only to parse it. Those releases also parse the
+releases store and send only the reason text, and ``infer_cause`` exists only to parse it. Those releases also parse the
 reasons that this release writes, so the wording here must not change.
 """
 
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.errors import AbortCause, code_of
+from raftcoord.errors import AbortCause, extract_code
 
 PRESUMED_SUFFIX: Final = "(presumed abort)"
 RETRY_SUFFIX: Final = "try again later"
@@ -26,13 +26,13 @@ LOST_CODE: Final = "lost"
 """The code of a FORGOTTEN response whose decision may be lost. An ordinary FORGOTTEN has no code."""
 
 
-def presumed_abort(who: str = "") -> str:
+def presumed_abort_reason(who: str = "") -> str:
     """Return the reason for a presumed abort. ``who`` requested the outcome ("" for an application)."""
     return f"it was undecided when {who} asked for its outcome {PRESUMED_SUFFIX}" if who else PRESUMED_ABORT
 
 
-def is_presumed(reason: str) -> bool:
-    """Return whether ``reason`` comes from ``presumed_abort``."""
+def is_presumed_abort(reason: str) -> bool:
+    """Return whether ``reason`` comes from ``presumed_abort_reason``."""
     return reason.endswith(PRESUMED_SUFFIX)
 
 
@@ -59,7 +59,7 @@ def lock_timeout_reason(names: str, why: str) -> str:
     return f"{_LOCK_PREFIX}{names} was not free in time: {why}"
 
 
-def deadlock(names: str, why: str) -> str:
+def deadlock_reason(names: str, why: str) -> str:
     """Return the abort reason for a deadlock victim."""
     return f"{_DEADLOCK_PREFIX}{names}: {why}"
 
@@ -69,9 +69,9 @@ def retryable_reason(why: str) -> str:
     return why if why.endswith(RETRY_SUFFIX) else f"{why}; {RETRY_SUFFIX}"
 
 
-def cause_of(reason: str, branch: str | None) -> AbortCause:
+def infer_cause(reason: str, branch: str | None) -> AbortCause:
     """Infer the cause from the recorded ``reason`` and ``branch``, for an abort that has no cause field."""
-    if branch and code_of(reason):
+    if branch and extract_code(reason):
         return AbortCause.VOTED_NO
     if reason.endswith(PRESUMED_SUFFIX):
         return AbortCause.DECIDED_ELSEWHERE

@@ -42,20 +42,20 @@ class Hook:
     If true, branches are handled one at a time, the check for read-only branches always runs, and workers are paused.
     """
 
-    def begun(self, coordinator: Any) -> None:
+    def on_begin(self, coordinator: Any) -> None:
         """Called for each new transaction."""
 
-    async def in_transaction(self, point: Point, coordinator: Any) -> None:
+    async def on_transaction_point(self, point: Point, coordinator: Any) -> None:
         """Handle a point inside a transaction. This method may suspend only where the coordinator's own I/O does."""
 
-    async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
+    async def await_call(self, call: Coroutine[Any, Any, Any]) -> Any:
         """Await a call that may reach failure points in another thread."""
         return await call
 
-    def in_job(self, point: Point) -> None:
+    def on_job_point(self, point: Point) -> None:
         """Handle a failure point in an undo or task. This is called in the thread that runs the job."""
 
-    def times_out(self, point: Point) -> bool:
+    def should_time_out(self, point: Point) -> bool:
         """Return whether a fake provider's call must time out at this point. This method does not block."""
         return False
 
@@ -64,7 +64,7 @@ hook: Hook | None = None
 
 
 @contextmanager
-def installed(new: Hook) -> Iterator[None]:
+def install_hook(new: Hook) -> Iterator[None]:
     """Install ``new`` as the global hook for the duration of the block. Raises LocalProtocolError if one is set.
 
     The hook is not thread-local, because a test client may run the application in any thread.

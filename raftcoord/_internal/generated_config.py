@@ -17,10 +17,10 @@ DATA: Final = "data"
 _HEADER_PATTERN: Final = re.compile(rf"(cluster: '.*'\ndata_dir: )'((?:/.*)?/{DATA}|{DATA})'(?=\nnodes:\n)")
 
 
-def data_dir(text: str) -> Path | None:
+def parse_data_dir(text: str) -> Path | None:
     """Return the ``data_dir`` in the YAML ``text``, or None if it uses variables or the file was not generated."""
     found = _HEADER_PATTERN.match(text)
-    if found is None or strict_yaml.variables(found[2]):
+    if found is None or strict_yaml.find_variables(found[2]):
         return None
     return Path(strict_yaml.expand(found[2].replace("''", "'"), {}))
 
@@ -44,7 +44,7 @@ def relocate_data_dir(text: str, path: Path) -> str:
 
     ``text`` is returned unchanged if no ledger is there, or if the absolute path holds a different ledger.
     """
-    written, beside = data_dir(text), path.parent / DATA
+    written, beside = parse_data_dir(text), path.parent / DATA
     with suppress(OSError):
         if written is not None and written.is_absolute() and has_ledger(beside):
             is_only_one = not has_ledger(written) or written.samefile(beside)

@@ -49,7 +49,7 @@ _LOCK_RETRY_DELAY_S: Final = 0.0005
 log: Final = logging.getLogger("raftcoord.logs")
 
 
-def to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str) -> None:
+def log_to_stderr(form: str, *, bytes_max: int = limits.LOG_BYTES_MAX, **about: str) -> None:
     """Log to stderr in the format ``form`` (see logging.Formatter). Only the first call has an effect.
 
     In JSON format, the fields in ``about`` are added to every line. Raises ConfigError for an unknown format or level.
@@ -91,16 +91,16 @@ def rotate_if_full(path: Path, *, bytes_max: int = limits.LOG_BYTES_MAX) -> None
             os.close(descriptor)
 
 
-def files(path: Path) -> list[Path]:
+def list_files(path: Path) -> list[Path]:
     """Return the existing log files of a process, the oldest first."""
     rotated = [_rotated_path(path, number) for number in range(limits.LOG_FILES_KEPT, 0, -1)]
     return [file for file in (*rotated, path) if file.exists()]
 
 
-def last_lines(path: Path, count: int) -> list[str]:
+def read_last_lines(path: Path, count: int) -> list[str]:
     """Return the last ``count`` lines of a log, including rotated files. Raises OSError if a file cannot be read."""
     lines: list[bytes] = []
-    for file in reversed(files(path)):
+    for file in reversed(list_files(path)):
         if len(lines) >= count:
             break
         lines = file.read_bytes().splitlines() + lines
@@ -118,7 +118,7 @@ class LogFollower:
             self._file = path.open("rb")
             self._file.seek(0, os.SEEK_END)
 
-    def new_lines(self) -> list[str]:
+    def read_new_lines(self) -> list[str]:
         """Return the complete lines written since the last call. Raises OSError if the log cannot be read."""
         new = b""
         while True:

@@ -15,7 +15,7 @@ _T = TypeVar("_T")
 _POLL_INTERVAL_S: Final = 0.01
 
 
-def fast() -> Callable[[], asyncio.AbstractEventLoop] | None:
+def get_uvloop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
     """Return uvloop's loop factory, or None if uvloop cannot be used. ``asyncio.Runner`` accepts either value."""
     if greenlets.current() is not None:  # uvloop would block every other greenlet
         return None
@@ -38,7 +38,7 @@ def new_unfrozen_loop() -> asyncio.AbstractEventLoop:
 def run(main: Coroutine[Any, Any, _T]) -> _T:
     """Run ``main`` like ``asyncio.run``, using uvloop if it is available."""
     greenlets.isolate_event_loops()
-    with asyncio.Runner(loop_factory=fast()) as runner:
+    with asyncio.Runner(loop_factory=get_uvloop_factory()) as runner:
         return runner.run(main)
 
 

@@ -59,7 +59,7 @@ def replace_file(path: Path, text: str, mode: int = 0o600) -> None:
                 os.fchown(descriptor, before.st_uid, before.st_gid)
         file.write(text)
         file.flush()
-        portable.sync(descriptor)
+        portable.sync_file(descriptor)
     temporary.replace(path)
     sync_parent_directory(path)
 
@@ -78,18 +78,18 @@ def sync_parent_directory(path: Path) -> None:
     except PermissionError:  # Windows, or a directory that this user can write but not read
         return
     try:
-        portable.sync(descriptor)
+        portable.sync_file(descriptor)
     finally:
         os.close(descriptor)
 
 
-def mode_for_others(path: Path) -> str:
+def get_insecure_mode(path: Path) -> str:
     """Return the mode of ``path``, such as "0755", if other users have any access to it; else "". Raises OSError."""
     mode = stat.S_IMODE(path.stat().st_mode)
     return f"{mode:04o}" if mode & _NON_OWNER_BITS else ""
 
 
-def secret_mode_for_others(path: Path) -> str:
+def get_insecure_secret_mode(path: Path) -> str:
     """Return the mode of the secret file ``path`` if other users can access it, otherwise "".
 
     Containers often provide secrets as group-readable files owned by root. These are accepted unless this process runs
@@ -116,17 +116,17 @@ def check_access(directory: Path) -> None:
     raise ConfigError(f"{directory} belongs to another user: use the account that started its nodes (user id {uid})")
 
 
-def restrict(path: Path) -> bool:
+def restrict_to_owner(path: Path) -> bool:
     """Remove group and world permissions from ``path``, and return whether it had any.
 
     Raises ConfigError if this user may not do that, and OSError if the disk fails.
     """
     try:
-        mode = mode_for_others(path)
+        mode = get_insecure_mode(path)
         if not mode:
             return False
         path.chmod(stat.S_IMODE(path.stat().st_mode) & ~_NON_OWNER_BITS)
-        refused = f"it stays {mode}" if mode_for_others(path) else ""
+        refused = f"it stays {mode}" if get_insecure_mode(path) else ""
     except FileNotFoundError:  # SQLite has just removed it
         return False
     except PermissionError as error:
@@ -141,11 +141,11 @@ def restrict(path: Path) -> bool:
 
 
 def restrict_directory(directory: Path) -> list[Path]:
-    """Apply ``restrict`` to a raftcoord directory and its files, and return the paths that were changed."""
-    return [path for path in (directory, *plain_files(directory)) if restrict(path)]
+    """Apply ``restrict_to_owner`` to a raftcoord directory and its files, and return the paths that were changed."""
+    return [path for path in (directory, *iter_regular_files(directory)) if restrict_to_owner(path)]
 
 
-def plain_files(directory: Path) -> Iterator[Path]:
+def iter_regular_files(directory: Path) -> Iterator[Path]:
     """Yield the regular files in ``directory`` in sorted order.
 
     Symbolic links are skipped, because their targets may belong to another user.

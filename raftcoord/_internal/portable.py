@@ -31,7 +31,7 @@ def at_fork(**hooks: Callable[[], object]) -> None:
         os.register_at_fork(**hooks)
 
 
-def sync(descriptor: int, *, data_only: bool = False) -> None:
+def sync_file(descriptor: int, *, data_only: bool = False) -> None:
     """Flush a file to disk. With ``data_only``, its modification time need not be flushed. Raises OSError."""
     if sys.platform == "darwin":
         import fcntl

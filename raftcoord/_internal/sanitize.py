@@ -70,7 +70,7 @@ def sanitize(text: object, length_max: int = FOREIGN_LENGTH_MAX) -> str:
     )
 
 
-def error_for_observers(error: object) -> str:
+def sanitize_error(error: object) -> str:
     """Return the text of an application or outbox error in a form that is safe to show in status reports.
 
     Each URL is reduced to its scheme and host, because the other parts may be secret.

@@ -61,7 +61,7 @@ class Document(NamedTuple):
     environ: Mapping[str, str]
 
 
-def variables(written: str) -> frozenset[str]:
+def find_variables(written: str) -> frozenset[str]:
     """Return the names of the environment variables that an unexpanded value refers to."""
     return frozenset(found[1] for found in _VARIABLE.finditer(written) if found[1])
 
@@ -167,13 +167,13 @@ class Value:
         self._line = node.start_mark.line + 1 if line is None else line
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The value's location, as FILE:LINE."""
         return f"{self._document.source}:{self._line}"
 
     def error(self, message: str) -> ConfigError:
         """Return a ConfigError whose message starts with this value's location."""
-        return ConfigError(f"{self.place}: {message}")
+        return ConfigError(f"{self.location}: {message}")
 
     def mapping(self, required: Collection[str], optional: Collection[str] = ()) -> dict[str, Value]:
         """Read the value as a mapping. Missing ``required`` keys, unknown keys and duplicate keys are errors."""
@@ -213,7 +213,7 @@ class Value:
         """Read the value as a non-empty string. If it has another type, the error suggests ``example``."""
         return self._validate_text(self._read_scalar("str", "text"), example)
 
-    def text_as_written(self) -> str:
+    def raw_text(self) -> str:
         """Read the value as a non-empty string, without expanding variables."""
         return self._validate_text(self._read_raw("str", "text"), "")
 

@@ -6,8 +6,8 @@ object, it would record work as done that never started. So every call goes thro
     call             in a thread that can block: an awaitable result is awaited in the caller's event loop (see
                      ``use_runner``), or else in a loop that the process keeps
     call_from_loop   in an event loop: a plain function goes to ``call`` in another thread
-    start_in_thread      ``call`` in a new thread, without the caller's context variables
-    run_to_end       in a thread of raftcoord: an awaitable result is awaited in a new loop in that thread
+    start_in_thread  ``call`` in a new thread, without the caller's context variables
+    call_in_new_loop in a thread of raftcoord: an awaitable result is awaited in a new loop in that thread
     await_result     in an event loop: both kinds of function run in that loop
     call_blocking    in the application's thread, whose event loop raftcoord must not replace: an awaitable
                      result is an error
@@ -119,12 +119,12 @@ def start_in_thread(function: Callable[[], Any]) -> Future[Any]:
     return future
 
 
-def run_to_end(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+def call_in_new_loop(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` and return its result. An awaitable result is awaited in a new event loop in this thread."""
-    return run_to_end_with(loops.run, function, *arguments, **keywords)
+    return call_with_runner(loops.run, function, *arguments, **keywords)
 
 
-def run_to_end_with(runner: Runner, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+def call_with_runner(runner: Runner, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` and return its result. An awaitable result is awaited by ``runner``.
 
     An asyncio.CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not

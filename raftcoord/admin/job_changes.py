@@ -70,7 +70,7 @@ def release(page: Page, changes: Changes, *, is_forced: bool = False) -> None:
         elif job.was_held_open or _ensure_undo_claim(page, job, changes):
             ids.append(job.id)
     held = jobs.table.where(id=ids, state=JobState.HELD)
-    jobs.update(f"{held} AND {jobs.table.is_dumped}", *jobs.table.new_seal, origin=ANY_ORIGIN)
+    jobs.update(f"{held} AND {jobs.table.where_dumped}", *jobs.table.reseal_assignments, origin=ANY_ORIGIN)
     changes.count += sum(jobs.apply(each, held) for each in release_transitions(is_forced=is_forced and is_step))
 
 
@@ -109,7 +109,7 @@ def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
     """
     store = page.store
     if job.state is JobState.OPEN and (
-        _is_in_grace_period(store, job) or not (store.is_unclaimed(job.id) or store.claim_owner(job.id) == UNDO)
+        _is_in_grace_period(store, job) or not (store.is_unclaimed(job.id) or store.read_claim_owner(job.id) == UNDO)
     ):
         changes.skipped[job.id] = CAN_COMMIT
     return job.id not in changes.skipped

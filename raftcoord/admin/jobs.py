@@ -1,7 +1,7 @@
 """Lets operators select, list and change undos and tasks, and read a request key's history.
 
-This reads the home databases directly and creates no table. Only ``details`` returns arguments and results, which can
-contain customers' data.
+This reads the home databases directly and creates no table. Only ``iter_details`` returns arguments and results, which
+can contain customers' data.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from raftcoord.steps.home import find_homes
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import PENDING, Job, RequestId, Value
 from raftcoord.steps.store import Store
-from raftcoord.storage.known_members import is_grown
+from raftcoord.storage.known_members import uses_invitations
 
 
 class Selection(NamedTuple):
@@ -46,7 +46,7 @@ class FunctionTotal(NamedTuple):
     held: int
 
 
-class Homes:
+class HomeDatabases:
     """The home databases, which are the resources that store request keys, steps and tasks.
 
     ``unreachable`` holds the error for each resource that could not be checked.
@@ -66,11 +66,11 @@ class Homes:
                 if selection.functions:
                     parts.append(jobs.table.where(name=selection.functions))
                 if selection.only_problems:
-                    parts.append(f"(last_error IS NOT NULL OR {overdue.is_overdue(store.now_ms())})")
+                    parts.append(f"(last_error IS NOT NULL OR {overdue.where_overdue(store.now_ms())})")
                 if selection.kind in (None, kind):
                     yield store, jobs, " AND ".join(parts)
 
-    def unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
+    def list_unfinished(self, limit: int, **filters: Any) -> list[JobRow]:
         """Return the oldest unfinished jobs. ``filters`` takes the fields of Selection, except ``ids``."""
         found: list[JobRow] = []
         for store, jobs, condition in self._iter_matching_tables(Selection(**filters)):
@@ -79,13 +79,13 @@ class Homes:
             found += [make_job_row(store, jobs, job) for job in rows]
         return sorted(found, key=lambda row: row.at_ms)[:limit]
 
-    def totals(self, **filters: Any) -> list[FunctionTotal]:
+    def count_by_function(self, **filters: Any) -> list[FunctionTotal]:
         """Count the unfinished jobs by function, largest count first."""
         found = []
         for store, jobs, condition in self._iter_matching_tables(Selection(**filters)):
             place = store.resource.name, "step" if jobs is store.steps else "task"
             with store.convert_errors():
-                tallies = overdue.tallies(jobs, condition, store.now_ms())
+                tallies = overdue.count_by_function(jobs, condition, store.now_ms())
             found += [FunctionTotal(*place, each.name, each.total, each.overdue, each.held) for each in tallies]
         return sorted(found, key=lambda each: (-each.total, each))
 
@@ -122,7 +122,7 @@ class Homes:
             job_changes.release(page, own, is_forced=True)
             changes.count += bool(own.count)
 
-        return change(self.select(Selection(ids or ())), retry_one if ids else job_changes.retry).count
+        return apply_change(self.select(Selection(ids or ())), retry_one if ids else job_changes.retry).count
 
     def find(self, job_id: str) -> JobRow:
         """Return an unfinished job. Raises LocalProtocolError if the job is unknown or finished."""
@@ -131,8 +131,8 @@ class Homes:
     def give_up(self, job_id: str, who: str, why: str) -> JobRow:
         """Give up a job without running it. Raises LocalProtocolError if its transaction can still commit."""
         pages = self.select(Selection([job_id]))
-        changes = change(pages, partial(job_changes.give_up, who=who, why=why))
-        (row,) = rows_of(pages)
+        changes = apply_change(pages, partial(job_changes.give_up, who=who, why=why))
+        (row,) = iter_jobs(pages)
         if changes.skipped.get(row.id) is job_changes.CAN_COMMIT:
             raise LocalProtocolError(f"step {row.id} {job_changes.CAN_COMMIT}. Nothing was changed")
         return row._replace(running=bool(changes.running))
@@ -147,7 +147,7 @@ class Homes:
             return store, jobs, job
         raise LocalProtocolError(f"there is no undo or task with the id {job_id!r:.60}; `raftcoord job ls` lists them")
 
-    def history(self, key: str, scope: str | None) -> list[RequestHistory]:
+    def read_history(self, key: str, scope: str | None) -> list[RequestHistory]:
         """Return the history of each request with this key. If ``scope`` is None, all scopes are searched."""
         columns: dict[str, Value] = {"request_key": key} if scope is None else RequestId(key, scope).columns()
         found: list[RequestHistory] = []
@@ -158,13 +158,13 @@ class Homes:
 
 
 @contextmanager
-def open_homes(config: Config) -> Iterator[Homes]:
+def open_homes(config: Config) -> Iterator[HomeDatabases]:
     """Open the resources that store request keys, steps and tasks.
 
     Raises ConfigError if no resource is configured. If no home database is found and a resource is unreachable, raises
     that resource's error.
     """
-    if not config.resources and (config.url or is_grown(config)):
+    if not config.resources and (config.url or uses_invitations(config)):
         raise ConfigError(
             "keys, steps and tasks are stored in a database, so run this command where the application runs. With "
             "Django, put `python manage.py` before it. Otherwise, set RAFTCOORD_URL and RAFTCOORD_RESOURCES=NAME=URL"
@@ -184,10 +184,12 @@ def open_homes(config: Config) -> Iterator[Homes]:
         for store in stores:
             with store.convert_errors():  # after a restore, an operator can decide before the first worker starts
                 restores.hold_dumped(store)
-        yield Homes(stores, {each.name: str(error) for each, error in errors.items()})
+        yield HomeDatabases(stores, {each.name: str(error) for each, error in errors.items()})
 
 
-def change(pages: Iterable[Page], action: Callable[[Page, Changes], None], changes: Changes | None = None) -> Changes:
+def apply_change(
+    pages: Iterable[Page], action: Callable[[Page, Changes], None], changes: Changes | None = None
+) -> Changes:
     """Apply a ``job_changes`` function to each page. After an error, ``changes`` reflects the earlier pages."""
     changes = changes or Changes()
     for page in pages:
@@ -196,13 +198,13 @@ def change(pages: Iterable[Page], action: Callable[[Page, Changes], None], chang
     return changes
 
 
-def rows_of(pages: Iterable[Page]) -> Iterator[JobRow]:
+def iter_jobs(pages: Iterable[Page]) -> Iterator[JobRow]:
     for page in pages:
         with page.store.convert_errors():
             yield from (make_job_row(page.store, page.jobs, job) for job in page.read())
 
 
-def details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
+def iter_details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]]]:
     """Yield each job with a dict of its stored arguments and result, as JSON values.
 
     For a step, the dict also contains the undo key.

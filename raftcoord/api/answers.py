@@ -10,8 +10,15 @@ from collections.abc import Callable, Mapping
 from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of
-from raftcoord.errors import AbortCause, LocalProtocolError, RemoteProtocolError, code_of, is_code, parse_abort_cause
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause
+from raftcoord.errors import (
+    AbortCause,
+    LocalProtocolError,
+    RemoteProtocolError,
+    extract_code,
+    is_code,
+    parse_abort_cause,
+)
 from raftcoord.types import State, TxId, TxnStatus, Vote, VoteKind
 
 T = TypeVar("T")
@@ -79,7 +86,7 @@ class ActRow(NamedTuple):
     why: str
 
 
-class ManyAcknowledged(NamedTuple):
+class AcknowledgedCounts(NamedTuple):
     """The number of damaged branches that were acknowledged, and the number remaining."""
 
     acknowledged: int
@@ -231,7 +238,7 @@ def _read_txn_status(result: Any) -> TxnStatus:
 def _infer_cause_and_code(state: State, reason: str, branch: str) -> tuple[AbortCause | None, str | None]:
     """Infer the cause and code from the reason text, which is all that older nodes send."""
     if state is State.ABORTED:
-        return cause_of(reason, branch), code_of(reason)
+        return infer_cause(reason, branch), extract_code(reason)
     return None, LOST_CODE if reason == LOST_REASON and state is State.FORGOTTEN else None
 
 
@@ -392,10 +399,10 @@ PARTICIPANTS: Final = make_page_codec(_read_participant, ParticipantRow._asdict)
 # -- other responses
 
 
-def _read_acknowledged_counts(result: Any) -> ManyAcknowledged:
+def _read_acknowledged_counts(result: Any) -> AcknowledgedCounts:
     match result:
         case {"acknowledged": int(count), "left": int(left)} if count > 0 or left == 0:
-            return ManyAcknowledged(count, left)
+            return AcknowledgedCounts(count, left)
     raise UnreadableAnswer(result)
 
 
@@ -447,7 +454,7 @@ def _read_node_status(result: Any) -> NodeStatus:
     raise UnreadableAnswer(result)
 
 
-ACKNOWLEDGED_COUNTS: Final[Codec[ManyAcknowledged]] = Codec(_read_acknowledged_counts, lambda done: done._asdict())
+ACKNOWLEDGED_COUNTS: Final[Codec[AcknowledgedCounts]] = Codec(_read_acknowledged_counts, lambda done: done._asdict())
 CLOSED_COUNT: Final[Codec[int]] = Codec(_read_closed_count, lambda count: {"closed": count})
 PAUSE_DURATION: Final[Codec[int]] = Codec(_read_pause_ms, lambda left_ms: {"paused_ms": left_ms})
 DONE: Final[Codec[None]] = Codec(_read_confirmation, lambda _: True)
@@ -475,7 +482,7 @@ def _read_vote(result: Any) -> Vote:
         case {"vote": "no", "reason": str(reason), "cause": str(cause), "code": code} if code is None or is_code(code):
             return Vote.no(reason)._replace(cause=parse_abort_cause(cause), code=code)
         case {"vote": "no", "reason": str(reason)}:  # from an earlier release
-            return Vote.no(reason)._replace(cause=cause_of(reason, "participant"), code=code_of(reason))
+            return Vote.no(reason)._replace(cause=infer_cause(reason, "participant"), code=extract_code(reason))
     raise UnreadableAnswer(result)
 
 

@@ -24,7 +24,7 @@ from raftcoord.api.payloads import (
     validate_text,
 )
 from raftcoord.errors import CODE_PATTERN, AbortCause, LocalProtocolError, is_code, parse_abort_cause
-from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, checked_name, is_identity, received_txid
+from raftcoord.types import VERDICTS, BranchesByTxid, State, TxId, Verdict, decode_txid, is_identity, validate_name
 
 DECIDED: Final = "decided"
 COMPLETED: Final = "completed"
@@ -134,7 +134,7 @@ def make_rows_field(kind: Any, most: int) -> WireField:
 # -- transactions -------------------------------------------------------------------------------------------------
 
 
-def txid(value: object) -> TxId:
+def validate_txid(value: object) -> TxId:
     """Return ``value`` as a TxId. It must be a TxId or a string of 32 hex digits.
 
     The timestamp is not checked here, because the local clock may be wrong. The nodes check it.
@@ -171,11 +171,11 @@ def _validate_wait(value: object) -> str:
 
 @functools.lru_cache(maxsize=4096)
 def _validate_branch_cached(value: str) -> str:
-    return checked_name(value, "branch")
+    return validate_name(value, "branch")
 
 
 def _validate_branch(value: object) -> str:
-    return _validate_branch_cached(value) if type(value) is str else checked_name(value, "branch")
+    return _validate_branch_cached(value) if type(value) is str else validate_name(value, "branch")
 
 
 def validate_branches(value: Iterable[str]) -> tuple[str, ...]:
@@ -210,7 +210,7 @@ def _validate_branches_cached(names: tuple[str, ...]) -> tuple[str, ...]:
     """
     check_branch_count(len(names))
     for name in names:
-        checked_name(name, "branch")
+        validate_name(name, "branch")
     if len(set(names)) < len(names):
         raise LocalProtocolError("a branch is named twice; remove the duplicate")
     return names
@@ -219,7 +219,7 @@ def _validate_branches_cached(names: tuple[str, ...]) -> tuple[str, ...]:
 def _validate_branches_by_txid(value: Mapping[TxId, Iterable[str]]) -> BranchesByTxid:
     if not isinstance(value, Mapping):
         raise LocalProtocolError(f"branches must be a mapping from txids to lists of names, got {_short_repr(value)}")
-    return _check_branch_total([(txid(made), validate_branches(names)) for made, names in value.items()])
+    return _check_branch_total([(validate_txid(made), validate_branches(names)) for made, names in value.items()])
 
 
 def _read_branches_by_txid(value: object) -> BranchesByTxid:
@@ -246,11 +246,11 @@ def _validate_txids(check: Callable[[Any], TxId], value: object) -> tuple[TxId, 
 
 
 TXIDS: Final = WireField(
-    functools.partial(_validate_txids, txid),
-    functools.partial(_validate_txids, received_txid),
+    functools.partial(_validate_txids, validate_txid),
+    functools.partial(_validate_txids, decode_txid),
     {"type": "array", "items": TXID_SCHEMA, "maxItems": limits.HEARTBEAT_TXIDS_MAX},
 )
-TXID: Final = WireField(txid, received_txid, TXID_SCHEMA)
+TXID: Final = WireField(validate_txid, decode_txid, TXID_SCHEMA)
 VERDICT: Final = WireField(_validate_verdict, _read_verdict, _enum_schema(Verdict.__members__))
 TIMEOUT_MS: Final = make_field(_validate_timeout_ms, _integer_schema(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
 PAYLOADS: Final = WireField(
@@ -409,7 +409,7 @@ def _make_choice_field(what: str, values: tuple[str, ...]) -> WireField:
 
 
 def _make_name_field(what: str) -> WireField:
-    return make_field(lambda value: checked_name(value, what), _NAME_SCHEMA)
+    return make_field(lambda value: validate_name(value, what), _NAME_SCHEMA)
 
 
 def make_limit_field(most: int) -> WireField:
@@ -498,7 +498,7 @@ def validate_identity(value: object) -> str:
     return value
 
 
-def seconds(value: object) -> float:
+def validate_seconds(value: object) -> float:
     """Validate and return a timeout in seconds. The bounds are TIMEOUT_MS_MIN and TIMEOUT_MS_MAX."""
     low, high = limits.TIMEOUT_MS_MIN / 1000, limits.TIMEOUT_MS_MAX / 1000
     if (type(value) is float or type(value) is int) and low <= value <= high:

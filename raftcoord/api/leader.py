@@ -39,13 +39,13 @@ class LeaderHint(NamedTuple):
     leader: Leader | None
     is_full: bool = False
 
-    def write(self) -> list[Any]:
+    def encode(self) -> list[Any]:
         name, term = self.leader or ("", 0)
         return [name, term, self.is_full]
 
 
 def read_hint(value: object) -> LeaderHint | None:
-    """Decode the result of ``LeaderHint.write``. Return None for malformed values, which clients ignore."""
+    """Decode the result of ``LeaderHint.encode``. Return None for malformed values, which clients ignore."""
     match value:
         case [str(name), int(term), bool(is_full), *_]:
             return LeaderHint(Leader(name, term) if name else None, is_full)
@@ -65,7 +65,7 @@ def find_leader(statuses: Mapping[str, Any]) -> Leader | None:
     return max(leaders, key=lambda leader: leader.term, default=None)
 
 
-def not_voting(statuses: Mapping[str, Any]) -> dict[str, str]:
+def find_non_voting_nodes(statuses: Mapping[str, Any]) -> dict[str, str]:
     """Return the reachable nodes that cannot vote, as a mapping from name to reason.
 
     ``statuses`` holds each node's NodeStatus or error.
@@ -77,7 +77,7 @@ def not_voting(statuses: Mapping[str, Any]) -> dict[str, str]:
     return found
 
 
-def voters(statuses: Mapping[str, Any]) -> list[str]:
+def find_voters(statuses: Mapping[str, Any]) -> list[str]:
     """Return the voting members, including unreachable ones. If no node reports the membership, return all nodes."""
     members = _latest_membership(statuses)
     return [name for name, votes in members.items() if votes] if members else list(statuses)

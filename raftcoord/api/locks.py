@@ -162,7 +162,7 @@ class RenewRequest(NamedTuple):
     numbers: Annotated[tuple[int, ...], _TICKET_NUMBERS_FIELD]
 
 
-class LockListing(NamedTuple):
+class ListLocksRequest(NamedTuple):
     """List up to ``limit`` tickets, optionally of one lock."""
 
     limit: Annotated[int, fields.make_limit_field(limits.ROWS_MAX)] = 100

@@ -66,7 +66,7 @@ class LookUpRequest(NamedTuple):
     text: _Text
 
 
-class PollRequest(NamedTuple):
+class PollLookupsRequest(NamedTuple):
     """Wait a second for texts to look up in the home database ``branch``. Resolvers send this."""
 
     branch: Annotated[str, fields.BRANCH]

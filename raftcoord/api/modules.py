@@ -50,7 +50,7 @@ def find_module_path(module: str) -> Path | None:
 def find_loaded_names(path: Path) -> list[str]:
     """Return the importable names under which this process has loaded the file at ``path``."""
     real = path.resolve()
-    files = {name: str(namespace(each).get("__file__")) for name, each in sys.modules.copy().items()}
+    files = {name: str(get_namespace(each).get("__file__")) for name, each in sys.modules.copy().items()}
     return [
         get_import_name(name)
         for name, file in files.items()
@@ -82,11 +82,11 @@ def is_application_module(module: str, *known: str) -> bool:
     top = module.partition(".")[0]
     if any(top == each.partition(".")[0] for each in known):
         return True
-    file = namespace(sys.modules.get(module)).get("__file__")
+    file = get_namespace(sys.modules.get(module)).get("__file__")
     return top not in sys.stdlib_module_names and not re.search(r"\b(site|dist)-packages\b", str(file))
 
 
-def namespace(owner: object) -> dict[str, object]:
+def get_namespace(owner: object) -> dict[str, object]:
     """Return the ``__dict__`` of a module or class. Unlike ``vars``, this does not load a lazy module."""
     try:
         return object.__getattribute__(owner, "__dict__")  # type: ignore[no-any-return]

@@ -91,7 +91,7 @@ def warn_once(message: str) -> None:
 # -- taking a snapshot
 
 
-class Detail(Enum):
+class DetailLevel(Enum):
     """How much of a value a snapshot contains."""
 
     RELEASE_0_3 = auto()
@@ -122,7 +122,7 @@ class SnapshotEncoder:
         is_payload: bool,
         purpose: str = " for the second phase",
         bytes_max: int = sys.maxsize,
-        detail: Detail = Detail.TYPES,
+        detail: DetailLevel = DetailLevel.TYPES,
     ) -> None:
         self._purpose = purpose
         self._is_payload = is_payload
@@ -134,7 +134,7 @@ class SnapshotEncoder:
         self.has_more_data = False
         """Whether a Detail.DATA snapshot differs from the release 0.3.0 snapshot."""
 
-    def of(self, value: Any) -> Payload:
+    def encode(self, value: Any) -> Payload:
         """Return a snapshot of ``value``.
 
         Raises LocalProtocolError for an unsupported value, or TooLarge as soon as the size limit is certain to be
@@ -176,10 +176,10 @@ class SnapshotEncoder:
     def _encode_instance(self, value: Any) -> Payload:
         kind = type(value)
         name = f"{kind.__module__}:{kind.__qualname__}"
-        has_names = self._detail is Detail.TYPES and not self._is_payload
+        has_names = self._detail is DetailLevel.TYPES and not self._is_payload
         if _has_fields(kind) and (self._is_payload or _find_class(name) is kind):
             if isinstance(value, Enum):
-                return ["enum", _append_member_names(name, value) if has_names else name, self.of(value.value)]
+                return ["enum", _append_member_names(name, value) if has_names else name, self.encode(value.value)]
             if _is_named_tuple(kind):
                 snapshot = ["instance", name, self._encode_attributes(value._asdict())]
                 if subclasses.get_attributes(value):
@@ -194,38 +194,42 @@ class SnapshotEncoder:
                     private,
                     sorted(value.model_fields_set),
                 ]
-                if value.__pydantic_extra__ and self._detail is not Detail.RELEASE_0_3:
+                if value.__pydantic_extra__ and self._detail is not DetailLevel.RELEASE_0_3:
                     self.has_more_data = True
                     snapshot.append(self._encode_attributes(value.__pydantic_extra__))
                 return snapshot
             fields = {field: getattr(value, field) for field in _get_field_defaults(kind) if hasattr(value, field)}
             attributes = self._encode_attributes(fields | getattr(value, "__dict__", {}))
-            if is_struct(kind) and self._detail is Detail.COPY:
-                return _CopiedValue(Restorer().instance(kind, [attributes], value.__copy__))
+            if is_struct(kind) and self._detail is DetailLevel.COPY:
+                return _CopiedValue(Restorer().restore_instance(kind, [attributes], value.__copy__))
             snapshot = ["instance", name, attributes]
             if has_names and (len(attributes) > len(fields) or hasattr(kind, "__post_init__")):
                 snapshot += [{}, list(fields)]  # the form of a model; see _check_not_renamed
-            if subclasses.find_builtin_base(kind) is None or self._detail is Detail.RELEASE_0_3:
+            if subclasses.find_builtin_base(kind) is None or self._detail is DetailLevel.RELEASE_0_3:
                 return snapshot
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
         if self._is_payload and kind not in SCALAR_TYPES:
             return _UNSTORED
-        if self._detail is Detail.RELEASE_0_3:
+        if self._detail is DetailLevel.RELEASE_0_3:
             return self._encode_builtin(value)
-        return self._encode_subclass_data(value) if self._detail is Detail.DATA else self._encode_subclass(value, name)
+        return (
+            self._encode_subclass_data(value)
+            if self._detail is DetailLevel.DATA
+            else self._encode_subclass(value, name)
+        )
 
     def _encode_subclass(self, value: Any, name: str) -> Payload:
         kind = type(value)
         has_access = subclasses.has_attribute_access(value)
         if subclasses.find_builtin_base(kind):
             content, state = subclasses.get_content(value), subclasses.get_state(value)
-            if self._detail is Detail.COPY:
+            if self._detail is DetailLevel.COPY:
                 # Other attributes, such as an SDK's connection, are shared with the original.
                 state = state and {
                     at: each.copy() if type(each) in (dict, list, set) else each for at, each in state.items()
                 }
                 return _CopiedValue(
-                    subclasses.rebuild(kind, Restorer().value(self._encode_builtin(content), None), state)
+                    subclasses.rebuild(kind, Restorer().restore(self._encode_builtin(content), None), state)
                 )
             if _find_class(name) is kind and _has_only_public_attributes(state):
                 with suppress(LocalProtocolError):  # after TooLarge, the next value raises it again
@@ -240,7 +244,7 @@ class SnapshotEncoder:
 
     def _encode_attribute(self, value: Any) -> Payload:
         is_factory = type(value) is type and value in subclasses.FACTORIES.values()
-        return ["factory", value.__name__] if is_factory else self.of(value)
+        return ["factory", value.__name__] if is_factory else self.encode(value)
 
     def _encode_subclass_data(self, value: Any) -> Payload:
         snapshot = self._encode_builtin(value)
@@ -267,9 +271,9 @@ class SnapshotEncoder:
         Detail.COPY keeps the original value, unless it is a memoryview. Detail.TYPES logs a warning that includes
         ``how``.
         """
-        if self._detail is Detail.COPY and not isinstance(value, memoryview):
+        if self._detail is DetailLevel.COPY and not isinstance(value, memoryview):
             return _CopiedValue(value)
-        if self._detail is Detail.TYPES:
+        if self._detail is DetailLevel.TYPES:
             warn_once(f"a value of type {type(value).__module__}.{type(value).__qualname__} is stored {how}")
         return snapshot
 
@@ -279,7 +283,7 @@ class SnapshotEncoder:
         snapshot: Payload
         if isinstance(value, datetime):
             snapshot = ["datetime", value.isoformat(), key, value.fold]
-        elif (key or value.fold) and self._detail is not Detail.RELEASE_0_3:
+        elif (key or value.fold) and self._detail is not DetailLevel.RELEASE_0_3:
             self.has_more_data = True
             snapshot = ["zoned_time", [value.isoformat(), key, value.fold]]
         else:
@@ -291,7 +295,7 @@ class SnapshotEncoder:
         )
 
     def _encode_attributes(self, attributes: dict[str, Any]) -> dict[str, Payload]:
-        return {name: self.of(each) for name, each in attributes.items()}
+        return {name: self.encode(each) for name, each in attributes.items()}
 
     def _encode_builtin(self, value: Any) -> Payload:
         if isinstance(value, SCALAR_TYPES) and (type(value) is not int or value.bit_length() < 64):
@@ -301,7 +305,7 @@ class SnapshotEncoder:
                 self._add_to_size(0, len(value))
             return bytes(value) if isinstance(value, memoryview) else value
         if isinstance(value, dict):
-            return ["dict", *([self.of(key), self.of(each)] for key, each in value.items())]
+            return ["dict", *([self.encode(key), self.encode(each)] for key, each in value.items())]
         if isinstance(value, datetime | time):
             return self._encode_time(value)
         if isinstance(value, timedelta):
@@ -312,7 +316,7 @@ class SnapshotEncoder:
                 return [tag, text]
         for tag, kind in _COLLECTIONS.items():
             if isinstance(value, kind):
-                items = [self.of(each) for each in value]  # type: ignore[attr-defined]
+                items = [self.encode(each) for each in value]  # type: ignore[attr-defined]
                 # Set items have no position, so an omitted item could not be looked up in the payload.
                 return _UNSTORED if isinstance(value, set | frozenset) and _UNSTORED in items else [tag, *items]
         return self._handle_unsupported(value)
@@ -367,20 +371,20 @@ class Restorer:
         self._near = near
         self._moved: dict[str, type | None] = {}
 
-    def value(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
+    def restore(self, snapshot: Payload, fallback: _Fallback | None) -> Any:
         match snapshot:
             case ["unstored"] if fallback:
                 return fallback()
             case ["instance", name, *state]:
-                return self.instance(self._resolve_class(name, fallback, state[0]), state, fallback)
+                return self.restore_instance(self._resolve_class(name, fallback, state[0]), state, fallback)
             case ["enum", name, value]:
                 return self._restore_enum(
-                    name, self.value(value, _make_child_fallback(fallback, getattr, "value")), fallback
+                    name, self.restore(value, _make_child_fallback(fallback, getattr, "value")), fallback
                 )
             case _CopiedValue(value):
                 return value
             case ["subclass", [name, content, state, has_access]]:
-                return self._restore_subclass(name, self.value(content, None), state, has_access)
+                return self._restore_subclass(name, self.restore(content, None), state, has_access)
             case ["factory", name]:
                 return subclasses.FACTORIES[name]
             case ["zoned_time", [text, zone, fold]]:
@@ -388,11 +392,11 @@ class Restorer:
                 return clock.replace(tzinfo=ZoneInfo(zone)) if zone else clock
             case ["dict", *pairs]:
                 keys = [
-                    self.value(key, _make_child_fallback(fallback, _get_item_at, at))
+                    self.restore(key, _make_child_fallback(fallback, _get_item_at, at))
                     for at, (key, _) in enumerate(pairs)
                 ]
                 return {
-                    key: self.value(each, _make_child_fallback(fallback, dict.get, key))
+                    key: self.restore(each, _make_child_fallback(fallback, dict.get, key))
                     for key, (_, each) in zip(keys, pairs, strict=True)
                 }
             case ["datetime", text, zone, fold]:
@@ -402,16 +406,17 @@ class Restorer:
                 return timedelta(*numbers)
             case [tag, *items] if tag in _COLLECTIONS:
                 return _COLLECTIONS[tag](
-                    self.value(each, _make_child_fallback(fallback, _get_item_at, at)) for at, each in enumerate(items)
+                    self.restore(each, _make_child_fallback(fallback, _get_item_at, at))
+                    for at, each in enumerate(items)
                 )
             case [tag, text]:
                 return _TEXT_ENCODED_TYPES[tag][1](text)
         return snapshot
 
-    def instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
+    def restore_instance(self, kind: Any, state: list[Any], fallback: _Fallback | None) -> Any:
         def restore_attributes(snapshots: dict[str, Payload]) -> dict[str, Any]:
             return {
-                name: self.value(each, _make_child_fallback(fallback, getattr, name))
+                name: self.restore(each, _make_child_fallback(fallback, getattr, name))
                 for name, each in snapshots.items()
             }
 
@@ -483,7 +488,7 @@ class Restorer:
         """
         if hasattr(kind, "__post_init__") and not self._is_discarded:
             copier = Restorer(self._near, is_discarded=True)
-            attributes = attributes | {name: copier.value(each, None) for name, each in snapshots.items()}
+            attributes = attributes | {name: copier.restore(each, None) for name, each in snapshots.items()}
         return kind(**{name: attributes[name] for name in kind.__struct_fields__})
 
     def _restore_subclass(self, name: str, content: Any, state: dict[str, Payload] | None, has_access: bool) -> Any:
@@ -494,7 +499,7 @@ class Restorer:
 
         if kind := self._find_matching_class(name, is_compatible) if name else None:
             return subclasses.rebuild(
-                kind, content, state and {at: self.value(each, None) for at, each in state.items()}
+                kind, content, state and {at: self.restore(each, None) for at, each in state.items()}
             )
         if name:  # an SDK may import its classes only when it needs them
             warn_once(f"the class {name} was not found, so its value is restored as a built-in type; import its module")
@@ -631,7 +636,7 @@ def _find_class(name: str) -> type | None:
     is_script = module not in sys.modules and modules.is_loaded(module)
     found: Any = sys.modules.get("__main__" if is_script else module)
     for part in path.split("."):
-        found = modules.namespace(found).get(part)
+        found = modules.get_namespace(found).get(part)
     return found if issubclass(type(found), type) else None
 
 

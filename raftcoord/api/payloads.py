@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.api.plain import plain
+from raftcoord.api.plain import to_plain
 from raftcoord.core.protocols.results import (
     check_references,
     referenced_values,
@@ -22,7 +22,7 @@ from raftcoord.core.protocols.results import (
 from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
 from raftcoord.rpc.frames import check_shape
-from raftcoord.types import Payload, checked_name
+from raftcoord.types import Payload, validate_name
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 _PLACEHOLDER_PARTICIPANT: Final = "any"
@@ -62,7 +62,7 @@ def read_payload(value: object) -> Payload:
 
 def _check_encoded_limits(payloads: dict[str, Payload]) -> None:
     try:
-        packed = frames.packer()(payloads)
+        packed = frames.get_packer()(payloads)
     except Exception as error:  # a subclass of dict or list may raise anything while it is read
         raise LocalProtocolError(f"the payloads cannot be serialized: {error}") from None
     _check_size(len(packed))
@@ -74,13 +74,13 @@ def read_payloads(value: object) -> dict[str, Payload]:
     if type(value) is not dict:
         raise LocalProtocolError(f"{type(value).__name__} is not a mapping; expected {{participant: payload}}")
     _check_participants(value)
-    _check_size(len(frames.packer()(value)))
+    _check_size(len(frames.get_packer()(value)))
     return value
 
 
 def compute_digest(value: Payload) -> str:
     """Return a hash of the payload as 16 hex digits, ignoring key order."""
-    return blake2b(frames.packer()(_sort_keys(value)), digest_size=8).hexdigest()
+    return blake2b(frames.get_packer()(_sort_keys(value)), digest_size=8).hexdigest()
 
 
 def _sort_keys(value: Payload) -> Payload:
@@ -126,7 +126,7 @@ def build_step_payload(step: str, payload: Payload, results: Mapping[str, Payloa
     Raises NoSuchResult for a bad reference, or LocalProtocolError if the expanded payload does not fit into a frame.
     The size is checked before expansion, because a short payload can refer to a long result thousands of times.
     """
-    pack, size = frames.packer(), 0
+    pack, size = frames.get_packer(), 0
     for result in referenced_values(payload, results):
         size += len(pack(result))
         _check_size(size)
@@ -144,10 +144,10 @@ def build_step_payload(step: str, payload: Payload, results: Mapping[str, Payloa
     return made
 
 
-def payload_with_token(payload: Payload, token: int) -> Payload:
+def substitute_fencing_token(payload: Payload, token: int) -> Payload:
     """Replace each ``{"$lock": "token"}`` in ``payload`` with the fencing token. The payload never grows."""
     return substitute_placeholders(
-        plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what}
+        to_plain(payload, "the payload"), "$lock", lambda what: token if what == "token" else {"$lock": what}
     )
 
 
@@ -155,7 +155,7 @@ def validate_result(value: object, participant: str) -> Payload:
     """Validate a saga step's result, and return it as plain values. Raises LocalProtocolError."""
     where = f"the result of {participant!r}"
     value = _validate_and_convert(value, where)
-    packed = frames.packer()(value)
+    packed = frames.get_packer()(value)
     if len(packed) > limits.RESULT_BYTES_MAX:
         raise LocalProtocolError(
             f"{where} has {len(packed)} bytes, but at most {limits.RESULT_BYTES_MAX} are allowed; return a reference "
@@ -170,7 +170,7 @@ def _check_participants(value: dict[Any, Any]) -> None:
         raise LocalProtocolError("a transaction needs at least one participant; pass {participant: payload}")
     check_branch_count(len(value))
     for name in value:
-        checked_name(name, "participant")
+        validate_name(name, "participant")
 
 
 def _check_size(size: int) -> None:
@@ -201,7 +201,7 @@ def _validate_and_convert(value: Any, where: str) -> Payload:
         return value
     except _NotPlain:
         pass
-    value = plain(value, where)
+    value = to_plain(value, where)
     try:
         _check_payload(value, where)
     except _NotPlain as error:

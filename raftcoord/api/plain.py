@@ -37,7 +37,7 @@ def is_struct(kind: type) -> bool:
     return hasattr(kind, "__struct_config__")
 
 
-def plain(value: Any, where: str) -> Payload:
+def to_plain(value: Any, where: str) -> Payload:
     """Convert ``value`` to plain values. Unsupported types are left unchanged for the caller to reject."""
     return _convert_value(value, where, itertools.count(), 0, False)
 
@@ -94,5 +94,5 @@ def _dump_model(value: Any) -> Any:
 
 def _convert_key(key: Any, where: str, in_model: bool) -> Any:
     if isinstance(key, Enum | Decimal | UUID | date | time):
-        key = plain(key, where)
+        key = to_plain(key, where)
     return str(key) if in_model and type(key) is int else key

@@ -31,9 +31,9 @@ _NO_REPORTS_HINT: Final = (
 )
 
 
-def database_prefix(named_ms: int) -> str:
-    """Return the reporter id prefix for a database's resolvers, given the result of ``Dialect.named_ms``."""
-    return f"{DATABASE_TAG}{named_ms:012x}"
+def database_prefix(owner_created_ms: int) -> str:
+    """Return the reporter id prefix for a database's resolvers, given ``Dialect.read_owner_created_ms``."""
+    return f"{DATABASE_TAG}{owner_created_ms:012x}"
 
 
 class ReportRequest(NamedTuple):
@@ -60,7 +60,7 @@ class ReceivedReport(NamedTuple):
     report: ReportRequest
     ago_ms: int
 
-    def write(self) -> dict[str, Any]:
+    def encode(self) -> dict[str, Any]:
         """Encode the report for a node's status response."""
         return {**self.report._asdict(), "ago_ms": self.ago_ms}
 

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -45,7 +45,7 @@ class NodeAddress(NamedTuple):
         return f"{self.node} ({address})" if self.node else address
 
 
-class LearnedMembers:
+class RosterCache:
     """A thread-safe cache of the latest roster.
 
     ``allow_remote`` permits addresses on other machines. ``stamp`` is replaced on every update.
@@ -60,19 +60,19 @@ class LearnedMembers:
         self._droppable: Collection[str] = ()
         self._changing = threading.RLock()
 
-    def start_from(self, config: Config) -> None:
+    def seed(self, config: Config) -> None:
         """Seed the cache with the locally recorded members until a node sends a roster."""
-        from raftcoord.storage.known_members import is_grown, members_of
-        from raftcoord.storage.started import with_data
+        from raftcoord.storage.known_members import load_members, uses_invitations
+        from raftcoord.storage.started import nodes_with_data
 
         self.allow_remote = config.allows_remote_nodes
-        members = members_of(config)
+        members = load_members(config)
         usable = [node for node in members if self.allow_remote or node.client.loopback]
         rows = [(NodeAddress(node.client.host, node.client.port, node.name), False) for node in usable]
         if members is not config.nodes:
             call_with_lock(self._changing, lambda: self._store_roster((0, 0), rows, [node.name for node in members]))
-        if is_grown(config):  # cluster.yaml is not updated when a node leaves
-            self._droppable = {str(node.name) for node in config.nodes}.difference(with_data(config))
+        if uses_invitations(config):  # cluster.yaml is not updated when a node leaves
+            self._droppable = {str(node.name) for node in config.nodes}.difference(nodes_with_data(config))
         self.stamp = object()
 
     def has_left(self, name: str) -> bool:
@@ -122,5 +122,5 @@ class LearnedMembers:
                     # A loopback address from a remote node would point to the local machine.
                     is_allowed = Address(host, 0).loopback if address.loopback else self.allow_remote
                     if is_allowed and not address.everywhere:
-                        return NodeAddress(address.host, address.port, checked_name(name, "node")), is_confirmed
+                        return NodeAddress(address.host, address.port, validate_name(name, "node")), is_confirmed
         return None

@@ -13,7 +13,7 @@ from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from raftcoord.api.modules import namespace
+from raftcoord.api.modules import get_namespace
 
 _CONTENT_GETTERS: Final[dict[type, Callable[[Any], Any]]] = {
     OrderedDict: lambda value: dict(OrderedDict.items(value)),
@@ -68,7 +68,7 @@ def get_content(value: object) -> Any:
 
 def get_attributes(value: object) -> dict[str, Any]:
     """Return an object's ``__dict__`` and slot attributes without calling any of its methods."""
-    found = dict(namespace(value))
+    found = dict(get_namespace(value))
     for kind in type(value).__mro__:
         if "__slots__" in vars(kind):
             for name, slot in list(vars(kind).items()):
@@ -83,7 +83,7 @@ def get_state(value: object) -> dict[str, Any] | None:
 
     Return None for a dict that uses the ``self.__dict__ = self`` idiom.
     """
-    if namespace(value) is value:
+    if get_namespace(value) is value:
         return None
     factory = {"default_factory": value.default_factory} if isinstance(value, defaultdict) else {}
     return get_attributes(value) | factory
@@ -92,7 +92,7 @@ def get_state(value: object) -> dict[str, Any] | None:
 def has_attribute_access(value: object) -> bool:
     """Return whether ``value`` is a dict whose items can be read as attributes."""
     return isinstance(value, dict) and (
-        hasattr(type(value), "__getattr__") or any(name in value for name in namespace(value))
+        hasattr(type(value), "__getattr__") or any(name in value for name in get_namespace(value))
     )
 
 

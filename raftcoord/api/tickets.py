@@ -66,11 +66,11 @@ class Ticket:
         times, used = f"{self.sent_ms}.{self.left_ms}", "+".join(self.used)
         return f"1.{self.key_id}.{self.txid}.{self.call_id}.{self.resource}.{times}.{used}"
 
-    def signed(self, key: str) -> Ticket:
+    def with_signature(self, key: str) -> Ticket:
         return replace(self, signature=hmac.digest(key.encode(), self._signed_text.encode(), "sha256").hex())
 
     def is_signed_with(self, key: str) -> bool:
-        return hmac.compare_digest(self.signature, self.signed(key).signature)
+        return hmac.compare_digest(self.signature, self.with_signature(key).signature)
 
     def has_expired(self, now_ms: int) -> bool:
         return now_ms > self.sent_ms + self.left_ms + limits.TICKET_SKEW_MS

@@ -81,7 +81,7 @@ class WatchPosition:
                 error.add_note(f"to avoid missing outcomes, resume after log index {self.after}")
             raise
 
-    def take(self, page: WatchPage) -> list[WatchedOutcome | OutcomesMissed]:
+    def advance(self, page: WatchPage) -> list[WatchedOutcome | OutcomesMissed]:
         """Advance the cursor and return the page's outcomes, preceded by an OutcomesMissed if there is a gap."""
         before, self.after = self.after, page.upto
         missed = [OutcomesMissed(before, page.after)] if before is not None and before < page.after else []

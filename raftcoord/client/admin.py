@@ -52,12 +52,12 @@ class AsyncAdmin:
         self, operation: Operation[R, A], *args: Any, timeout: float = 2.0
     ) -> dict[str, A | RaftcoordError]:
         """For integrations: send an operation to every node, and return each response or error by node name."""
-        seconds = fields.seconds(timeout)
+        seconds = fields.validate_seconds(timeout)
         loop, nodes = self._requests.bind(), self._requests.nodes
 
         async def ask(link: Link, deadline: float) -> A | RaftcoordError:
             try:
-                return await self._requests.executor().ask_at(link, deadline, operation, *args)
+                return await self._requests.executor().ask_node(link, deadline, operation, *args)
             except RaftcoordError as error:
                 return error
 
@@ -93,7 +93,7 @@ class AsyncAdmin:
             Dicts with the keys ``txid`` (a TxId), ``state`` (a State), ``branches``, ``outstanding``, ``reason``,
             ``branch``, ``cause``, ``code``, ``at_ms``, ``term`` and ``index``. For JSON, convert the txid with ``str``.
         """
-        wanted = operations.TRANSACTIONS.given(state, limit, before)
+        wanted = operations.TRANSACTIONS.build_request(state, limit, before)
         rows, left, is_cut = list[Row](), wanted.limit, True
         while is_cut and left > 0:
             page = await self.ask(operations.TRANSACTIONS, wanted.state, left, wanted.before, timeout=timeout)
@@ -117,7 +117,7 @@ class AsyncAdmin:
         """
         if node_name is None:
             return await self.ask(operations.NODE, timeout=timeout)
-        seconds = fields.seconds(timeout)
+        seconds = fields.validate_seconds(timeout)
         loop = self._requests.bind()
         deadline = loop.time() + seconds
         if self._requests.nodes.find_link(node_name) is None:
@@ -126,7 +126,7 @@ class AsyncAdmin:
         if link is None:
             names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
             raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
-        return await self._requests.executor().ask_at(link, deadline, operations.NODE)
+        return await self._requests.executor().ask_node(link, deadline, operations.NODE)
 
     async def nodes(self, *, timeout: float = 2.0) -> dict[str, NodeStatus | RaftcoordError]:
         """Return the status of every node.
@@ -149,7 +149,7 @@ class AsyncAdmin:
         Raises:
             Unavailable: No node responded.
         """
-        checked = fields.txid(txid)
+        checked = fields.validate_txid(txid)
         looking = asyncio.ensure_future(self._look_up(str(checked), timeout))
         try:
             return add_job_history(await self._explain_from_traces(checked, timeout), await looking)
@@ -405,7 +405,7 @@ class AsyncAdmin:
             LocalProtocolError: The transaction did not start in a period for which decisions were lost.
             InDoubt: The request was sent, but no node confirmed it in time.
         """
-        checked = fields.txid(txid)
+        checked = fields.validate_txid(txid)
         status = await self.ask(operations.RECORD_OUTCOME, checked, verdict, branches, who, why, timeout=timeout)
         return as_answer(checked, status)
 
@@ -435,13 +435,13 @@ class AsyncAdmin:
         return await self.ask(operations.CHANGE_MEMBERS, step, node_name, why, timeout=timeout)
 
     async def _send_to_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
-        args = operation.given(*values)
-        deadline = asyncio.get_running_loop().time() + fields.seconds(timeout)
+        args = operation.build_request(*values)
+        deadline = asyncio.get_running_loop().time() + fields.validate_seconds(timeout)
         leader = find_leader(await self.nodes(timeout=min(timeout, 2.0)))
         link = None if leader is None else self._requests.nodes.find_link(leader.name)
         if link is None:
             raise Unavailable("there is no leader, so nothing was changed; start the nodes that are down")
-        return await self._requests.executor().ask_at(link, deadline, operation, *args)
+        return await self._requests.executor().ask_node(link, deadline, operation, *args)
 
 
 def _make_blocking(

@@ -60,13 +60,13 @@ class BatchSubmitter:
         self._client = client
         self._locks = locks
         self._concurrency = concurrency
-        self._timeout = fields.seconds(timeout)
+        self._timeout = fields.validate_seconds(timeout)
         self._wait = fields.WAIT.give(wait)
 
     async def results(self, transactions: Transactions) -> AsyncIterator[Outcome | NoOutcome]:
         """Yield the results in input order, for AsyncClient."""
         begun: deque[asyncio.Task[Outcome | NoOutcome]] = deque()
-        flow = self._locks.flow()
+        flow = self._locks.current_owner()
         try:
             for task in self._start_in_order(
                 transactions, lambda each: asyncio.create_task(self._submit(each, flow)), begun
@@ -84,7 +84,7 @@ class BatchSubmitter:
         begun: deque[Future[Outcome | NoOutcome]] = deque()
         try:
             for future in self._start_in_order(
-                transactions, lambda each: background.begin(lambda: self._submit(each, flow)), begun
+                transactions, lambda each: background.submit(lambda: self._submit(each, flow)), begun
             ):
                 yield future.result()
         finally:

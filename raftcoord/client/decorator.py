@@ -12,7 +12,7 @@ from raftcoord.api.fields import DECIDED
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
-from raftcoord.client.txn.request import function_key
+from raftcoord.client.txn.request import make_function_key_options
 from raftcoord.client.txn.retry import AsyncAttempt, Attempt
 from raftcoord.errors import LocalProtocolError
 
@@ -96,7 +96,7 @@ def transactional(
                 return work(tx, *args, **kwargs)
 
             attempt.__qualname__ = name_of(work)  # for error messages
-            options = function_key(work, None if key is None else key(*args, **kwargs))
+            options = make_function_key_options(work, None if key is None else key(*args, **kwargs))
             return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait, **options._asdict())
 
         return wrapper

@@ -9,8 +9,8 @@ from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
 from raftcoord.storage.known_members import LOCAL_CLIENT
-from raftcoord.tls.expiry import expiring
-from raftcoord.tls.keyring import keyring_for, log
+from raftcoord.tls.expiry import find_expiry_warnings
+from raftcoord.tls.keyring import load_keyring, log
 
 
 def local_credentials(config: Config) -> Path | None:
@@ -21,7 +21,7 @@ def local_credentials(config: Config) -> Path | None:
 
 def warn_of_expiry(config: Config) -> None:
     """Log a warning for each certificate in the local node's TLS directory that expires soon."""
-    for each in expiring(config.tls):
+    for each in find_expiry_warnings(config.tls):
         log.warning("%s; %s", each.what, each.fix)
 
 
@@ -42,7 +42,7 @@ class ConfigReloader:
                 return
             config = Config.load(self._path)
             if config.tls not in (None, self._tls):
-                settings.keyring = keyring_for(config.tls, local_credentials(config))
+                settings.keyring = load_keyring(config.tls, local_credentials(config))
             settings.endpoints = [NodeAddress(*endpoint) for endpoint in config.endpoints]
-            settings.learned.start_from(config)
+            settings.learned.seed(config)
             self._tls, self._seen = config.tls, seen

@@ -54,8 +54,8 @@ class AsyncLock:
         self._locking = locking
         self._shared = shared
         self._wound = wound
-        self._timeout = fields.seconds(timeout)
-        self._lease = locking.lease(ttl)
+        self._timeout = fields.validate_seconds(timeout)
+        self._lease = locking.get_lease(ttl)
         self._number = 0
         self._token = 0
         self._until = 0.0
@@ -110,7 +110,7 @@ class AsyncLock:
                 f"this lock object is already holding or acquiring {', '.join(self.names)}; create another lock "
                 "object with client.lock()"
             )
-        lease, now, flow = self._lease, self._locking.now, flow or self._locking.flow()
+        lease, now, flow = self._lease, self._locking.now, flow or self._locking.current_owner()
         deadline = now() + self._timeout
         while not self._token:
             self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
@@ -306,7 +306,7 @@ class _Lease:
         ``flow`` gets a new number to avoid a false deadlock with its own stale ticket.
         """
         self._locks.pop(number, None)
-        flow.number = self._locking.new_number()
+        flow.number = self._locking.new_owner_id()
         self._clear_orphaned_tickets()
 
     def _clear_orphaned_tickets(self) -> None:
@@ -397,7 +397,7 @@ class ClientLocks:
         self._leases: dict[int, _Lease] = {}
         self._flows: WeakKeyDictionary[asyncio.Task[Any], LockOwner] = WeakKeyDictionary()
 
-    def lease(self, ttl: float) -> _Lease:
+    def get_lease(self, ttl: float) -> _Lease:
         """Return the lease for locks with a ttl of ``ttl`` seconds."""
         low, high = limits.LOCK_TTL_MS_MIN / 1000, limits.LOCK_TTL_MS_MAX / 1000
         if type(ttl) not in (int, float) or not low <= ttl <= high:
@@ -406,19 +406,19 @@ class ClientLocks:
         ttl_ms = fields.to_milliseconds(ttl)
         return self._leases.get(ttl_ms) or self._leases.setdefault(ttl_ms, _Lease(self, ttl_ms))  # thread-safe
 
-    def flow(self) -> LockOwner:
+    def current_owner(self) -> LockOwner:
         """Return the LockOwner for the current task."""
         task = asyncio.current_task()
         if task is None:
             raise LocalProtocolError("an asynchronous lock must be acquired inside an asyncio task")
-        return self._flows.setdefault(task, LockOwner(self.new_number()))
+        return self._flows.setdefault(task, LockOwner(self.new_owner_id()))
 
     def make_transaction_locks(self, names: Iterable[str], flow: LockOwner | None = None) -> TransactionLocks | None:
         """Return a transaction's locks, or None if ``names`` is empty. ``flow`` defaults to the current task."""
         if names in ((), []):
             return None
         self._on_use()
-        return TransactionLocks(names, self.program, flow or self.flow(), self.new_number)
+        return TransactionLocks(names, self.program, flow or self.current_owner(), self.new_owner_id)
 
     def share_lock_owner(self, flow: LockOwner, names: Iterable[str]) -> None:
         """Make ``flow`` the current task's lock owner if ``flow`` already holds any of ``names``.
@@ -431,7 +431,7 @@ class ClientLocks:
         if task is not None and held.intersection(validate_lock_names(names)):
             self._flows[task] = flow
 
-    def new_number(self) -> int:
+    def new_owner_id(self) -> int:
         """Return a random id for a new LockOwner."""
         return self.env.rng.getrandbits(62) + 1
 

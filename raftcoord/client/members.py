@@ -10,7 +10,7 @@ from typing import Any
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError
-from raftcoord.storage.known_members import MemberRecord, is_grown, save_record
+from raftcoord.storage.known_members import MemberRecord, save_record, uses_invitations
 from raftcoord.tls.keyring import node_credentials
 
 
@@ -33,7 +33,7 @@ def save_latest_members(config: Config, answers: Mapping[str, Any]) -> None:
     This does nothing unless nodes were added to the cluster by invitation.
     """
     found = [each for each in answers.values() if isinstance(each, dict) and each.get("members") and each["cluster"]]
-    if found and is_grown(config):
+    if found and uses_invitations(config):
         save_reported_members(config, max(found, key=lambda each: each["applied_index"]))
 
 

@@ -438,7 +438,7 @@ class Client(Admin):
         while True:
             with watched.annotate_errors():
                 page = self.ask(operations.WATCH, watched.after, prefix, timeout=WATCH_TIMEOUT_S)
-            yield from watched.take(page)
+            yield from watched.advance(page)
 
     def resolve(self, txid: TxId | str, *, branch: str | None = None, timeout: float = TIMEOUT_S) -> Answer:
         """Return the final outcome of a transaction, aborting the transaction if it is undecided.

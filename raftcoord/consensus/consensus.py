@@ -17,7 +17,7 @@ from raftcoord._internal.env import Env
 from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.engine import EngineTiming, Message
 from raftcoord.consensus.entries import decode_commands
-from raftcoord.consensus.group import Group, MembersDone, load_initial_state, log_of
+from raftcoord.consensus.group import Group, MembersDone, load_initial_state, to_stored_log
 from raftcoord.consensus.host import DiskJob, Host
 from raftcoord.consensus.identity import ConfiguredNode, Identities, MemberAddresses, find_legacy_data_conflict
 from raftcoord.consensus.membership import LEADER_TRANSFER_VERSION, MembershipChanges, MembershipRequest
@@ -44,13 +44,13 @@ from raftcoord.errors import (
 )
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.directory import has_spare_space
-from raftcoord.storage.node_db import NodeDb, Stored, Write
+from raftcoord.storage.node_db import NodeDb, StoredState, Write
 from raftcoord.telemetry.events import LeaderChanged, LedgerCopied, LinkChanged, MessageReceived, Observers, Proposed
 from raftcoord.tls.keyring import Keyring
 from raftcoord.types import NodeName
 
 
-class Position(NamedTuple):
+class RaftStatus(NamedTuple):
     """A node's Raft state, for ``raftcoord status``.
 
     ``role`` is leader, follower or candidate for a voter, and otherwise waiting, learner or removed (identity.py).
@@ -126,7 +126,11 @@ class Consensus:
         self._news = asyncio.Event()
         self._peers = Peers(config, name, env, boot, self, lambda: self.ledger, self._identities, keyring)
         self._membership = MembershipChanges(
-            name, lambda: self._group, self._peers, self._identities, lambda node: self._group.raft.patience_s(node)
+            name,
+            lambda: self._group,
+            self._peers,
+            self._identities,
+            lambda node: self._group.raft.response_timeout_s(node),
         )
         runner = SyncThread(f"{name} sync") if runner is None else runner
         self._host = Host(
@@ -159,11 +163,11 @@ class Consensus:
 
     # -- operations -----------------------------------------------------------------------------------------------
 
-    def _create_group(self, stored: Stored) -> Group:
+    def _create_group(self, stored: StoredState) -> Group:
         now, rng = self._loop.time(), self._env.rng
         boot = rng.getrandbits(63)
         return Group(
-            PatchedRaft(stored.node_uuid.hex(), log_of(stored), self._timing, rng, now, self._bounds),
+            PatchedRaft(stored.node_uuid.hex(), to_stored_log(stored), self._timing, rng, now, self._bounds),
             load_initial_state(stored),
             boot,
             now,
@@ -247,7 +251,7 @@ class Consensus:
         self._host.stop()
         await self._copy_sender.stop()
         await self._peers.stop()
-        await self._host.settled()
+        await self._host.wait_stopped()
         if was_running:
             self._fail_all(Unavailable("this node stops; ask another one"))
 
@@ -269,10 +273,10 @@ class Consensus:
             check_version(command, self.ledger.version)
         self._group.propose(command, deadline, done)
         if self.events.decisions_wanted:
-            self.events.tell(Proposed(command))
+            self.events.emit(Proposed(command))
         self._host.wake()
 
-    def propose_together(
+    def propose_batch(
         self,
         commands: Sequence[Decide],
         deadline: float,
@@ -280,12 +284,10 @@ class Consensus:
     ) -> None:
         """Propose a batch of decisions. They must be validated and have no digest. See ``propose``."""
         self._check_running()
-        self._group.proposals.propose_together(
-            commands, encode_decisions(commands), deadline, cast("BatchCallback", done)
-        )
+        self._group.proposals.propose_batch(commands, encode_decisions(commands), deadline, cast("BatchCallback", done))
         if self.events.decisions_wanted:
             for command in commands:
-                self.events.tell(Proposed(command))
+                self.events.emit(Proposed(command))
         self._host.wake()
 
     def barrier(self, deadline: float, done: BarrierDone) -> None:
@@ -304,7 +306,7 @@ class Consensus:
         nothing was attempted, or with NotKnown. ``deadline`` is loop time (s).
         """
         self._check_running()
-        self._membership.ask(MembershipRequest(step, name, deadline, done))
+        self._membership.enqueue(MembershipRequest(step, name, deadline, done))
         self._host.wake()
 
     def store_soon(self) -> Callable[[], bool]:
@@ -330,7 +332,7 @@ class Consensus:
         group = self._group
         self._host.enqueue(lambda now: self._receive(group, node, message, now))
         if self.events.wanted:
-            self.events.tell(MessageReceived(node, message))
+            self.events.emit(MessageReceived(node, message))
 
     def _may_enqueue(self, message: Message) -> bool:
         """Add ``message`` to the backlog size, and return whether the backlog is within its limit.
@@ -353,19 +355,19 @@ class Consensus:
         try:
             group.receive(node, message, now)
         except RemoteProtocolError as error:
-            self._peers.hang_up(node, str(error))
+            self._peers.close_inbound(node, str(error))
 
     def on_link(self, node: int, up: bool) -> None:
         """Queue a state change of the outbound connection to ``node``, in order with the messages."""
         group = self._group
-        self._host.enqueue(lambda now: group.connected(node, now) if up else group.disconnected(node, now))
+        self._host.enqueue(lambda now: group.on_connected(node, now) if up else group.on_disconnected(node, now))
         if self.events.wanted:
-            self.events.tell(LinkChanged(node, up))
+            self.events.emit(LinkChanged(node, up))
 
     def on_round_trip(self, node: int, round_trip_s: float) -> None:
         """Pass a measured round-trip time to the engine."""
         group = self._group
-        self._host.enqueue(lambda now: group.raft.measured(node, round_trip_s))
+        self._host.enqueue(lambda now: group.raft.record_round_trip(node, round_trip_s))
 
     def on_snapshot_request(self, node: int, step: str, params: list[Any], reply: Callable[[Any], None]) -> None:
         """Handle a snapshot transfer request from the leader. See ``SnapshotInstaller.receive``."""
@@ -381,7 +383,7 @@ class Consensus:
     def _on_snapshot_installed(self) -> None:
         self.after_step()
         if self.events.wanted:
-            self.events.tell(LedgerCopied(self._group.applied_index))
+            self.events.emit(LedgerCopied(self._group.applied_index))
 
     # -- part of HostOwner ----------------------------------------------------------------------------------------
 
@@ -390,7 +392,7 @@ class Consensus:
         """Whether a membership request, snapshot or identity update is pending."""
         return self._membership.has_work or self._copy_installer.is_due or self._identities.has_pending_changes
 
-    def disk_job(self) -> DiskJob | None:
+    def next_disk_job(self) -> DiskJob | None:
         """Return the next disk job, or None.
 
         A job stores peer identities, stores the first membership, or installs a snapshot.
@@ -400,17 +402,17 @@ class Consensus:
             return self._make_write_job(Write(peers=peers), lambda: self._on_identities_stored(identities))
         if invitation := self._identities.invitation:
             return self._make_write_job(Write(joined=invitation), self._on_joined)
-        if founding := self._identities.founding:
+        if founding := self._identities.founding_members:
             changes = {ClusterMembers.name: TableChange(fields={"members": founding})}
             return self._make_write_job(Write(changes=changes), self._on_founded)
-        return self._copy_installer.disk_job()
+        return self._copy_installer.next_disk_job()
 
     def before_step(self, now: float) -> None:
         """Process the membership changes."""
         self._unread_bytes = 0
-        self._membership.turn(now)
+        self._membership.process_pending(now)
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Notify the listeners of changes, and start a snapshot for each peer that needs one."""
         group = self._group
         bound = group.ledger.participants
@@ -428,16 +430,16 @@ class Consensus:
             if leader is not None:
                 log.info("%s: node %s leads in term %d", self._name, self._peers.name_of(leader), term)
             if self.events.wanted:
-                self.events.tell(LeaderChanged(None if leader is None else self._peers.name_of(leader), term))
+                self.events.emit(LeaderChanged(None if leader is None else self._peers.name_of(leader), term))
             for listener in self.on_leader_change:
                 listener()
-        self._copy_sender.serve(group.raft.behind, term if group.raft.is_leader else None)
+        self._copy_sender.start_transfers(group.raft.behind, term if group.raft.is_leader else None)
 
     def expire(self, now: float) -> None:
         """Fail membership requests that time out during a stalled sync."""
         self._membership.expire(now)
 
-    def halted(self, error: BaseException) -> None:
+    def on_halted(self, error: BaseException) -> None:
         """Fail all open requests and report the error."""
         log.critical("%s: halted: %s", self._name, error, exc_info=not isinstance(error, RaftcoordError))
         self._fail_all(Unavailable("this node has halted; ask another one"))
@@ -485,13 +487,13 @@ class Consensus:
         members = self._group.members
         check(members is not None, "the stored set of members is missing")
         assert members is not None
-        self._identities.follow(members, stored.members)
-        self._group.take_over(waiting)
+        self._identities.set_members(members, stored.members)
+        self._group.adopt_proposals(waiting)
         self._host.group = self._group
-        self._peers.follow_members()
-        for node in self._peers.up:
-            self._group.connected(node, self._loop.time())
-            self._group.raft.measured(node, self._peers.round_trip_s(node))
+        self._peers.update_connections()
+        for node in self._peers.reachable_ids:
+            self._group.on_connected(node, self._loop.time())
+            self._group.raft.record_round_trip(node, self._peers.round_trip_s(node))
 
     def after_step(self) -> None:
         """Update the peer connections if the membership or a member's addresses have changed."""
@@ -500,16 +502,16 @@ class Consensus:
             return
         if self._identities.advertised is not self._advertised:
             self._advertised = self._identities.advertised
-            self._peers.follow_members()
+            self._peers.update_connections()
         if members is self._identities.members and applied is self._identities.applied:
             if self._identities.reported is not self._dialed:
                 # The leader may be a new member that is not in the local log yet. Replying to it requires a connection.
                 self._dialed = self._identities.reported
-                self._peers.follow_members()
+                self._peers.update_connections()
             return
         new = members is not self._identities.members
-        self._identities.follow(members, applied)
-        self._peers.follow_members()
+        self._identities.set_members(members, applied)
+        self._peers.update_connections()
         if new:
             log.info("%s: members (epoch %d): %s", self._name, members.epoch, format_members(members))
 
@@ -547,10 +549,10 @@ class Consensus:
     def applied_term(self) -> int:
         return self._group.applied_term
 
-    def position(self) -> Position:
+    def position(self) -> RaftStatus:
         """Return this node's current Raft state."""
         group, log = self._group, self._group.log
-        return Position(
+        return RaftStatus(
             self._role,
             self.leader,
             group.raft.term,
@@ -565,14 +567,14 @@ class Consensus:
         group = self._group
         if not group.log.first_index < index <= group.applied_index:
             return None
-        ((data, _, term),) = group.log.between(index - 1, index)
+        ((data, _, term),) = group.log.entries_between(index - 1, index)
         return term, decode_commands(data)
 
     @property
     def _role(self) -> str:
         if not self._group.raft.admitted:
             return "waiting"
-        if self._peers.rejected_by and not self._peers.up:
+        if self._peers.rejected_by and not self._peers.reachable_ids:
             return "removed"
         if not self._group.raft.is_voter and self.members is not None:
             return "learner" if self._group.raft.is_member else "removed"
@@ -580,7 +582,7 @@ class Consensus:
 
     @property
     def members(self) -> Members | None:
-        """The latest membership in the log here, committed or not, or None if there is none."""
+        """The latest membership in this node's log, committed or not, or None if there is none."""
         return self._group.members
 
     def peers_status(self) -> dict[NodeName, dict[str, Any]]:
@@ -588,9 +590,9 @@ class Consensus:
         raft, members = self._group.raft, self.members
         awaited, rejected_by = self._identities.waiting_for, self._peers.rejected_by
         told: dict[NodeName, dict[str, Any]] = {}
-        for name, why in self._peers.links().items():
-            member = None if members is None else members.named(name)
-            rejected = self._identities.refused(name)
+        for name, why in self._peers.link_errors().items():
+            member = None if members is None else members.find_by_name(name)
+            rejected = self._identities.find_rejected(name)
             told[name] = {
                 "up": not why,
                 "why": why,

@@ -2,16 +2,16 @@
 
 ``pysyncobj/`` has the engine that nodes run; the tests have a second one. An engine has no I/O, threads, clock or
 randomness of its own. Every call brings the time (``now``: seconds, monotonic, never decreasing). The engine gets the
-members from ``follow``, and from ``step`` the peers that cannot take more entries. It looks only at the first byte of
-an entry, its kind.
+members from ``set_members``, and from ``step`` the peers that cannot take more entries. It looks only at the first byte
+of an entry, its kind.
 
-    at the start    ``follow``, with the members in the stored log
-    at any time     ``connected``, ``disconnected``, ``receive``, ``propose``
-    each step       ``step``; store ``Ready.write``; ``synced``; then send ``Ready.after_sync``
+    at the start    ``set_members``, with the members in the stored log
+    at any time     ``on_connected``, ``on_disconnected``, ``receive``, ``propose``
+    each step       ``step``; store ``Ready.write``; ``on_synced``; then send ``Ready.after_sync``
     then            ``take_committed`` returns the entries to apply: a majority has them on disk
 
-The leader counts its own copy of an entry only after ``synced``. An engine raises Halt for a state that cannot occur if
-every node follows Raft.
+The leader counts its own copy of an entry only after ``on_synced``. An engine raises Halt for a state that cannot occur
+if every node follows Raft.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ class Log(Protocol):
     def term_at(self, index: int) -> int | None:
         """Return the term of the entry at ``index``, or None if the log does not have it."""
 
-    def between(self, after: int, upto: int) -> Sequence[Entry]:
+    def entries_between(self, after: int, upto: int) -> Sequence[Entry]:
         """Return the entries with after < index <= upto."""
 
 
@@ -204,7 +204,7 @@ class Engine(Protocol):
         Periodic steps are enough if this time is infinite or precedes the last step.
         """
 
-    def answering(self, now: float) -> frozenset[int]:
+    def responsive_peers(self, now: float) -> frozenset[int]:
         """Return the peers that responded within the last election timeout (leader only).
 
         This excludes peers that are connected but hang.
@@ -213,16 +213,16 @@ class Engine(Protocol):
     def match_index(self, node: int) -> int:
         """Return the highest index known to be durably replicated on ``node`` (leader only)."""
 
-    def patience_s(self, node: int) -> float:
+    def response_timeout_s(self, node: int) -> float:
         """Return the response timeout for ``node`` (s).
 
         It is the minimum election timeout or several round trips to the node, whichever is longer.
         """
 
-    def measured(self, node: int, round_trip_s: float) -> None:
+    def record_round_trip(self, node: int, round_trip_s: float) -> None:
         """Record the round-trip time to ``node``."""
 
-    def follow(self, in_force: CurrentMembers) -> None:
+    def set_members(self, in_force: CurrentMembers) -> None:
         """Adopt ``in_force`` as the current membership."""
 
     def delay_first_election(self) -> None:
@@ -234,10 +234,10 @@ class Engine(Protocol):
         Returns False if there is no such voter yet, or if this node is not the leader.
         """
 
-    def connected(self, node: int, now: float) -> None:
+    def on_connected(self, node: int, now: float) -> None:
         """Record that the connection to ``node`` is up, and resend the entries that were in flight."""
 
-    def disconnected(self, node: int, now: float) -> None:
+    def on_disconnected(self, node: int, now: float) -> None:
         """Record that the connection to ``node`` is down."""
 
     def new_entries(self, message: Message) -> NewEntries:
@@ -258,7 +258,7 @@ class Engine(Protocol):
     def step(self, now: float, congested: Collection[int]) -> Ready:
         """Run timers, commit, and return what to store and send. Peers in ``congested`` are sent no entries."""
 
-    def synced(self, index: int) -> None:
+    def on_synced(self, index: int) -> None:
         """Record that the log is durable up to ``index``."""
 
     def take_committed(self) -> list[Entry]:
@@ -271,8 +271,11 @@ class Engine(Protocol):
         ``has_room()`` returns whether the disk has space for those.
         """
 
-    def installed(self, index: int, term: int) -> None:
-        """Reset the log to an installed snapshot at (index, term). The caller then passes its members to ``follow``."""
+    def on_snapshot_installed(self, index: int, term: int) -> None:
+        """Reset the log to an installed snapshot at (index, term).
+
+        The caller then passes its members to ``set_members``.
+        """
 
 
 def check_term(term: int, ours: int) -> None:

@@ -13,7 +13,7 @@ from typing import Final, NamedTuple, NoReturn
 from raftcoord import limits
 from raftcoord.consensus.engine import MEMBERS, NO_OP, REGULAR, CurrentMembers, Log, NewEntries
 from raftcoord.consensus.proposals import Batch, Proposals
-from raftcoord.core.commands import RawEntry, open_entry
+from raftcoord.core.commands import RawEntry, decode_entry_header
 from raftcoord.core.tables.decisions import decode_plain_decides
 from raftcoord.core.tables.members import Members, decode, is_valid_successor
 from raftcoord.core.tables.table import Command
@@ -38,7 +38,7 @@ class DecodedEntry(NamedTuple):
     batch: Batch | None
 
 
-def acceptable(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequence[Command]:
+def decode_forwarded(entry: bytes, horizon_ms_max: int = limits.TIME_MS_MAX) -> Sequence[Command]:
     """Return the commands of an entry that a peer forwarded. Raises RemoteProtocolError if it must not be appended.
 
     ``horizon_ms_max`` is the latest time to which the horizon may move.
@@ -52,7 +52,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
     Returns None for a no-op or a membership entry. Raises RemoteProtocolError if the entry must not be appended.
     ``own`` holds this node's proposals.
     """
-    if data == NO_OP or data[:1] == MEMBERS:  # ``DecodedEntries.open`` checks the members
+    if data == NO_OP or data[:1] == MEMBERS:  # ``DecodedEntries.decode_and_cache`` checks the members
         return None
     if data[:1] != REGULAR:
         _raise_protocol_error("an entry of an unknown kind")
@@ -68,7 +68,7 @@ def decode_received(data: bytes, own: Proposals, horizon_ms_max: int) -> Decoded
 
 def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
     """Decode an entry of the local log that is not in the cache. Raises Halt if it cannot be applied."""
-    sealed = open_entry(data[1:])
+    sealed = decode_entry_header(data[1:])
     batch = own.batch_of(sealed)
     if batch is None:
         return DecodedEntry(data, sealed.commands(), None)
@@ -78,7 +78,7 @@ def decode_logged(data: bytes, own: Proposals) -> DecodedEntry:
 
 def decode_commands(data: bytes) -> Sequence[Command]:
     """Return the commands of an applied entry. Entries of other kinds have none."""
-    return open_entry(data[1:]).commands() if data[:1] == REGULAR else ()
+    return decode_entry_header(data[1:]).commands() if data[:1] == REGULAR else ()
 
 
 class DecodedEntries:
@@ -88,7 +88,7 @@ class DecodedEntries:
         self._log = log
         self._opened: dict[int, DecodedEntry] = {}
 
-    def open(
+    def decode_and_cache(
         self,
         new_entries: NewEntries,
         own: Proposals,
@@ -119,7 +119,7 @@ class DecodedEntries:
             self._opened[index] = entry
 
     def _is_in_log(self, index: int, kept: DecodedEntry) -> bool:
-        return self._log.term_at(index) is not None and self._log.between(index - 1, index)[0][0] is kept.data
+        return self._log.term_at(index) is not None and self._log.entries_between(index - 1, index)[0][0] is kept.data
 
     def take(self, index: int, data: bytes) -> DecodedEntry | None:
         """Remove and return the cached entry at ``index``, provided that it still matches ``data``."""
@@ -131,7 +131,7 @@ def _decode_entry_header(entry: bytes) -> RawEntry:
     if len(entry) > limits.ENTRY_BYTES_MAX + limits.PAYLOAD_BYTES_MAX:
         _raise_protocol_error(f"an entry of {len(entry)} bytes")
     try:
-        sealed = open_entry(entry, limits.ENTRY_ITEMS_MAX)
+        sealed = decode_entry_header(entry, limits.ENTRY_ITEMS_MAX)
     except Halt as error:
         _raise_protocol_error(f"an entry that cannot be applied: {error}")
     if len(sealed.rows) > limits.ENTRY_COMMANDS_MAX:

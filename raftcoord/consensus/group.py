@@ -7,11 +7,11 @@ The caller (host.py or the simulator) repeats these steps:
     send ready.at_once             before, during or after the next line
     store ready.write              in one synced commit; during it, call nothing but ``propose``, ``barrier``
                                    and ``apply``
-    stored(ready.write)
+    on_stored(ready.write)
     send ready.after_sync          votes, vote requests and acknowledgements: they promise what is on disk
     apply(now)                     any time before the next step: neither sending nor syncing waits for it
-    ledger_write(now)              returns what to store of the ledger, in a commit that needs no sync; then
-                                   call ``stored``
+    take_ledger_write(now)         returns what to store of the ledger, in a commit that needs no sync; then
+                                   call ``on_stored``
 
 ``apply`` calls the ``done`` callbacks. So a response is given only when a majority has the entry on disk.
 
@@ -40,7 +40,7 @@ from raftcoord.consensus.entries import (
     DecodedEntries,
     DecodedEntry,
     MembershipHistory,
-    acceptable,
+    decode_forwarded,
     decode_logged,
     decode_members,
 )
@@ -52,7 +52,7 @@ from raftcoord.core.tables.members import Members, encode, is_valid_successor
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Halt, NotKnown, RaftcoordError, Unavailable, check
 from raftcoord.limits import NodeBounds
-from raftcoord.storage.node_db import Stored
+from raftcoord.storage.node_db import StoredState
 from raftcoord.storage.records import Entry
 from raftcoord.storage.write import Write
 
@@ -85,12 +85,12 @@ class InitialState(NamedTuple):
     from_peer: bool
 
 
-def log_of(stored: Stored) -> StoredLog:
-    """Return the log from ``stored``."""
+def to_stored_log(stored: StoredState) -> StoredLog:
+    """Build the engine's StoredLog from the state that was loaded from disk."""
     return StoredLog(stored.log, stored.term, stored.vote, stored.applied_index)
 
 
-def load_initial_state(stored: Stored) -> InitialState:
+def load_initial_state(stored: StoredState) -> InitialState:
     """Return the group's initial state from ``stored``.
 
     The members that another node reported are used only if the ledger has none.
@@ -99,7 +99,7 @@ def load_initial_state(stored: Stored) -> InitialState:
     return InitialState(load_ledger(stored), applied, stored.members or stored.joined, from_peer=stored.members is None)
 
 
-def load_ledger(stored: Stored) -> Ledger:
+def load_ledger(stored: StoredState) -> Ledger:
     """Return the ledger from ``stored``. It reads from disk what it does not keep in memory."""
     return Ledger(stored.tables)
 
@@ -129,12 +129,12 @@ class Group:
         self.ledger = start.ledger
         self.boot = boot
         self.applied_index, self.applied_term = start.applied
-        after = engine.log.between(self.applied_index, engine.log.last_index)
+        after = engine.log.entries_between(self.applied_index, engine.log.last_index)
         self._sets = MembershipHistory(start.members, self.applied_index, after, from_peer=start.from_peer)
         for (
             in_force
         ) in self._sets.all_memberships:  # if this node is not in the latest membership, an earlier one has its id
-            engine.follow(in_force)
+            engine.set_members(in_force)
         self._leaving: Collection[int] = ()
         self._leaving_until = math.inf
         self._changing: tuple[int, int, float, MembersDone] | None = None  # (index, term, deadline, done)
@@ -215,7 +215,7 @@ class Group:
             )
         index, term = self.raft.propose(MEMBERS + encode(members)), self.raft.term
         self._sets.add(index, term, members)
-        self.raft.follow(self._sets.newest)
+        self.raft.set_members(self._sets.newest)
         self._changing = (index, term, deadline, done)
 
     def leave(self, notified: Collection[int], until: float = math.inf) -> None:
@@ -227,16 +227,16 @@ class Group:
 
     # -- links and messages ---------------------------------------------------------------------------------------
 
-    def connected(self, node: int, now: float) -> None:
+    def on_connected(self, node: int, now: float) -> None:
         """Record that the connection to ``node`` is up."""
         self._generation += 1
         self._links[node] = self._generation
-        self.raft.connected(node, now)
+        self.raft.on_connected(node, now)
 
-    def disconnected(self, node: int, now: float) -> None:
+    def on_disconnected(self, node: int, now: float) -> None:
         """Record that the connection to ``node`` is down."""
         self._links.pop(node, None)
-        self.raft.disconnected(node, now)
+        self.raft.on_disconnected(node, now)
 
     def receive(self, sender: int, message: Message, now: float) -> None:
         """Process a decoded peer message.
@@ -247,13 +247,13 @@ class Group:
         if message["type"] == "propose":
             if self.raft.is_leader:
                 entries, latest = message["entries"], self._horizon_ms_max()
-                self._forwarded += [(sender, entry, acceptable(entry, latest)) for entry in entries]
+                self._forwarded += [(sender, entry, decode_forwarded(entry, latest)) for entry in entries]
             return
         new_entries = self.raft.new_entries(message)
         if not new_entries.entries:
             self.raft.receive(sender, message, now)
             return
-        sets = self._decoded.open(new_entries, self.proposals, self._horizon_ms_max(), self._sets.before)
+        sets = self._decoded.decode_and_cache(new_entries, self.proposals, self._horizon_ms_max(), self._sets.before)
         self.raft.receive(sender, message, now)
         self._update_members(sets)
 
@@ -265,7 +265,7 @@ class Group:
             if self.log.term_at(index) == term:
                 self._sets.add(index, term, members)
         if self._sets.newest is not before:
-            self.raft.follow(self._sets.newest)
+            self.raft.set_members(self._sets.newest)
 
     # -- the step -------------------------------------------------------------------------------------------------
 
@@ -300,8 +300,8 @@ class Group:
         if self.proposals.earliest <= now:
             self.proposals.expire(now)
 
-    def ledger_write(self, now: float) -> Write | None:
-        """Return the ledger changes that are due to be stored, or None.
+    def take_ledger_write(self, now: float) -> Write | None:
+        """Take the unstored ledger changes and compact the log, or return None if no write is due.
 
         They need no sync, because the log on disk has them.
         """
@@ -323,23 +323,23 @@ class Group:
         self._store_delay = URGENT_STORE_DELAY_S
         return self.applied_index
 
-    def stored(self, write: Write, now: float) -> None:
+    def on_stored(self, write: Write, now: float) -> None:
         """Record that ``write`` has been stored."""
         if write.append:  # otherwise the whole log was on disk before
-            self.raft.synced(write.append[-1].index)
+            self.raft.on_synced(write.append[-1].index)
         if write.applied is None:
             return
         self._stored_at = now
         self._stored_index = write.applied[0]
-        self.ledger.stored(write.changes)
-        self.ledger.shed(self._stored_index, self._memory_max)
+        self.ledger.on_stored(write.changes)
+        self.ledger.evict_cached_rows(self._stored_index, self._memory_max)
 
     @property
     def stored_index(self) -> int:
         """The index up to which the ledger on disk is applied. A snapshot begins there."""
         return self._stored_index
 
-    def needs_copy(self, index: int, term: int) -> bool:
+    def needs_snapshot(self, index: int, term: int) -> bool:
         """Return whether a snapshot at (index, term) should be installed.
 
         It is skipped if that index is already applied. It is also skipped if the log has that entry, because later,
@@ -347,25 +347,25 @@ class Group:
         """
         return index > self.applied_index and self.log.term_at(index) != term
 
-    def installed(self, ledger: Ledger, index: int, term: int) -> None:
+    def on_snapshot_installed(self, ledger: Ledger, index: int, term: int) -> None:
         """Switch to the ledger from a snapshot installed at (index, term).
 
         Forwarded proposals are proposed again, because the snapshot may already include the entries that would have
         answered them.
         """
-        check(self.needs_copy(index, term), "a copy of the ledger replaced what was applied or acknowledged")
+        check(self.needs_snapshot(index, term), "a copy of the ledger replaced what was applied or acknowledged")
         self.ledger = ledger
         self.applied_index, self.applied_term = index, term
         self._stored_index = index
         self._unstored, self._store_delay = ledger.changed_count, URGENT_STORE_DELAY_S
-        self.proposals.hand_over_again()
-        self.raft.installed(index, term)
+        self.proposals.mark_for_resend()
+        self.raft.on_snapshot_installed(index, term)
         self._sets.reset(ledger.members, index)
-        self.raft.follow(self._sets.newest)
+        self.raft.set_members(self._sets.newest)
 
-    def take_over(self, waiting: Group) -> None:
+    def adopt_proposals(self, waiting: Group) -> None:
         """Adopt the open proposals of ``waiting``, the placeholder group from before this node became a member."""
-        self.proposals.take_over(waiting.proposals)
+        self.proposals.adopt(waiting.proposals)
 
     def fail_all(self, error: Unavailable) -> None:
         """Fail all pending requests: with ``error`` if they were never sent to a leader, otherwise with NotKnown."""

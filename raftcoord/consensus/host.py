@@ -68,7 +68,7 @@ class HostOwner(Protocol):
     def has_work(self) -> bool:
         """Whether the owner has work for the next iteration."""
 
-    def disk_job(self) -> DiskJob | None:
+    def next_disk_job(self) -> DiskJob | None:
         """Return a disk job that must finish before the next step, or None."""
 
     def before_step(self, now: float) -> None:
@@ -77,13 +77,13 @@ class HostOwner(Protocol):
     def after_step(self) -> None:
         """Called after the step, before anything is sent."""
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         """Called after the group has applied what is committed."""
 
     def expire(self, now: float) -> None:
         """Fail timed-out requests. Called during a long sync."""
 
-    def halted(self, error: BaseException) -> None:
+    def on_halted(self, error: BaseException) -> None:
         """Called once, when an error has ended the loop."""
 
 
@@ -124,15 +124,15 @@ class Host:
     def start(self) -> None:
         """Start the loop."""
         self.running = True
-        self.beat()
+        self.on_timer()
 
     def stop(self) -> None:
-        """End the loop. A write may still be running: see ``settled``."""
+        """End the loop. A write may still be running: see ``wait_stopped``."""
         self.running = False
         if self._timer is not None:
             self._timer.cancel()
 
-    async def settled(self) -> None:
+    async def wait_stopped(self) -> None:
         """Wait for any write in progress, then stop the disk thread."""
         while self.busy:
             self._idle.clear()
@@ -150,7 +150,7 @@ class Host:
             self._scheduled = True
             self._loop.call_soon(self._run_iteration)
 
-    def beat(self) -> None:
+    def on_timer(self) -> None:
         """Handle a timer tick by scheduling an iteration if one is due.
 
         The group cannot step during a write. In that case, the tick only fails timed-out requests.
@@ -172,10 +172,10 @@ class Host:
         """Stop the loop and report ``error`` to the owner. Does nothing if the loop has already stopped."""
         if self.running:
             self.stop()
-            self._owner.halted(error)
+            self._owner.on_halted(error)
 
     def _set_timer(self, now: float) -> None:
-        """Schedule ``beat`` for the next due iteration, unless an earlier timer is already set."""
+        """Schedule ``on_timer`` for the next due iteration, unless an earlier timer is already set."""
         if not self.running:
             return
         at = now + self._beat_s if self.busy else self._next_iteration_at
@@ -183,7 +183,7 @@ class Host:
             if self._timer_at <= at:
                 return
             self._timer.cancel()
-        self._timer, self._timer_at = self._loop.call_at(at + _TIMER_SLACK_S, self.beat), at
+        self._timer, self._timer_at = self._loop.call_at(at + _TIMER_SLACK_S, self.on_timer), at
 
     @property
     def _next_iteration_at(self) -> float:
@@ -209,9 +209,9 @@ class Host:
             self._set_timer(self._loop.time())
             return
         if self._events.wanted:
-            self._events.tell(Turning())
+            self._events.emit(Turning())
         try:
-            if (disk_job := self._owner.disk_job()) is not None:
+            if (disk_job := self._owner.next_disk_job()) is not None:
                 self._start_disk_job(disk_job)
             else:
                 self._step(self._loop.time())
@@ -220,7 +220,7 @@ class Host:
         if self.running:
             self._set_timer(self._loop.time())
             if self._events.wanted:
-                self._events.tell(Turned())
+                self._events.emit(Turned())
 
     def _step(self, now: float) -> None:
         if self.group.ledger_is_overdue(now):
@@ -243,16 +243,16 @@ class Host:
 
     def _apply(self, now: float) -> None:
         if self._events.wanted:
-            self._events.tell(Applying())
+            self._events.emit(Applying())
         self.group.apply(now)
-        self._owner.applied()
+        self._owner.on_applied()
         if self._events.wanted and self.running:
-            self._events.tell(Applied(self.group.applied_index))
+            self._events.emit(Applied(self.group.applied_index))
 
     def _send(self, messages: list[tuple[int, Message]]) -> None:
         if messages:
             if self._events.wanted:
-                self._events.tell(Sending(messages))
+                self._events.emit(Sending(messages))
             self._transport.send(messages)
 
     # -- sync, flush ----------------------------------------------------------------------------------------------
@@ -267,10 +267,10 @@ class Host:
         if is_applied:
             self._apply(now)
         if self._events.wanted:
-            self._events.tell(Syncing())
-        store = partial(self._runner.timed, partial(self._write, write))
+            self._events.emit(Syncing())
+        store = partial(self._runner.run_timed, partial(self._write, write))
         flush = partial(self._on_synced, ready, write, is_applied)
-        if not self._runner.is_quick or sum(len(entry.data) for entry in write.append) > _INLINE_WRITE_BYTES_MAX:
+        if not self._runner.can_sync_inline or sum(len(entry.data) for entry in write.append) > _INLINE_WRITE_BYTES_MAX:
             self._write_in_thread(store, flush)
         else:
             store()
@@ -280,9 +280,9 @@ class Host:
                 self.wake()
 
     def _on_synced(self, ready: Ready, write: Write, is_applied: bool, now: float) -> None:
-        self.group.stored(write, now)
+        self.group.on_stored(write, now)
         if self._events.wanted and write.append:
-            self._events.tell(Synced(len(write.append), write.append[-1].index))
+            self._events.emit(Synced(len(write.append), write.append[-1].index))
         self._send(ready.after_sync)
         if not is_applied:
             self._apply(now)
@@ -309,9 +309,9 @@ class Host:
 
     def _store_ledger(self, now: float) -> None:
         """Write due ledger changes in the disk thread. Called when the disk is idle or they are overdue."""
-        write = self.group.ledger_write(now)
+        write = self.group.take_ledger_write(now)
         if write is not None:
-            self._write_in_thread(partial(self._write, write), partial(self.group.stored, write))
+            self._write_in_thread(partial(self._write, write), partial(self.group.on_stored, write))
 
     # -- disk jobs ------------------------------------------------------------------------------------------------
 

@@ -42,10 +42,10 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.config import Address
-from raftcoord.core.tables.members import Member, Members, founded, from_list, to_list
+from raftcoord.core.tables.members import Member, Members, from_list, make_initial_members, to_list
 from raftcoord.errors import ConfigError, NoMember
-from raftcoord.storage.node_db import Stored
-from raftcoord.types import NodeName, checked_name, is_identity
+from raftcoord.storage.node_db import StoredState
+from raftcoord.types import NodeName, is_identity, validate_name
 
 NON_MEMBER_TTL_S: Final = 5.0
 """How long a disconnected non-member still counts as present (s). A running node redials within a second."""
@@ -97,7 +97,7 @@ def parse_introduction(details: Mapping[str, Any]) -> Introduction:
     """Return the introduction in a hello. Raises ConfigError if a field is missing or malformed."""
     name, identity, knows = (details.get(key) for key in ("node", "identity", "knows"))
     names, addresses, rows = (details.get(key) for key in ("nodes", "addresses", "members"))
-    checked = NodeName(checked_name(name, "node"))
+    checked = NodeName(validate_name(name, "node"))
     members = None if rows is None else from_list(rows)
     if (
         not is_identity(identity)
@@ -123,7 +123,7 @@ def _is_string_list(value: object, most: int, length: int) -> bool:
     )
 
 
-def find_legacy_data_conflict(stored: Stored, own: NodeName, file: Iterable[NodeName]) -> str:
+def find_legacy_data_conflict(stored: StoredState, own: NodeName, file: Iterable[NodeName]) -> str:
     """Return an error message if cluster.yaml conflicts with legacy data, otherwise "".
 
     Legacy data has no stored membership, so the members are inferred from the stored peers. ``file`` lists the nodes in
@@ -196,12 +196,12 @@ class Identities:
         return [] if self.members is not None else sorted(self._others - self._met)
 
     @property
-    def founding(self) -> Members | None:
+    def founding_members(self) -> Members | None:
         """The initial membership, if this node may create it now. Raises ConfigError if there are too many nodes."""
         if self.members is not None or self._met < self._others or self._unsaved:
             return None
         all_known = {**self._known, self.name: self.own}
-        return founded(
+        return make_initial_members(
             {name: (place.id, all_known[name], place.peer, place.client) for name, place in self._file.items()}
         )
 
@@ -238,7 +238,7 @@ class Identities:
         names = tuple(sorted(self._file))
         return newest is not None and names != newest.names and bool(newest.past)
 
-    def follow(self, members: Members, applied: Members | None = None) -> None:
+    def set_members(self, members: Members, applied: Members | None = None) -> None:
         """Use ``members``, the latest membership in the log. It may be an older one while this node catches up.
 
         ``applied`` is the latest membership that is applied here. A node that is being removed stays connected until
@@ -249,7 +249,7 @@ class Identities:
         for later in (before, reported):
             self._record_if_newer(later)
         for name, (_, non_member) in tuple(self._non_members.items()):
-            if members.with_identity(non_member.identity) is not None:
+            if members.find_by_identity(non_member.identity) is not None:
                 del self._non_members[name]
 
     def _record_if_newer(self, members: Members | None) -> None:
@@ -257,7 +257,7 @@ class Identities:
         if members is not None and (newest is None or members.epoch > newest.epoch):
             self.reported = members
 
-    def meet(self, name: NodeName) -> None:
+    def mark_confirmed(self, name: NodeName) -> None:
         """Record that this node and ``name`` have confirmed storing each other's identity."""
         if name not in self._met:
             self._met.add(name)
@@ -265,7 +265,7 @@ class Identities:
 
     # -- identities -----------------------------------------------------------------------------------------------
 
-    def introduction(self, to: NodeName, identity: str = "") -> dict[str, Any]:
+    def build_introduction(self, to: NodeName, identity: str = "") -> dict[str, Any]:
         """Return the fields of a hello to the peer ``to``.
 
         ``identity`` is the peer's identity, if it has sent its hello already.
@@ -275,7 +275,7 @@ class Identities:
         return {
             "node": self.name,
             "identity": self.own,
-            "knows": self.known(to, identity),
+            "knows": self.stored_identity(to, identity),
             "nodes": sorted(names),
             "members": None if self.members is None else to_list(self.members),
             "addresses": [place.peer, place.client],
@@ -301,7 +301,7 @@ class Identities:
         known = MemberAddresses(place.peer, place.client, member.identity == self.own)
         return self.advertised.get(member.identity, known)
 
-    def note_addresses(self, intro: Introduction) -> None:
+    def record_addresses(self, intro: Introduction) -> None:
         """Remember the addresses of a peer that has passed all checks."""
         addresses = MemberAddresses(intro.peer, intro.client, True)
         if self.advertised.get(intro.identity) != addresses:
@@ -318,7 +318,7 @@ class Identities:
         member = self._find_member(identity)
         return None if member is None or member.name != name else member.id
 
-    def known(self, name: NodeName, identity: str = "") -> str:
+    def stored_identity(self, name: NodeName, identity: str = "") -> str:
         """Return the peer's durably stored identity, or "". Only this may be reported to the peer.
 
         ``identity`` is the one that the peer reports, if it has sent its hello.
@@ -330,7 +330,7 @@ class Identities:
             return max(named).identity if named else ""
         return "" if name in self._unsaved else self._known.get(name, "")
 
-    def refused(self, name: str) -> NonMember | None:
+    def find_rejected(self, name: str) -> NonMember | None:
         """Return the non-member that was rejected under ``name`` within NON_MEMBER_TTL_S, or None.
 
         A node that still runs retries every second.
@@ -361,7 +361,7 @@ class Identities:
     def _check_against_config(self, intro: Introduction) -> None:
         name = intro.name
         if intro.members is not None and intro.members.epoch > 1:
-            own = intro.members.with_identity(self.own)
+            own = intro.members.find_by_identity(self.own)
             if own is None:
                 raise self._make_exclusion_error(intro.members)
             if intro.members.epoch > CONFIRMED_EPOCH or not own.voter:
@@ -385,10 +385,10 @@ class Identities:
             raise _make_identity_error(name, intro.identity, known, way)
 
     def _check_against_members(self, intro: Introduction, members: Members) -> None:
-        if members.with_identity(intro.identity) is None:
+        if members.find_by_identity(intro.identity) is None:
             self._remember_non_member(intro)
         if self._find_member(intro.identity) is None and not self._accept_reported_members(intro):
-            member = members.named(intro.name)
+            member = members.find_by_name(intro.name)
             if member is not None:
                 raise _make_identity_error(intro.name, intro.identity, member.identity, _suggest_remedy(intro.name))
             raise _make_no_member_error(intro.name, members)
@@ -407,23 +407,23 @@ class Identities:
         """
         newest = self.reported or self.members
         later = intro.members is not None and newest is not None and intro.members.epoch > newest.epoch
-        if not later or intro.members is None or intro.members.with_identity(intro.identity) is None:
+        if not later or intro.members is None or intro.members.find_by_identity(intro.identity) is None:
             return False
-        if intro.members.with_identity(self.own) is None and self._find_member(intro.identity) is None:
+        if intro.members.find_by_identity(self.own) is None and self._find_member(intro.identity) is None:
             return False
         self.reported = intro.members
         self._on_change()
         return True
 
-    def know_each_other(self, intro: Introduction, told: str) -> bool:
+    def is_mutually_confirmed(self, intro: Introduction, told: str) -> bool:
         """Return whether both nodes have stored and confirmed each other's identity.
 
         ``told`` is the identity that this node reported for the peer in its own hello.
         """
-        return told == intro.identity == self.known(intro.name, intro.identity) and intro.knows == self.own
+        return told == intro.identity == self.stored_identity(intro.name, intro.identity) and intro.knows == self.own
 
     def _make_exclusion_error(self, members: Members) -> ConfigError:
-        member = members.named(self.name)
+        member = members.find_by_name(self.name)
         if member is not None:
             return _make_identity_error(self.name, self.own, member.identity, _suggest_remedy(self.name))
         return _make_no_member_error(self.name, members)
@@ -447,7 +447,7 @@ class Identities:
         The newest membership is searched first, because an id in the local log may be uncommitted.
         """
         sets = (self.reported, self.members, self.applied)
-        return next((member for each in sets if each is not None if (member := each.with_identity(identity))), None)
+        return next((member for each in sets if each is not None if (member := each.find_by_identity(identity))), None)
 
     # -- storing --------------------------------------------------------------------------------------------------
 

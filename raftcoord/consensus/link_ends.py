@@ -49,7 +49,7 @@ class Inbound:
             _check_certificate(conn, details.get("node"))
         intro, self._is_confirmed = self._peers.check_hello(self, details)
         self.name, self.identity, self._conn = intro.name, intro.identity, conn
-        return self._peers.introduce(intro.name, intro.identity)
+        return self._peers.build_hello_fields(intro.name, intro.identity)
 
     @property
     def is_open(self) -> bool:
@@ -59,7 +59,7 @@ class Inbound:
     def fault(self, why: str) -> None:
         """Close the connection and log ``why``, because the peer broke the protocol."""
         if self._conn is not None:
-            self._conn.fault(why)
+            self._conn.close_on_violation(why)
 
     async def probe(self, within_s: float) -> bool:
         """Probe the dialing node, and return whether it responds within ``within_s``."""
@@ -71,7 +71,7 @@ class Inbound:
         except (TimeoutError, RaftcoordError):
             return False
 
-    def hang_up(self, why: str) -> None:
+    def disconnect(self, why: str) -> None:
         """Close the connection, and process nothing more from it."""
         self._is_confirmed = False
         if self._conn is not None:
@@ -97,7 +97,7 @@ class Inbound:
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """Unregister this connection from Peers."""
-        self._peers.inbound_closed(self)
+        self._peers.on_inbound_closed(self)
 
     def _check_confirmed(self) -> None:
         if not self._is_confirmed:

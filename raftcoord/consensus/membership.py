@@ -45,9 +45,9 @@ def plan_change(step: str, name: NodeName, members: Members, view: LeaderView) -
         case "add":
             return _plan_add(name, members, view)
         case "remove":
-            if members.named(name) is None and any(name in names for names in members.past):
+            if members.find_by_name(name) is None and any(name in names for names in members.past):
                 return members
-            return _require_majority(members.removed(name), step, name, view)
+            return _require_majority(members.without_member(name), step, name, view)
         case "replace":
             after = _plan_replace(name, members, view)
             return after if after is members else _require_majority(after, step, name, view)
@@ -55,16 +55,16 @@ def plan_change(step: str, name: NodeName, members: Members, view: LeaderView) -
 
 
 def _plan_add(name: NodeName, members: Members, view: LeaderView) -> Members:
-    member, non_member = members.named(name), view.non_members.get(name)
+    member, non_member = members.find_by_name(name), view.non_members.get(name)
     if member is None:
         if non_member is None:
             raise NotYet(_describe_missing_node(name, "add"))
-        return members.added(name, *non_member)
+        return members.with_learner(name, *non_member)
     if non_member is not None and non_member.identity == member.identity:
         return members
     if non_member is not None and not member.voter and member.id not in view.linked:
         # The learner was wiped again before it became a voter, so no vote depends on its data.
-        return members.replaced(name, *non_member)
+        return members.with_member_replaced(name, *non_member)
     if non_member is not None:
         raise LocalProtocolError(
             f"node {name} is a member with other data than the node that was started under its name; if the data of "
@@ -74,9 +74,9 @@ def _plan_add(name: NodeName, members: Members, view: LeaderView) -> Members:
 
 
 def _plan_replace(name: NodeName, members: Members, view: LeaderView) -> Members:
-    member = members.named(name)
+    member = members.find_by_name(name)
     if member is None:
-        return members.removed(name)  # raises the error for an unknown member
+        return members.without_member(name)  # raises the error for an unknown member
     if member.id in view.linked and not member.voter:
         return members  # the new node, which has not caught up yet
     if member.id == view.own_id or member.id in view.linked:
@@ -87,7 +87,7 @@ def _plan_replace(name: NodeName, members: Members, view: LeaderView) -> Members
     non_member = view.non_members.get(name)
     if non_member is None:
         raise NotYet(_describe_missing_node(name, "replace"))
-    return members.replaced(name, *non_member)
+    return members.with_member_replaced(name, *non_member)
 
 
 def _describe_missing_node(name: NodeName, step: str) -> str:
@@ -128,11 +128,11 @@ class LearnerProgress:
     """
 
     def __init__(self, patience: Callable[[int], float]) -> None:
-        """``patience(node)`` returns the time limit for a round; see ``Engine.patience_s``."""
+        """``patience(node)`` returns the time limit for a round; see ``Engine.response_timeout_s``."""
         self._patience = patience
         self._round: tuple[int, int, float] | None = None  # (learner, goal, begin)
 
-    def is_done(self, learner: Member, match: Callable[[int], int], last_index: int, now: float) -> bool:
+    def is_caught_up(self, learner: Member, match: Callable[[int], int], last_index: int, now: float) -> bool:
         """Return whether the learner may vote now.
 
         ``match`` returns the index up to which a node has the log. ``now`` is in seconds.
@@ -194,11 +194,11 @@ class MembershipChanges:
         """Whether a request waits for the next iteration."""
         return bool(self._asked)
 
-    def ask(self, asked: MembershipRequest) -> None:
+    def enqueue(self, asked: MembershipRequest) -> None:
         """Queue a membership request for the next host iteration."""
         self._asked.append(asked)
 
-    def turn(self, now: float) -> None:
+    def process_pending(self, now: float) -> None:
         """Process the queued requests, then propose any due learner promotion or founding confirmation."""
         asked, self._asked = self._asked, []
         for each in asked:
@@ -228,9 +228,11 @@ class MembershipChanges:
                 raise not_leader_error(self._own, None if leader is None else self._peers.name_of(leader))
             if members.epoch < CONFIRMED_EPOCH:
                 raise Unavailable("the founding of this cluster is not confirmed yet; try again in a moment")
-            non_members = self._identities.non_members(self._peers.linked)
-            linked = frozenset(self._peers.up)  # a node that has just disconnected would still count as responsive
-            view = LeaderView(group.node, linked, linked & group.raft.answering(now), non_members)
+            non_members = self._identities.non_members(self._peers.connected_identities)
+            linked = frozenset(
+                self._peers.reachable_ids
+            )  # a node that has just disconnected would still count as responsive
+            view = LeaderView(group.node, linked, linked & group.raft.responsive_peers(now), non_members)
             after = plan_change(asked.step, asked.name, members, view)
             if after is members:
                 # Report success only after the commit: an operator who reads "removed" may delete the data.
@@ -262,9 +264,11 @@ class MembershipChanges:
             return
         learner = members.learner
         if members.epoch < CONFIRMED_EPOCH:
-            step = members.confirmed()
-        elif learner is not None and self._catching_up.is_done(learner, raft.match_index, group.log.last_index, now):
-            step = members.promoted()
+            step = members.with_new_epoch()
+        elif learner is not None and self._catching_up.is_caught_up(
+            learner, raft.match_index, group.log.last_index, now
+        ):
+            step = members.with_learner_promoted()
         else:
             return
         with contextlib.suppress(Unavailable):  # an operator's change is not finished yet

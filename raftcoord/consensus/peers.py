@@ -38,9 +38,9 @@ from raftcoord.consensus import wire
 from raftcoord.consensus.engine import Message
 from raftcoord.consensus.identity import Identities, Introduction, parse_introduction
 from raftcoord.consensus.link_ends import ROLE, Inbound, Outbound
-from raftcoord.consensus.round_trips import RoundTrips
+from raftcoord.consensus.round_trips import RoundTripMonitor
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import NodeRelease, check_release_compatible, parse_release, release_of
+from raftcoord.core.releases import NodeRelease, check_release_compatible, make_own_release, parse_release
 from raftcoord.errors import ConfigError, LocalProtocolError, NotTrusted, Superseded, Unavailable
 from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc.connection import Connection
@@ -157,18 +157,18 @@ class Peers:
     def name_of(self, node: int) -> NodeName:
         """Return the name of the node with this id, for messages."""
         for members in (self._identities.members, self._identities.reported):
-            member = None if members is None else members.with_id(node)
+            member = None if members is None else members.find_by_id(node)
             if member is not None:
                 return member.name
         return self._up.get(node, NodeName(f"with the id {node}"))
 
     @property
-    def up(self) -> tuple[int, ...]:
+    def reachable_ids(self) -> tuple[int, ...]:
         """The ids of the peers to which this node can send."""
         return tuple(self._up)
 
     @property
-    def linked(self) -> frozenset[str]:
+    def connected_identities(self) -> frozenset[str]:
         """The identities of the peers with a connection in either direction."""
         return frozenset((*self._identity.values(), *(inbound.identity for inbound in self._inbound)))
 
@@ -186,9 +186,9 @@ class Peers:
             tls=None if self._keyring is None else self._keyring.accept_node,
         )
         self._started = True
-        self.follow_members()
+        self.update_connections()
 
-    def follow_members(self) -> None:
+    def update_connections(self) -> None:
         """Dial the current members, and close the connections of other nodes."""
         if not self._started:
             return
@@ -286,7 +286,7 @@ class Peers:
         """
         return {name: self._clocks.offset_ms(name) for name in self._dialers}
 
-    def links(self) -> dict[NodeName, str]:
+    def link_errors(self) -> dict[NodeName, str]:
         """Return why each peer is disconnected, or "" for a connected peer."""
         return {
             name: "" if name in self._identity else dialer.last_error or "waiting for the answer to the hello"
@@ -308,7 +308,7 @@ class Peers:
                 except NotTrusted as error:
                     conn.close(str(error))
 
-    def hang_up(self, node: int, why: str) -> None:
+    def close_inbound(self, node: int, why: str) -> None:
         """Close the inbound connections from ``node`` after an invalid message, and log ``why``."""
         for inbound in tuple(self._inbound):
             if self._identities.id_of(inbound.name, inbound.identity) == node:
@@ -321,7 +321,7 @@ class Peers:
                 conn.close(f"node {name} was replaced or removed")
         for inbound in tuple(self._inbound):
             if self._identities.id_of(inbound.name, inbound.identity) is None:
-                inbound.hang_up("this node was replaced or removed")
+                inbound.disconnect("this node was replaced or removed")
 
     # -- identity -------------------------------------------------------------------------------------------------
 
@@ -343,21 +343,21 @@ class Peers:
             tls=None if self._keyring is None else partial(self._keyring.dial, name),
         )
 
-    def introduce(self, to: NodeName, identity: str = "") -> dict[str, Any]:
+    def build_hello_fields(self, to: NodeName, identity: str = "") -> dict[str, Any]:
         """Return the fields of a hello to the peer ``to``."""
         own = {
             "boot": self._boot,
             "lost_until_ms": self._ledger().lost_until_ms,
-            "recovery": self._ledger().recovery,
-            "release": list(release_of(__version__, self._ledger())),
+            "recovery": self._ledger().recovery_number,
+            "release": list(make_own_release(__version__, self._ledger())),
         }
-        return self._get_cluster_fields() | self._identities.introduction(to, identity) | own
+        return self._get_cluster_fields() | self._identities.build_introduction(to, identity) | own
 
     def _get_cluster_fields(self) -> dict[str, Any]:
         return {"cluster_name": self._config.cluster, "cluster": self._ledger().cluster}
 
     def _build_hello(self, name: NodeName) -> dict[str, Any]:
-        details = self.introduce(name)
+        details = self.build_hello_fields(name)
         self._reported_identity[name] = details["knows"]
         return details
 
@@ -380,7 +380,7 @@ class Peers:
         if details.get("cluster"):
             self._check_recovery(intro.name, details)
         release = parse_release(details.get("release"))
-        check_release_compatible(intro.name, release, release_of(__version__, self._ledger()))
+        check_release_compatible(intro.name, release, make_own_release(__version__, self._ledger()))
         self._identities.check(intro)
         self._releases[intro.identity] = release
         return intro
@@ -390,7 +390,7 @@ class Peers:
 
         This precedes the release and identity checks, because only this error makes the peer halt.
         """
-        theirs, ours = details.get("recovery"), self._ledger().recovery
+        theirs, ours = details.get("recovery"), self._ledger().recovery_number
         if theirs is None:  # from an earlier release
             theirs, ours = details.get("lost_until_ms", 0), self._ledger().lost_until_ms
         if type(theirs) is int and theirs < ours:
@@ -433,11 +433,11 @@ class Peers:
                 )
         self._inbound[inbound] = None
         inbound.boot = boot
-        told = self._identities.known(intro.name, intro.identity)  # the response will report this
-        may_send = self._identities.know_each_other(intro, told)
+        told = self._identities.stored_identity(intro.name, intro.identity)  # the response will report this
+        may_send = self._identities.is_mutually_confirmed(intro, told)
         if may_send:
-            self._identities.meet(intro.name)
-            self._identities.note_addresses(intro)
+            self._identities.mark_confirmed(intro.name)
+            self._identities.record_addresses(intro)
         return intro, may_send
 
     def _start_liveness_probe(self, inbound: Inbound) -> None:
@@ -456,12 +456,12 @@ class Peers:
         inbound.is_alive = await inbound.probe(self._silence_s + 3 * self._round_trip_s.get(inbound.name, 0.0))
         inbound.asked = False
         if not inbound.is_alive:
-            inbound.hang_up("it does not respond, and the same node has connected again")
+            inbound.disconnect("it does not respond, and the same node has connected again")
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._working[task]
 
-    def inbound_closed(self, inbound: Inbound) -> None:
+    def on_inbound_closed(self, inbound: Inbound) -> None:
         """Stop tracking a closed inbound connection."""
         self._inbound.pop(inbound, None)
 
@@ -481,14 +481,14 @@ class Peers:
             return
         self._logged_reason.pop(name, None)
         number = self._identities.id_of(name, intro.identity)
-        if number is None or not self._identities.know_each_other(intro, self._reported_identity[name]):
+        if number is None or not self._identities.is_mutually_confirmed(intro, self._reported_identity[name]):
             conn.close(f"node {name} and this one do not have each other's identity on disk yet")
             return
         self._up[number] = name
         self._identity[name] = intro.identity
-        self._identities.meet(name)
+        self._identities.mark_confirmed(name)
         self._listener.on_link(number, True)
-        RoundTrips(conn, partial(self._on_round_trip, name))
+        RoundTripMonitor(conn, partial(self._on_round_trip, name))
 
     def _on_round_trip(self, name: NodeName, round_trip_s: float) -> None:
         self._round_trip_s[name] = round_trip_s
@@ -508,7 +508,7 @@ class Peers:
         messages = [wire.decode(row) for row in rows]
         node = self._identities.id_of(inbound.name, inbound.identity)
         if node is None:
-            inbound.hang_up("this node was replaced or removed")
+            inbound.disconnect("this node was replaced or removed")
             return
         for message in messages:
             self._listener.on_message(node, message)

@@ -132,9 +132,9 @@ class Proposals:
         def on_results(results: Sequence[Result] | RaftcoordError) -> None:
             done(results if isinstance(results, RaftcoordError) else results[0])
 
-        self.propose_together((command,), encode_command(command), deadline, on_results, only_term)
+        self.propose_batch((command,), encode_command(command), deadline, on_results, only_term)
 
-    def propose_together(
+    def propose_batch(
         self,
         commands: Sequence[Command],
         encoded: bytes,
@@ -196,11 +196,11 @@ class Proposals:
         self._placed_all, self._unplaced = place, []
         return [batch for batch in batches if batch.only_term in (None, place[1])] if batches else batches
 
-    def hand_over_again(self) -> None:
+    def mark_for_resend(self) -> None:
         """Mark all batches for resending, because their entries may have been lost or skipped."""
         self._placed_all = (0, 0, 0)
 
-    def take_over(self, waiting: Proposals) -> None:
+    def adopt(self, waiting: Proposals) -> None:
         """Adopt the proposals of ``waiting``, which must not have sent any to a leader."""
         check(not waiting.flying, "proposals that were handed over would be proposed under another name")
         self.gathering, waiting.gathering = waiting.gathering, []

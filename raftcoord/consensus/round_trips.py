@@ -25,7 +25,7 @@ _OUTLIER_MARGIN_S: Final = 0.1
 """A sample that exceeds the minimum by this much (s) suggests that the latency has changed."""
 
 
-class RoundTrips:
+class RoundTripMonitor:
     """Pings ``conn`` until it is closed. ``on_measured`` gets the round-trip time (s) after each response."""
 
     def __init__(self, conn: Connection, on_measured: Callable[[float], None]) -> None:

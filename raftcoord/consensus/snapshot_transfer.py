@@ -36,9 +36,9 @@ from raftcoord.errors import (
 )
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc.connection import Connection
-from raftcoord.storage.directory import check_room
+from raftcoord.storage.directory import check_free_space
 from raftcoord.storage.files import DB_FILE
-from raftcoord.storage.node_db import NodeDb, SnapshotInfo, Stored
+from raftcoord.storage.node_db import NodeDb, SnapshotInfo, StoredState
 
 _NUMBER_PATTERN: Final = re.compile(r"[0-9][0-9,]*")
 
@@ -61,7 +61,7 @@ class SnapshotSender:
         self._failures: dict[int, int] = {}  # consecutive failures, keyed by peer
         self._logged: dict[int, str] = {}  # the reason of the last failure that was logged
 
-    def serve(self, behind: set[int], term: int | None) -> None:
+    def start_transfers(self, behind: set[int], term: int | None) -> None:
         """Start a snapshot transfer to each connected peer in ``behind``, and empty the set.
 
         Peers with a transfer in progress or in backoff are skipped. ``term`` is None if this node is not the leader,
@@ -139,7 +139,7 @@ class SnapshotSender:
 
 def _check_free_space(directory: Path, size: int) -> None:
     try:
-        check_room(directory, size, "the copy of the ledger that a leader sends")
+        check_free_space(directory, size, "the copy of the ledger that a leader sends")
     except StorageError as error:
         raise Unavailable(str(error)) from None
 
@@ -183,7 +183,7 @@ class SnapshotReceiver:
                 return
         raise RemoteProtocolError("a malformed copy_begin")
 
-    def chunk(self, sender: int, params: list[Any]) -> None:
+    def write_chunk(self, sender: int, params: list[Any]) -> None:
         """Append the next chunk."""
         info = self._require_transfer(sender)
         match params:
@@ -263,7 +263,7 @@ class SnapshotInstaller:
             self._incoming.begin(sender, params, self._check_position)
             reply(True)
         elif step == "copy_chunk":
-            self._incoming.chunk(sender, params)
+            self._incoming.write_chunk(sender, params)
             reply(True)
         else:
             path, info = self._incoming.end(sender)
@@ -275,18 +275,18 @@ class SnapshotInstaller:
         if term < group.raft.term:  # creating a snapshot takes minutes, and the sender may have lost its leadership
             raise Unavailable("a former leader sent a copy of its ledger; this node waits for one from the new leader")
 
-    def disk_job(self) -> DiskJob | None:
+    def next_disk_job(self) -> DiskJob | None:
         """Return the job that installs the received snapshot, if it is still needed."""
         if self._complete is None:
             return None
         info, path, reply = self._complete
-        if not self._group().needs_copy(info.index, info.term):
+        if not self._group().needs_snapshot(info.index, info.term):
             self._end()
             reply(True)
             return None
         log.info("%s: installing a copy of the ledger up to index %d", self._name, info.index)
 
-        def work() -> Stored | CorruptionError | ConfigError:
+        def work() -> StoredState | CorruptionError | ConfigError:
             try:
                 self._db.install(path, info)
             except (CorruptionError, ConfigError) as refusal:
@@ -301,7 +301,7 @@ class SnapshotInstaller:
 
     def _finish_install(
         self,
-        result: Stored | CorruptionError | ConfigError | None,
+        result: StoredState | CorruptionError | ConfigError | None,
         error: BaseException | None,
         reply: Callable[[Any], None],
     ) -> None:
@@ -312,7 +312,7 @@ class SnapshotInstaller:
             return
         if error is not None or result is None:
             raise error or Halt("the copy of the ledger was not loaded")
-        self._group().installed(load_ledger(result), result.applied_index, result.applied_term)
+        self._group().on_snapshot_installed(load_ledger(result), result.applied_index, result.applied_term)
         self._on_installed()
         reply(True)
 

@@ -25,12 +25,15 @@ class Runner(ABC):
         """Call ``work()``, then ``done(result, None)`` or ``done(None, error)`` in the event loop."""
 
     @property
-    def is_quick(self) -> bool:
+    def can_sync_inline(self) -> bool:
         """Whether a small write should run in the event loop instead."""
         return False
 
-    def timed(self, sync: Callable[[], Any]) -> Any:
-        """Call ``sync()`` in the current thread. Its duration may change ``is_quick``. No other work may be running."""
+    def run_timed(self, sync: Callable[[], Any]) -> Any:
+        """Call ``sync()`` in the current thread.
+
+        Its duration may change ``can_sync_inline``. No other work may be running.
+        """
         return sync()
 
     def close(self) -> None:  # noqa: B027 - a runner without a thread has nothing to close
@@ -52,12 +55,12 @@ class SyncThread(Runner):
         self._work.put((work, done))
 
     @property
-    def is_quick(self) -> bool:
+    def can_sync_inline(self) -> bool:
         """Whether the last sync was so fast that the event loop can wait for the next one."""
         return self._last_s < FAST_SYNC_S_MAX
 
-    def timed(self, sync: Callable[[], Any]) -> Any:
-        """Call ``sync()`` in the current thread, and record its duration for ``is_quick``."""
+    def run_timed(self, sync: Callable[[], Any]) -> Any:
+        """Call ``sync()`` in the current thread, and record its duration for ``can_sync_inline``."""
         began = time.perf_counter()
         try:
             return sync()

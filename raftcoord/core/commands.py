@@ -109,7 +109,7 @@ class RawEntry(NamedTuple):
         return tuple([_decode_command(row) for row in self.rows])
 
 
-def open_entry(data: bytes, items_max: int = (1 << 16) - 1) -> RawEntry:
+def decode_entry_header(data: bytes, items_max: int = (1 << 16) - 1) -> RawEntry:
     """Decode an entry's header. Raises Halt if ``data`` is malformed or has an unknown format.
 
     ``items_max`` limits the length of every array, including nested ones. The parser allocates memory for an array's

@@ -21,7 +21,7 @@ from raftcoord.core.tables.locks import LockTable
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.participants import Binding, Participants
-from raftcoord.core.tables.table import EMPTY, Changes, Command, Part, Table
+from raftcoord.core.tables.table import EMPTY, Changes, Command, Table, TableContent
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import broken
 from raftcoord.types import State, TxId
@@ -43,7 +43,7 @@ TABLES: Final[tuple[type[Table], ...]] = (
 """All tables in construction order. A table's constructor may use the tables before it."""
 
 _DECISION_COMMANDS: Final = frozenset({Decide, Complete})
-_NO_STORED_TABLES: Final[Mapping[str, Part]] = {}
+_NO_STORED_TABLES: Final[Mapping[str, TableContent]] = {}
 
 
 class Ledger:
@@ -52,7 +52,7 @@ class Ledger:
     ``stored`` is their initial content, keyed by table name.
     """
 
-    def __init__(self, stored: Mapping[str, Part] = _NO_STORED_TABLES) -> None:
+    def __init__(self, stored: Mapping[str, TableContent] = _NO_STORED_TABLES) -> None:
         self._tables: dict[type[Table], Table] = {}
         for kind in TABLES:
             self._tables[kind] = kind(self, stored.get(kind.name, EMPTY))
@@ -63,8 +63,8 @@ class Ledger:
         decisions, damages = self[Decisions], self[Damages]
         self.decision: Callable[[TxId], Decision | None] = decisions.decision
         self.state: Callable[[TxId], State] = decisions.state
-        self.is_old: Callable[[TxId], bool] = decisions.is_old
-        self.in_gap: Callable[[TxId], bool] = decisions.in_gap
+        self.is_old: Callable[[TxId], bool] = decisions.is_before_horizon
+        self.in_gap: Callable[[TxId], bool] = decisions.is_in_lost_range
         self.open_decisions: Callable[[], Iterator[Decision]] = decisions.open_decisions
         self.open_since: Callable[[int], list[Decision]] = decisions.open_since
         self.open_decision: Callable[[TxId], Decision | None] = decisions.open_decision
@@ -113,19 +113,19 @@ class Ledger:
         """Return the changes since the last call. The caller stores them in one commit with the applied index."""
         return {table.name: table.take_change() for table in self if table.pending.count}
 
-    def stored(self, changes: Changes) -> None:
+    def on_stored(self, changes: Changes) -> None:
         """Notify the tables that ``changes`` are on disk."""
         for table in self:
             if table.name in changes:
-                table.stored(changes[table.name])
+                table.on_stored(changes[table.name])
 
-    def shed(self, stored_index: int, rows_max: int) -> None:
+    def evict_cached_rows(self, stored_index: int, rows_max: int) -> None:
         """Evict cached rows from tables that hold more than ``rows_max``.
 
         All changes up to log index ``stored_index`` must be on disk.
         """
         for table in self:
-            table.shed(stored_index, rows_max)
+            table.evict_cached_rows(stored_index, rows_max)
 
     # -- reading (the look-ups by key are bound in __init__, which saves a call each) --------------------------------
 
@@ -162,7 +162,7 @@ class Ledger:
         return 0 if extent is None else extent.until_ms
 
     @property
-    def recovery(self) -> int:
+    def recovery_number(self) -> int:
         """The number of the latest recovery, or 0 if there was none. Recovery numbers only increase."""
         extent = self[LostRangeTable].extent
         return 0 if extent is None else extent.number
@@ -188,7 +188,7 @@ class Ledger:
         return self[Decisions].oldest_open
 
     @property
-    def recorded(self) -> tuple[int, int]:
+    def recorded_counts(self) -> tuple[int, int]:
         """How many aborts and how many commits were recorded since this object was created."""
         aborts, commits = self[Decisions].recorded
         return aborts, commits
@@ -199,6 +199,6 @@ class Ledger:
         return self[Decisions].memory_count
 
     @property
-    def damages_unseen(self) -> int:
+    def unacknowledged_damage_count(self) -> int:
         """How many damaged branches are not acknowledged."""
         return self[Damages].unseen

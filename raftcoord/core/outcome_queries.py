@@ -25,7 +25,7 @@ from collections.abc import Container, Generator
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, cause_of, presumed_abort
+from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause, presumed_abort_reason
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
@@ -42,7 +42,7 @@ from raftcoord.errors import (
     NotKnown,
     TxidUsed,
     Unavailable,
-    code_of,
+    extract_code,
     parse_abort_cause,
 )
 from raftcoord.limits import ClockBounds
@@ -105,7 +105,7 @@ def status_of_decision(decision: Decision) -> TxnStatus:
 def cause_and_code(abort: Decision) -> tuple[AbortCause, str | None]:
     """Return an abort's cause and code. If the decision stores no cause, both are parsed from its reason."""
     if abort.cause is None:
-        return cause_of(abort.reason, abort.branch), code_of(abort.reason)
+        return infer_cause(abort.reason, abort.branch), extract_code(abort.reason)
     return parse_abort_cause(abort.cause), abort.code
 
 
@@ -155,7 +155,7 @@ def final_status(txid: TxId, applied: AppliedState) -> TxnStatus | None:
     return recorded_status(txid, applied) or (forgotten_status(txid, applied) if is_expired(txid, applied) else None)
 
 
-def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
+def status_for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState) -> TxnStatus:
     """Translate a transaction's status into the outcome for one of its prepared branches.
 
     A COMMIT that does not name the branch means ABORTED for it. So does FORGOTTEN: a COMMIT is forgotten only after
@@ -179,19 +179,19 @@ def for_branch(known: TxnStatus, txid: TxId, branch: str, applied: AppliedState)
         return TxnStatus(State.ABORTED, known.reason, "", known.term, known.index, AbortCause.OTHER)
     if known.state is State.COMMITTED:
         decision = applied.ledger.decision(txid)
-        if decision is None or not (branch in decision.branches or recorded_by_operator(decision, applied)):
+        if decision is None or not (branch in decision.branches or is_recorded_by_operator(decision, applied)):
             return TxnStatus(State.ABORTED, NOT_NAMED_REASON, "", known.term, known.index, AbortCause.OTHER)
     return known
 
 
-def recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
+def is_recorded_by_operator(decision: Decision, applied: AppliedState) -> bool:
     """Return whether an operator recorded this COMMIT with RecordLostOutcome. Only such a COMMIT has a reason."""
     return bool(decision.verdict and decision.reason) and applied.ledger.in_gap(decision.txid)
 
 
 def status_for_caller(branch: str | None, known: TxnStatus, txid: TxId, applied: AppliedState) -> TxnStatus:
     """Return the status from the perspective of ``branch``, or unchanged if ``branch`` is None."""
-    return known if branch is None else for_branch(known, txid, branch, applied)
+    return known if branch is None else status_for_branch(known, txid, branch, applied)
 
 
 READ_BARRIER_FAILED_MESSAGE: Final = (
@@ -234,7 +234,7 @@ def resolve(
         known = final_status(txid, applied)
     if known is None:
         check_decidable(txid, now_ms)
-        reason = presumed_abort(who or (f"branch {branch!r}" if branch else ""))
+        reason = presumed_abort_reason(who or (f"branch {branch!r}" if branch else ""))
         try:
             result: DecideResult = yield Propose(
                 abort_command(applied, txid, reason, AbortCause.DECIDED_ELSEWHERE, now_ms)
@@ -248,7 +248,7 @@ def resolve(
     return status_for_caller(branch, known, txid, applied)
 
 
-def record(
+def record_lost_outcome(
     applied: AppliedState, txid: TxId, verdict: Verdict, branches: tuple[str, ...], who: str, why: str, now_ms: int
 ) -> Query[TxnStatus]:
     """Record the outcome that operator ``who`` has determined for a transaction in the lost range.
@@ -311,7 +311,7 @@ def _outstanding_branches(applied: AppliedState, txid: TxId, branches: tuple[str
         return ()
     if branches is None or branches == decision.outstanding:
         return decision.outstanding
-    if not recorded_by_operator(decision, applied):
+    if not is_recorded_by_operator(decision, applied):
         for branch in sorted(branches):
             check_has_branch(decision, branch)
     return tuple(branch for branch in decision.outstanding if branch in branches)
@@ -320,7 +320,7 @@ def _outstanding_branches(applied: AppliedState, txid: TxId, branches: tuple[str
 # -- validation ---------------------------------------------------------------------------------------------------
 
 
-def check_new(
+def check_new_txid(
     applied: AppliedState, txid: TxId, running: Container[TxId], now_ms: int, clocks: ClockBounds, digest: str = ""
 ) -> None:
     """Raise an error unless a new transaction may use ``txid``.
@@ -356,8 +356,8 @@ def check_new(
 def check_decidable(txid: TxId, now_ms: int) -> None:
     """Raise FutureTxid if ``txid`` is more than DECIDE_FUTURE_MS_MAX ahead of ``now_ms``.
 
-    Its decision would be retained for too long. This limit is wider than that of ``check_new``, because branches may be
-    prepared already.
+    Its decision would be retained for too long. This limit is wider than that of ``check_new_txid``, because branches
+    may be prepared already.
     """
     if txid.ms > now_ms + limits.DECIDE_FUTURE_MS_MAX:
         raise FutureTxid(
@@ -385,7 +385,7 @@ def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) 
     """
     if decision.digest is not None:
         return decision.digest == digest
-    return bool(digest) and (decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied))
+    return bool(digest) and (decision.verdict is Verdict.ABORT or is_recorded_by_operator(decision, applied))
 
 
 def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
@@ -411,4 +411,4 @@ def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUse
 def is_other_transaction(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
     """Return whether ``decision`` commits a different transaction, judging by its branches."""
     is_same = decision.branches == branches or set(decision.branches) == set(branches)
-    return bool(decision.verdict) and not is_same and not recorded_by_operator(decision, applied)
+    return bool(decision.verdict) and not is_same and not is_recorded_by_operator(decision, applied)

@@ -40,7 +40,7 @@ UNREPORTED_RELEASE: Final = NodeRelease("", 3, 3, 0)
 """The release assumed for a node that predates release reporting."""
 
 
-def release_of(name: str, ledger: Ledger) -> NodeRelease:
+def make_own_release(name: str, ledger: Ledger) -> NodeRelease:
     """Return the release information that this node reports, under the release name ``name``."""
     return NodeRelease(name, OLDEST, NEWEST, ledger.version if ledger.cluster else 0)
 

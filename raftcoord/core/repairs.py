@@ -27,14 +27,14 @@ from raftcoord.core.outcome_queries import (
     Propose,
     Query,
     check_has_branch,
+    is_recorded_by_operator,
     read_barrier,
-    recorded_by_operator,
 )
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.damages import Damage, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete
 from raftcoord.core.tables.horizon import LowerHorizon, is_lowering
-from raftcoord.core.tables.table import Done
+from raftcoord.core.tables.table import ApplyResult
 from raftcoord.errors import InDoubt, LocalProtocolError, NotKnown, NotYet, Overloaded, Unavailable
 from raftcoord.limits import ClockBounds
 from raftcoord.types import BranchesByTxid, NodeName, TxId, Verdict
@@ -46,7 +46,7 @@ _CLOSE_UNCONFIRMED_MESSAGE: Final = (
 _NOT_ACKNOWLEDGED: Final = "nothing was acknowledged: this node could not confirm the damage in time; retry"
 
 
-def listed(applied: AppliedState, txid: TxId | None) -> list[Damage]:
+def list_damages(applied: AppliedState, txid: TxId | None) -> list[Damage]:
     """Return the damage records of ``txid``, or of all transactions if it is None.
 
     Unacknowledged records come first. Each of the two groups is sorted newest first.
@@ -64,7 +64,9 @@ def damage_limit_message(unseen: int) -> str:
     )
 
 
-def report(applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int) -> Query[None]:
+def report_damage(
+    applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int
+) -> Query[None]:
     """Record damage, unless the branch already has a record.
 
     Raises Overloaded if ``unseen_max`` records are unacknowledged. A read barrier comes first, because a lagging node
@@ -88,14 +90,14 @@ def _check_report(applied: AppliedState, txid: TxId, branch: str, unseen_max: in
         )
     # A decision may omit a damaged branch. An ABORT names only the branches that may have prepared. An operator's
     # COMMIT names only the branches that the operator knew of.
-    may_be_any = decision.verdict is Verdict.ABORT or recorded_by_operator(decision, applied)
+    may_be_any = decision.verdict is Verdict.ABORT or is_recorded_by_operator(decision, applied)
     if not may_be_any:
         check_has_branch(decision, branch)
     of_it = sum(damage.txid == txid for damage in ledger.damages()) if may_be_any else 0
     if of_it >= limits.BRANCHES_MAX:
         raise LocalProtocolError(f"{of_it} branches of transaction {txid} are already damaged, which is the limit")
-    if ledger.damages_unseen >= unseen_max:
-        raise Overloaded(damage_limit_message(ledger.damages_unseen))
+    if ledger.unacknowledged_damage_count >= unseen_max:
+        raise Overloaded(damage_limit_message(ledger.unacknowledged_damage_count))
 
 
 def record_audit_entry(what: str, who: str, now_ms: int, random_bytes: bytes, why: str = "") -> Query[None]:
@@ -163,7 +165,7 @@ def _propose_damage_command(command: Heuristic | Settle, txid: TxId) -> Query[No
 # -- closing ------------------------------------------------------------------------------------------------------
 
 
-def close(
+def close_branches(
     applied: AppliedState,
     branches: BranchesByTxid,
     who: str,
@@ -285,7 +287,7 @@ def lower_horizon(
         )
     command = LowerHorizon(was_ms, horizon_ms, who, now_ms)
     try:
-        done: Done = yield Propose(command)
+        done: ApplyResult = yield Propose(command)
     except NotKnown:
         raise Unavailable(_HORIZON_UNCONFIRMED_MESSAGE) from None
     if not done.changed:

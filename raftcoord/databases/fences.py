@@ -52,7 +52,7 @@ def advance_fence(database: Database, name: str, token: int, mark: int, place: s
         if error.code in database.statements.taken:
             why = f"a concurrent transaction created the fence {name!r}; try again"
             raise CannotPrepare(why, AbortCause.SERIALIZATION) from error.__cause__
-        cause = database.dialect.cause_of(error)
+        cause = database.dialect.classify_error(error)
         fix = "" if cause.retryable else "; if the fence table is missing, create it with: raftcoord lock init RESOURCE"
         raise CannotPrepare(f"the fence cannot be updated: {error}{fix}", cause) from error.__cause__
     return token
@@ -71,13 +71,13 @@ def holds_fences(database: Database, tokens: Mapping[str, int], mark: int, place
 
 def find_table_prefix(database: Database) -> SqlProgram[str]:
     """Return the fence table's schema prefix, or "" if the table is missing or needs no prefix."""
-    found = yield from database.dialect.places(TABLE)
+    found = yield from database.dialect.find_table_prefixes(TABLE)
     return found[0] if found else ""
 
 
-def make_table(session: DriverSession) -> None:
+def ensure_table(session: DriverSession) -> None:
     """Create the fence table if it is missing. The CREATE privilege is only needed in that case."""
-    if session.run(session.dialect.places(TABLE)):
+    if session.run(session.dialect.find_table_prefixes(TABLE)):
         return
     words = session.database.statements.outbox
     name = words.name.format(limits.LOCK_NAME_LENGTH_MAX)

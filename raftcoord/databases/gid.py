@@ -13,7 +13,7 @@ from __future__ import annotations
 from typing import Final, NamedTuple
 
 from raftcoord.errors import LocalProtocolError
-from raftcoord.types import Branch, TxId, checked_branch, checked_cluster_id
+from raftcoord.types import Branch, TxId, validate_branch, validate_cluster_id
 
 PREFIX: Final = "rc1."
 """The prefix contains the format version, so that older resolvers ignore branches in a newer format."""
@@ -56,7 +56,7 @@ class Gid(NamedTuple):
 
 def make(cluster: object, txid: object, branch: object) -> Gid:
     """Build a Gid from its parts. Raises LocalProtocolError if a part is invalid."""
-    return Gid(checked_cluster_id(cluster), TxId.parse(txid), checked_branch(branch))
+    return Gid(validate_cluster_id(cluster), TxId.parse(txid), validate_branch(branch))
 
 
 def parse(text: object) -> Gid | None:

@@ -55,7 +55,7 @@ def order_hosts(base: str, options: Options) -> list[DatabaseHost]:
     lists |= {name: options[name].split(",") for name in ("host", "hostaddr", "port") if name in options}
     count = max(map(len, lists.values()), default=1)
     if count == 1:
-        return [DatabaseHost("", base + options.query())]
+        return [DatabaseHost("", base + options.to_query_string())]
     if len(lists.get("port", ())) == 1:
         lists["port"] *= count
     if any(len(values) != count for values in lists.values()) or list(lists) == ["port"]:
@@ -65,7 +65,9 @@ def order_hosts(base: str, options: Options) -> list[DatabaseHost]:
     def build_host(index: int, wanted: str) -> DatabaseHost:
         own = {name: values[index] for name, values in lists.items()}
         name = f"{own.get('hostaddr') or own.get('host')}:{own.get('port') or 5432}"
-        return DatabaseHost(name, without_hosts + Options({**options, **own, _TARGET_SESSION_OPTION: wanted}).query())
+        return DatabaseHost(
+            name, without_hosts + Options({**options, **own, _TARGET_SESSION_OPTION: wanted}).to_query_string()
+        )
 
     indexes = list(range(count))
     if options.get_choice("load_balance_hosts", {"disable": False, "random": True}):

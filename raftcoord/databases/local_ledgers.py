@@ -12,10 +12,10 @@ from contextlib import suppress
 from typing import Final
 
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import SqlError, text_of
+from raftcoord.databases.programs import SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
-from raftcoord.types import checked_cluster_id
+from raftcoord.types import validate_cluster_id
 
 RECENT_MS: Final = 5 * 60_000
 """How long a row counts as recent after it was written."""
@@ -34,10 +34,10 @@ SEPARATE_LEDGERS_FIX: Final = (
 
 class _LocalLedgerRow(Owner):
     def __str__(self) -> str:
-        return f"{_PREFIX}{checked_cluster_id(self.cluster)}"
+        return f"{_PREFIX}{validate_cluster_id(self.cluster)}"
 
 
-def recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
+def list_recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
     """Return the ids of the clusters with a recent row. The marker table must exist."""
     return {cluster for cluster, at_ms in _read_timestamps(session).items() if now_ms - at_ms < RECENT_MS}
 
@@ -64,5 +64,5 @@ def _read_timestamps(session: DriverSession) -> dict[str, float]:
     query = f"SELECT gid, {dialect.marked_ms} FROM {dialect.marks} WHERE gid >= '{_PREFIX}' AND gid < 'local/'"
     for gid, at_ms in execute(session, query, reads=True).rows:
         with suppress(LocalProtocolError):
-            found[checked_cluster_id(text_of(gid).removeprefix(_PREFIX))] = float(at_ms)
+            found[validate_cluster_id(to_text(gid).removeprefix(_PREFIX))] = float(at_ms)
     return found

@@ -54,7 +54,7 @@ class Options(dict[str, str]):
                 raise ConfigError(f"the database URL has the option {name} twice, with different values; remove one")
         return options
 
-    def query(self) -> str:
+    def to_query_string(self) -> str:
         """Return the options as a query string with a leading '?', or "" if there are none."""
         return "?" * bool(self) + "&".join(f"{name}={quote(value, safe='/,')}" for name, value in self.items())
 
@@ -87,7 +87,7 @@ class Options(dict[str, str]):
             raise invalid_option_error(name, "a number of seconds from 0 to 1000000")
         return value
 
-    def path(self, name: str) -> str | None:
+    def get_path(self, name: str) -> str | None:
         """Return the option's value, which must be the path of an existing file or directory."""
         if name not in self:
             return None

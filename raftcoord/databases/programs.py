@@ -273,6 +273,6 @@ class Finding(NamedTuple):
     fatal: bool
 
 
-def text_of(value: object) -> str:
+def to_text(value: object) -> str:
     """Convert a column value to a string. Some drivers return bytes, for example if the database has no encoding."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

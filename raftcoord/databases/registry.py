@@ -21,7 +21,7 @@ VARIANTS: Final = (MYSQL,)
 """Servers that use the URLs and drivers of one of DATABASES."""
 
 
-def named(name: str) -> Database:
+def get_database(name: str) -> Database:
     """Return the database product called ``name``. Raises KeyError."""
     return {database.name: database for database in (*DATABASES, *VARIANTS)}[name]
 

@@ -17,7 +17,7 @@ from raftcoord._internal.urls import Url, expand_url
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.types import Branch, checked_name
+from raftcoord.types import Branch, validate_name
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ class ResourceConfig:
                 "a resource name must not be a URL; use a name such as 'name: ledger', and put the URL after 'url:'"
             )
         try:
-            checked_name(self.name, "resource")
+            validate_name(self.name, "resource")
         except LocalProtocolError as error:
             raise self._config_error(str(error)) from None
         if not has_variable(self.written):
@@ -83,7 +83,7 @@ class ResourceConfig:
     def shown(self, environ: Mapping[str, str] | None = None) -> str:
         """Describe the database's type and location for messages, without credentials. Raises ConfigError."""
         url = self.url(environ)
-        return _require_database(url).place.shown(url)
+        return _require_database(url).place.describe(url)
 
     def location(self) -> str:
         """Return a string that identifies the database, regardless of the URL scheme. Raises ConfigError."""
@@ -120,7 +120,7 @@ def _validate_url(url: str, directory: Path) -> tuple[str, str]:
         return f"does not begin with {registry.format_url_prefixes()}", ""
     if not url.isprintable() or " " in url:
         return "contains a space or a control character; encode it, for example as %20", ""
-    return kind.place.read(url, directory)
+    return kind.place.validate(url, directory)
 
 
 def _require_database(url: str) -> Database:

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.databases.database import Database
-from raftcoord.databases.programs import Occupied, Result, SqlError, Statement, run, text_of
+from raftcoord.databases.programs import Occupied, Result, SqlError, Statement, run, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
 
@@ -56,7 +56,7 @@ MIGRATIONS: Final = (
 VERSION: Final = MIGRATIONS[-1].version
 
 
-def version(missing: Iterable[Column]) -> int:
+def infer_version(missing: Iterable[Column]) -> int:
     """Return the schema version of a database that lacks the ``missing`` columns."""
     return min((column.version - 1 for column in missing), default=VERSION)
 
@@ -65,10 +65,10 @@ def read_columns(session: DriverSession, prefix: str, table: str) -> list[str]:
     """Return the column names of ``table``, or [] if it does not exist. ``prefix`` is "schema." or ""."""
     statements = session.database.statements
     sql = statements.schema.columns.format(prefix=statements.outbox.text(prefix), table=table)
-    return [text_of(name) for (name,) in execute(session, sql, reads=True).rows]
+    return [to_text(name) for (name,) in execute(session, sql, reads=True).rows]
 
 
-def missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
+def find_missing_columns(session: DriverSession, prefix: str, tables: Collection[str]) -> list[Column]:
     """Return the columns in ``MIGRATIONS`` that ``tables`` do not have yet."""
     wanted = [each for each in MIGRATIONS if each.table in tables]
     present = {table: read_columns(session, prefix, table) for table in {each.table for each in wanted}}
@@ -83,7 +83,7 @@ def create(session: DriverSession, prefix: str, statements: Iterable[str]) -> No
         execute(session, sql)
 
 
-def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
+def create_marker_table(session: DriverSession, related: Iterable[str] = ()) -> None:
     """Create the marker table if it is missing.
 
     Raises Published if that could break logical replication. The error message contains the SQL to run manually,
@@ -94,7 +94,7 @@ def create_marks(session: DriverSession, related: Iterable[str] = ()) -> None:
         # A row that a subscriber has inserted itself would conflict with the replicated one.
         definitions = [sql for sql in marker_table_sql(session.database) if not sql.startswith("INSERT")]
         check_unpublished(session, dialect.home, [*definitions, *related])
-    session.run(dialect.create_marks())
+    session.run(dialect.create_marker_table())
 
 
 def marker_table_sql(database: Database) -> list[str]:
@@ -106,13 +106,13 @@ def marker_table_sql(database: Database) -> list[str]:
             statements.append(statement.sql)
         return Result([(True,)], None, -1)
 
-    run(database.dialect.create_marks(), record)
+    run(database.dialect.create_marker_table(), record)
     return statements
 
 
 def check_unpublished(session: DriverSession, prefix: str, statements: Iterable[str]) -> None:
     """Raise Published if a publication would include the tables that ``statements`` create."""
-    if names := session.run(session.dialect.publications(prefix)):
+    if names := session.run(session.dialect.list_publications(prefix)):
         first = [f"CREATE SCHEMA IF NOT EXISTS {prefix[:-1]}"] if prefix else []
         sql = format_script(dict.fromkeys([*first, *statements]))
         raise Published(
@@ -135,8 +135,8 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
     """
     database, wait_ms = session.database, limits.MIGRATION_WAIT_MS
     begin = [sql.format(ms=wait_ms, s=math.ceil(wait_ms / 1000)) for sql in database.statements.schema.begin]
-    missing = missing_columns(session, prefix, [table])
-    if missing and (names := session.run(session.dialect.publications(prefix, table))):
+    missing = find_missing_columns(session, prefix, [table])
+    if missing and (names := session.run(session.dialect.list_publications(prefix, table))):
         raise Published(f"publication {', '.join(names)} includes them, so each subscriber needs the columns first")
     while missing:
         changes = [*migration_sql(database, prefix, missing), "COMMIT"]
@@ -155,7 +155,7 @@ def migrate(session: DriverSession, prefix: str, table: str) -> None:
                 execute(session, "ROLLBACK")
             if error.code in database.transient:
                 raise Occupied(f"a transaction is using {table}") from None
-            before, missing = missing, missing_columns(session, prefix, [table])
+            before, missing = missing, find_missing_columns(session, prefix, [table])
             if missing == before:  # otherwise another process has added a column at the same time
                 raise
 
@@ -180,7 +180,7 @@ def grant_statements(session: DriverSession, tables: Mapping[str, str]) -> list[
     """Return the GRANT statements that the session's user needs. ``tables`` maps names to schema prefixes."""
     if not (query := session.database.statements.schema.user):
         return []
-    user = text_of(execute(session, query, reads=True).rows[0][0])
+    user = to_text(execute(session, query, reads=True).rows[0][0])
     return [
         *(f"GRANT USAGE ON SCHEMA {prefix[:-1]} TO {user}" for prefix in sorted(set(tables.values())) if prefix),
         *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {prefix}{table} TO {user}" for table, prefix in tables.items()),

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement, run, run_async
-from raftcoord.databases.timeouts import within
+from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.types import Branch
 
@@ -181,7 +181,7 @@ class DriverSession(BaseSession):
         """Return whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
         return False
 
-    def forget_notifications(self) -> None:
+    def discard_notifications(self) -> None:
         """Discard the LISTEN/NOTIFY notifications that the driver has queued."""
 
     def enter(self) -> None:
@@ -204,7 +204,7 @@ class DriverSession(BaseSession):
         if self.answer_s is None:
             return run(program, self._execute_all)
         try:
-            with within(self, self.answer_s):
+            with statement_timeout(self, self.answer_s):
                 return run(program, self._execute_all)
         except ConnectionLost:
             self.host.record_failure()
@@ -222,7 +222,7 @@ class DriverSession(BaseSession):
                 self.execute(Statement(sql))
             return self.execute(statement._replace(ahead=()))
         except SqlError as error:
-            self.is_read_only |= self.dialect.cause_of(error) is AbortCause.UNAVAILABLE
+            self.is_read_only |= self.dialect.classify_error(error) is AbortCause.UNAVAILABLE
             raise
 
 
@@ -238,7 +238,7 @@ class OverlappingSession(DriverSession):
         """Send a statement that returns no rows. Raises SqlError or ConnectionLost."""
 
     @abc.abstractmethod
-    def answer(self, statement: Statement) -> Result:
+    def read_result(self, statement: Statement) -> Result:
         """Return the result of the statement passed to ``send``. Raises SqlError or ConnectionLost."""
 
     def start(self, program: SqlProgram[Any]) -> None:
@@ -259,7 +259,7 @@ class OverlappingSession(DriverSession):
     def _read_first_response(self) -> Result:
         if self._send_error is not None:
             raise self._send_error
-        return self.answer(self._started[1])
+        return self.read_result(self._started[1])
 
 
 class AsyncDriverSession(BaseSession):
@@ -268,7 +268,7 @@ class AsyncDriverSession(BaseSession):
     overlaps = True
 
     @abc.abstractmethod
-    def hang_up(self) -> None:
+    def abort_connection(self) -> None:
         """Close the connection at once, so that a task that waits for the database gets an error."""
 
     @abc.abstractmethod

@@ -66,7 +66,7 @@ class _StatementTimeout:
 
     def __enter__(self) -> None:
         # A connection that has timed out is unusable, even if its last response did arrive.
-        if self.hung_up and _watch.has_hung_up(self):
+        if self.hung_up and _watch.was_shut_down(self):
             raise _timeout_error(self.seconds)
         try:  # read the descriptor now: some drivers do not return it during a statement
             self.fileno = self._session.fileno()
@@ -80,7 +80,7 @@ class _StatementTimeout:
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         self.until = math.inf
-        if self.hung_up and _watch.has_hung_up(self) and isinstance(error, ConnectionLost):
+        if self.hung_up and _watch.was_shut_down(self) and isinstance(error, ConnectionLost):
             raise _timeout_error(self.seconds) from error.__cause__
 
 
@@ -107,10 +107,10 @@ class _WatchdogThread:
         wait.until = math.inf
         wait.is_watched = False
         if wait.hung_up:
-            self.has_hung_up(wait)
+            self.was_shut_down(wait)
         self._waits.discard(wait)
 
-    def has_hung_up(self, wait: _StatementTimeout) -> bool:
+    def was_shut_down(self, wait: _StatementTimeout) -> bool:
         """Return whether the socket was shut down, waiting for any shutdown in progress."""
         return call_with_lock(self._lock, lambda: wait.hung_up)
 
@@ -137,9 +137,9 @@ class _WatchdogThread:
         for wait in waits:
             if wait.until <= now:
                 with self._lock:
-                    self._hang_up(wait, now)
+                    self._shut_down_socket(wait, now)
 
-    def _hang_up(self, wait: _StatementTimeout, now: float) -> None:
+    def _shut_down_socket(self, wait: _StatementTimeout, now: float) -> None:
         """Shut down the socket, unless the statement has just completed.
 
         The statement's thread sets ``until`` and then reads ``hung_up``, and this method does the reverse. At least one
@@ -151,7 +151,7 @@ class _WatchdogThread:
             return
         self._waits.discard(wait)
         with contextlib.suppress(Exception):  # the driver has already closed the socket
-            shut_down(wait.fileno)
+            shut_down_socket(wait.fileno)
 
 
 _watch = _WatchdogThread()
@@ -179,7 +179,7 @@ class StatementWatchdog:
     def __init__(self) -> None:
         self._waits: dict[HasSocket, _StatementTimeout] = {}
 
-    def within(self, session: HasSocket, seconds: float) -> contextlib.AbstractContextManager[None]:
+    def timeout(self, session: HasSocket, seconds: float) -> contextlib.AbstractContextManager[None]:
         """Return a context manager that fails the enclosed statement with ConnectionLost after ``seconds``."""
         wait = self._waits.get(session)
         if wait is None:
@@ -187,12 +187,12 @@ class StatementWatchdog:
         wait.seconds = seconds
         return wait
 
-    def has_hung_up(self, session: HasSocket) -> bool:
+    def was_shut_down(self, session: HasSocket) -> bool:
         """Return whether the session's socket may have been shut down."""
         wait = self._waits.get(session)
         return wait is not None and wait.hung_up
 
-    def forget(self, session: HasSocket) -> None:
+    def unwatch(self, session: HasSocket) -> None:
         """Stop monitoring a session that is about to be closed."""
         wait = self._waits.pop(session, None)
         if wait is not None:
@@ -214,7 +214,7 @@ def _enforce_timeout(session: HasSocket, seconds: float) -> Iterator[None]:
         _watch.remove(wait)
 
 
-def within(session: HasSocket, seconds: float | None) -> contextlib.AbstractContextManager[None]:
+def statement_timeout(session: HasSocket, seconds: float | None) -> contextlib.AbstractContextManager[None]:
     """Return a context manager that raises ConnectionLost if its statements take longer than ``seconds``.
 
     None disables the timeout.
@@ -267,7 +267,7 @@ def borrow_socket(fileno: int) -> Iterator[socket.socket]:
         sock.detach()
 
 
-def shut_down(fileno: int) -> None:
+def shut_down_socket(fileno: int) -> None:
     """Shut down a socket, even while a driver is reading from it."""
     with borrow_socket(fileno) as copy:
         copy.shutdown(socket.SHUT_RDWR)

@@ -46,23 +46,23 @@ class UrlFormat(abc.ABC):
         """An example URL for messages."""
 
     @abc.abstractmethod
-    def read(self, url: str, directory: Path) -> tuple[str, str]:
+    def validate(self, url: str, directory: Path) -> tuple[str, str]:
         """Validate ``url``, and return a description of the problem ("" if none) and the normalized URL.
 
         Relative paths are resolved against ``directory``.
         """
 
     @abc.abstractmethod
-    def shown(self, url: str) -> str:
+    def describe(self, url: str) -> str:
         """Describe the location of a normalized URL for messages, without credentials."""
 
-    def file(self, url: str) -> Path | None:
+    def file_path(self, url: str) -> Path | None:
         """Return the database file's path, or None for a server URL."""
         return None
 
     def locations(self, url: str) -> set[object]:
         """Return a normalized identifier for each server in ``url``, or for its file."""
-        return {os.path.realpath(self.file(url) or url)}
+        return {os.path.realpath(self.file_path(url) or url)}
 
     @abc.abstractmethod
     def split(self, url: str) -> tuple[str, Options]:
@@ -70,7 +70,7 @@ class UrlFormat(abc.ABC):
 
     def hosts(self, base: str, options: Options) -> list[DatabaseHost]:
         """Return the URL's hosts in connection order. Raises ConfigError."""
-        return [DatabaseHost("", base + options.query())]
+        return [DatabaseHost("", base + options.to_query_string())]
 
 
 @dataclass(frozen=True)
@@ -89,7 +89,7 @@ class ServerUrlFormat(UrlFormat):
     def example(self) -> str:
         return f"{self.url_prefix}USER:${{PASSWORD}}@HOST:{self.port}/DATABASE"
 
-    def read(self, url: str, directory: Path) -> tuple[str, str]:
+    def validate(self, url: str, directory: Path) -> tuple[str, str]:
         try:
             parsed = Url.parse(url)
             places = parsed.hosts()
@@ -123,7 +123,7 @@ class ServerUrlFormat(UrlFormat):
             parsed.scheme.lower().partition("+")[0] if self.keeps_scheme else self.schemes[0], parsed
         )
 
-    def shown(self, url: str) -> str:
+    def describe(self, url: str) -> str:
         parsed = Url.parse(url)
         places = [(host or _socket_path(parsed.query) or "this machine", port) for host, port in parsed.hosts()]
         where = " or ".join(f"{host}{f':{port}' if port else ''}" for host, port in places)
@@ -160,7 +160,7 @@ class FileUrlFormat(UrlFormat):
     def example(self) -> str:
         return f"{self.url_prefix}FILE"
 
-    def read(self, url: str, directory: Path) -> tuple[str, str]:
+    def validate(self, url: str, directory: Path) -> tuple[str, str]:
         base, query = _split_file_url(url, directory)
         rest = base.partition("://")[2]
         path = unquote(rest[1:])
@@ -168,10 +168,10 @@ class FileUrlFormat(UrlFormat):
             return "names no file", ""
         return "", f"{self.url_prefix}{quote(str((directory / path).absolute()))}{'?' * bool(query)}{query}"
 
-    def shown(self, url: str) -> str:
-        return f"{self.schemes[0]} {self.file(url)}"
+    def describe(self, url: str) -> str:
+        return f"{self.schemes[0]} {self.file_path(url)}"
 
-    def file(self, url: str) -> Path:
+    def file_path(self, url: str) -> Path:
         return Path(unquote(_split_file_url(url, Path())[0].partition(":///")[2]))
 
     def split(self, url: str) -> tuple[str, Options]:

@@ -66,7 +66,7 @@ def create_tables(using: str, **_: Any) -> None:
         return
     try:
         resource = options.resource(using)
-        setup.create_missing_marks([resource])
+        setup.create_missing_marker_tables([resource])
         if using == options.home:
             with closing(Home([resource])) as home:
                 store = home.open()

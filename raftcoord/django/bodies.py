@@ -22,7 +22,7 @@ _CSRF_FIELD: Final = "csrfmiddlewaretoken"
 
 def buffer_body(request: Any) -> None:
     """Copy an unread body to a file, because the server's stream can be read only once."""
-    raw = private.http_request(request)
+    raw = private.unwrap_request(request)
     if private.is_unread(raw):
         file = SpooledTemporaryFile(max(1, settings.FILE_UPLOAD_MAX_MEMORY_SIZE))  # noqa: SIM115
         weakref.finalize(raw, file.close)
@@ -34,7 +34,7 @@ def buffer_body(request: Any) -> None:
 
 def rewind(request: Any) -> None:
     """Rewind the request's body and uploaded files, so that the view or its next attempt can read them."""
-    raw = private.http_request(request)
+    raw = private.unwrap_request(request)
     if private.has_cached_body(raw):
         private.set_stream(raw, io.BytesIO(raw.body))
     elif hasattr(raw, "_raftcoord_body"):
@@ -66,7 +66,7 @@ def legacy_body(request: Any) -> object:
 
 def canonical_hash(request: Any) -> str:
     """Return the body's canonical hash. Call ``buffer_body`` and ``legacy_body`` first."""
-    raw, parsed = private.http_request(request), private.parsed_data(request)
+    raw, parsed = private.unwrap_request(request), private.parsed_data(request)
     # A middleware may have consumed a multipart body, and a large one is too expensive to parse twice.
     if getattr(raw, "content_type", "") == fingerprints.MULTIPART:
         if hasattr(parsed, "lists"):

@@ -79,7 +79,7 @@ def credentials(place: ViewCall) -> list[str | None]:
     request, schemes = place.request, getattr(place.operation, "auth_callbacks", ())
     sources = {"header": request.headers, "cookie": request.COOKIES, "query": request.GET}
     keys = [sources[each.openapi_in].get(each.param_name) for each in schemes if hasattr(each, "openapi_in")]
-    return [*idempotency.credentials(request.headers), request.COOKIES.get(settings.SESSION_COOKIE_NAME), *keys]
+    return [*idempotency.get_auth_headers(request.headers), request.COOKIES.get(settings.SESSION_COOKIE_NAME), *keys]
 
 
 def _get_request_host(meta: dict[str, str]) -> str:

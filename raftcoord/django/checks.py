@@ -84,9 +84,9 @@ def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
     """Warn if the data directory is unwritable. Builds and migrations often lack access, so this is not an error."""
     if not options.is_local or runtime.is_testing() or not portable.IS_UNIX:
         return
-    from raftcoord.processes.data_directory import why_unusable
+    from raftcoord.processes.data_directory import unusable_reason
 
-    if why := why_unusable(options.directory):
+    if why := unusable_reason(options.directory):
         yield checks.Warning(
             f"raftcoord cannot write to {options.directory}, so every transaction would fail: {why}",
             hint='Set RAFTCOORD["DIRECTORY"] to a writable directory, or connect to a cluster with RAFTCOORD_URL.',

@@ -25,7 +25,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.failures import as_unavailable, is_connect_error
 from raftcoord.django import handover
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.types import checked_branch
+from raftcoord.types import validate_branch
 
 NEEDS_ROLLBACK_MESSAGE: Final = (
     "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the block, "
@@ -43,7 +43,7 @@ class BlockConnection:
 
     def __init__(self, wrapper: Any, branch: str) -> None:
         self.wrapper = wrapper
-        self.branch = checked_branch(branch)
+        self.branch = validate_branch(branch)
         self.raw: Any = None
         self.is_free = False
         self._hooks: list[Any] = []

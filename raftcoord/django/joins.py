@@ -14,19 +14,19 @@ _JOIN_ATTRIBUTE: Final = "_raftcoord_join"
 
 
 def has_ticket(request: Any) -> bool:
-    return _TICKET_META_KEY in private.http_request(request).META
+    return _TICKET_META_KEY in private.unwrap_request(request).META
 
 
 def create_join(request: Any) -> Join:
     """Create the request's Join and remove its ticket header, which Django's error reports would expose."""
-    raw = private.http_request(request)
+    raw = private.unwrap_request(request)
     join = Join(raw.META.pop(_TICKET_META_KEY, None))
     vars(raw).setdefault(_JOIN_ATTRIBUTE, join)
     return join
 
 
 def add_receipt(request: Any, response: Any) -> None:
-    join: Join | None = vars(private.http_request(request)).get(_JOIN_ATTRIBUTE)
+    join: Join | None = vars(private.unwrap_request(request)).get(_JOIN_ATTRIBUTE)
     if join is not None:
         for name, value in join.headers(response.status_code).items():
             response[name] = value

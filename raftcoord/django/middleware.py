@@ -117,9 +117,7 @@ class _RequestTransaction:
             return error
         is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
         txid = getattr(error, "txid", None) if is_refusal else None
-        return (
-            error if txid is not None and txid == self.transaction.txid else self._block.convert_connection_error(error)
-        )
+        return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
 
     def end(self, error: BaseException | None, status: int) -> None:
         """Commit or roll back the request's transaction.

@@ -13,7 +13,7 @@ from django.http import HttpRequest, HttpResponse
 
 from raftcoord._internal import user_code
 from raftcoord.django import private
-from raftcoord.django.block import open_transactions
+from raftcoord.django.block import get_open_transactions
 from raftcoord.django.handover import is_offered
 
 _OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
@@ -71,7 +71,7 @@ class ViewCall:
             and not connections[alias].needs_rollback
             for alias, blocks in found.items()
         )
-        if found and are_of_request and self._match is not None and self.is_handler and not open_transactions():
+        if found and are_of_request and self._match is not None and self.is_handler and not get_open_transactions():
             return {alias: block for alias, (block,) in found.items()}
         return {}
 

@@ -109,7 +109,7 @@ def parsed_files(request: Any) -> Any:
 # -- Django REST framework --------------------------------------------------------------------------------------------
 
 
-def http_request(request: Any) -> Any:
+def unwrap_request(request: Any) -> Any:
     """Return the HttpRequest inside REST framework's Request. Any other object is returned unchanged."""
     return getattr(request, "_request", request)
 

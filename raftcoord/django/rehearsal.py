@@ -31,8 +31,8 @@ from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
-from raftcoord.steps.undo import UNKNOWN, ask_provider
-from raftcoord.types import Payload, TxId, checked_branch
+from raftcoord.steps.undo import UNKNOWN, fetch_provider_result
+from raftcoord.types import Payload, TxId, validate_branch
 
 if TYPE_CHECKING:
     from raftcoord.client.locks import Lock
@@ -79,7 +79,9 @@ class _RecordedJob:
         assert step._undo is not None
         try:
             with context.activate(self.context):
-                result = ask_provider(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
+                result = (
+                    fetch_provider_result(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
+                )
                 if result is not UNKNOWN:
                     user_code.call(step._undo, f"{self.key}-undo", result)
         except Exception:
@@ -104,7 +106,7 @@ class Rehearsal:
 
     def __init__(self, branches: Mapping[str, str]) -> None:
         self.txid = TxId.new()
-        self._branches = {alias: checked_branch(name) for alias, name in branches.items()}
+        self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
         self._work: list[_RecordedJob] = []
         self._services: dict[str, _PreparedCallMarker] = {}
         self._operations = Operations(ConnectionLock(False, None))
@@ -115,7 +117,7 @@ class Rehearsal:
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
 
     @staticmethod
-    def is_in_test_case(branches: Mapping[str, str]) -> bool:
+    def is_on(branches: Mapping[str, str]) -> bool:
         """Return whether all these aliases are in transactions that only a TestCase has started."""
         return bool(branches) and all(
             {
@@ -154,7 +156,9 @@ class Rehearsal:
         sending, call_id = OutgoingRequest(send, args, options), secrets.token_hex(8)
         if service in self._services:
             raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
-        ticket = Ticket("0" * 16, self.txid, call_id, checked_branch(service), wall_ms(), _TICKET_TTL_MS, ()).signed("")
+        ticket = Ticket(
+            "0" * 16, self.txid, call_id, validate_branch(service), wall_ms(), _TICKET_TTL_MS, ()
+        ).with_signature("")
         self._services[service] = hook = _PreparedCallMarker()
         try:
             response = user_code.call(sending.with_ticket(ticket))
@@ -183,7 +187,7 @@ class Rehearsal:
         work.has_failed = True
         try:
             if work.result is UNKNOWN:
-                with self._operations.in_step(step.name):
+                with self._operations.step_context(step.name):
                     work.result = user_code.call(step.function, work.key, *args, **kwargs)
         except step._refusals:
             if earlier is None:
@@ -234,7 +238,9 @@ class Rehearsal:
     def _record_job(
         self, function: Step[..., Any] | Task[...], arguments: str, earlier: _RecordedJob | None = None
     ) -> _RecordedJob:
-        work = _RecordedJob(function, str(TxId.new()), arguments, self._operations.current(), context.saved())
+        work = _RecordedJob(
+            function, str(TxId.new()), arguments, self._operations.current(), context.serialize_current()
+        )
         if earlier is None:
             self._work.append(work)
         else:

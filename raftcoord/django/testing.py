@@ -33,14 +33,16 @@ def cluster() -> Iterator[OneNodeCluster]:
             f"{options.home!r} is not a test database, and a test cluster would delete its keys, steps and tasks. "
             'Nothing was changed. Set databases="__all__" on the test'
         )
-    urls = {name: conf.url_of(alias) for alias, name in options.resources.items() if _is_test_database(alias)}
+    urls = {
+        name: conf.build_database_url(alias) for alias, name in options.resources.items() if _is_test_database(alias)
+    }
     with testing.cluster(urls) as made, runtime.use_async_to_sync():
         made.closes_participants = True
         made._awaiting = runtime.use_async_to_sync
         made.reset()
         with made.client(**runtime.home_options(options)) as client:
             try:
-                with runtime.using(client):
+                with runtime.override_client(client):
                     yield made
             finally:
                 made.reset()  # a prepared branch would block Django's flush

@@ -61,7 +61,7 @@ class DeferredTasks(BackgroundTasks):
         """
         if not is_committed:
             return
-        call = partial(user_code.run_to_end_with, partial(user_code.run_in_loop, loop))
+        call = partial(user_code.call_with_runner, partial(user_code.run_in_loop, loop))
         session = get_sync_session(self._session)
         try:
             with suppress(InvalidRequestError):  # close_resets_only=False

@@ -39,7 +39,7 @@ def make_key_dependency(
         if fingerprint is None:
             content = [fingerprints.hash_query(request.scope["query_string"]), _body_hash(request, body)]
         released = await _legacy_fingerprint(request, body, is_anonymous=user is None)
-        credentials = [*idempotency.credentials(request.headers), *_api_keys(request)]
+        credentials = [*idempotency.get_auth_headers(request.headers), *_api_keys(request)]
         host = request.headers.get("host", "") if check_host else ""
         caller = idempotency.Caller(host, user, credentials=credentials)
         # Release 0.3.0 does not store API keys, so its rows may belong to another caller.
@@ -48,7 +48,7 @@ def make_key_dependency(
         def options() -> KeyOptions:
             sent = idempotency.parse_key_header(header, key)
             earlier = None if was_ambiguous and not idempotency.is_random_uuid(sent) else released
-            return idempotency.key_options(sent, caller, request.method, request.scope["path"], content, earlier)
+            return idempotency.build_key_options(sent, caller, request.method, request.scope["path"], content, earlier)
 
         return options
 

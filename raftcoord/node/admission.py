@@ -130,7 +130,7 @@ class Admission:
             binding = bindings.get(name)
             if binding is None:
                 continue
-            for session in self._sessions.of(name):
+            for session in self._sessions.live_sessions(name):
                 if session.identity != binding.identity:
                     session.endpoint.close(f"participant {name!r} is now {_describe_binding(binding)}")
         self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
@@ -142,14 +142,14 @@ class Admission:
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
-    def listed(self) -> list[ParticipantRow]:
+    def list_participants(self) -> list[ParticipantRow]:
         """Return every participant that is registered in the ledger or connected to this node."""
         return [self._build_row(name) for name in sorted({*self._replica.ledger.participants, *self._sessions.names()})]
 
     def _build_row(self, name: str) -> ParticipantRow:
         binding = self._replica.ledger.participants.get(name) or Binding(name, "", "", 0, "")
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
-        return ParticipantRow(*binding, len(self._sessions.of(name)), refused)
+        return ParticipantRow(*binding, len(self._sessions.live_sessions(name)), refused)
 
     def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
         """Bind ``name`` to ``new_identity`` and return the binding.
@@ -187,7 +187,7 @@ class Admission:
         return binding
 
     def _check_disconnected(self, binding: Binding) -> None:
-        if any(session.identity == binding.identity for session in self._sessions.of(binding.name)):
+        if any(session.identity == binding.identity for session in self._sessions.live_sessions(binding.name)):
             raise LocalProtocolError(
                 f"participant {binding.name!r} is connected with its known state ({binding.identity[:8]}), so that "
                 "state is not lost; to replace the participant, stop it first"

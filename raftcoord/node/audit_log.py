@@ -68,13 +68,13 @@ def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
     Clients repeat the request after removing the leader or losing a response.
     """
     what = f"members: {request.step} of node {request.node} (epoch {result['epoch']})"
-    return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
+    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
 
 
 def format_invitation_entry(request: operations.RecordInvitationRequest, ledger: Ledger) -> str:
     """Return the text for an invitation's audit entry, or "" if an interrupted command has recorded it already."""
     what = f"members: node {request.node} {request.what}"[: limits.REASON_LENGTH_MAX]
-    return "" if any(act.what == what for act in ledger[AuditLog].newest()) else what
+    return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what
 
 
 _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str]]] = {

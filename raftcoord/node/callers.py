@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterable
 from typing import Any, Final, Protocol
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import is_presumed
+from raftcoord._internal.abort_reasons import is_presumed_abort
 from raftcoord.api.operations import INCLUDED_ROLES, Operation
 from raftcoord.errors import LocalProtocolError
-from raftcoord.rpc.codes import unknown_method
+from raftcoord.rpc.codes import unknown_method_error
 from raftcoord.tls.principals import Principal, Role
 
 _OPERATOR_REASON_PATTERN: Final = re.compile("recorded by |its lock .* was broken by ", re.DOTALL)
@@ -54,7 +54,7 @@ def permission_error(
     """Return the error for a ``principal`` that may not use ``method``."""
     wanted = {role for each in operations for role, name in each.methods.items() if name == method}
     if not wanted:
-        return LocalProtocolError(str(unknown_method(method)))
+        return LocalProtocolError(str(unknown_method_error(method)))
     roles = " or ".join(role.value for role in Role if wanted.intersection(INCLUDED_ROLES[role]))
     elsewhere = ". Run the command in the directory of the authority" if principal.role is Role.NODE else ""
     return LocalProtocolError(
@@ -99,6 +99,6 @@ def format_abort_reason(caller: Caller, text: str) -> str:
 
 def attribute_reason(who: object, text: str) -> str:
     """Return the abort reason ``text``, prefixed with "WHO says:" if it looks like a reason written by a node."""
-    if is_presumed(text) or _OPERATOR_REASON_PATTERN.match(text):
+    if is_presumed_abort(text) or _OPERATOR_REASON_PATTERN.match(text):
         return f"{who} says: {text}"[: limits.REASON_LENGTH_MAX]
     return text

@@ -47,7 +47,7 @@ class CommitPauses:
         self._began = self._rests_until = timers.time()
         self._over: Timer | None = None
 
-    def ask(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
+    def handle_request(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
         """Start or join a commit pause, or leave it if the request names no databases.
 
         The response is the time left in the pause (ms). It is 0 if the reader left or was refused.
@@ -61,7 +61,7 @@ class CommitPauses:
         now = self._timers.time()
         if not self._readers and now >= self._rests_until:
             self._began = now
-            self._over = self._timers.at(now + self._length_s, self.end)
+            self._over = self._timers.call_at(now + self._length_s, self.end)
         elif reader not in self._readers and not self._can_join_pause(now):
             answer(0)
             return

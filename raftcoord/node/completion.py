@@ -28,7 +28,7 @@ _URGENT_DELAY_MS: Final = 50
 Acks = dict[TxId, set[str]]
 
 
-class Completion:
+class AckBatcher:
     """Collects branch acknowledgements and proposes them to the ledger in batches."""
 
     def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, bounds: NodeBounds) -> None:
@@ -43,7 +43,7 @@ class Completion:
         self._is_urgent = False
 
     @property
-    def waiting(self) -> int:
+    def pending_count(self) -> int:
         """The number of transactions with acknowledgements that are not proposed yet."""
         return len(self._gathered)
 
@@ -110,4 +110,4 @@ class Completion:
 
     def _schedule_proposal(self, delay_ms: int) -> None:
         self._timers.cancel(self._timer)
-        self._timer = self._timers.after(delay_ms, self._propose_batch)
+        self._timer = self._timers.call_after(delay_ms, self._propose_batch)

@@ -44,7 +44,7 @@ from raftcoord.node.sessions import Sessions
 from raftcoord.node.transactions import make_abort_event
 from raftcoord.rpc import frames
 from raftcoord.telemetry.events import BlockDecided, Decided
-from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, decode_txids, first_txid_of
+from raftcoord.types import VERDICTS, State, TxId, TxnStatus, Verdict, decode_txids, txid_lower_bound
 
 _TIMEOUT_SPREAD_MAX: Final = 0.05
 """Requests are batched only if their timeouts differ by at most this fraction. The batch uses the shortest."""
@@ -121,10 +121,10 @@ class DecideHandler:
                     )
             if self._events.decisions_wanted:
                 for command, result in zip(commands, results, strict=True):
-                    self._events.tell(Decided(command.txid, result.state, result.first))
+                    self._events.emit(Decided(command.txid, result.state, result.first))
 
         try:
-            self._replica.propose_together(commands, self._loop.time() + timeout_ms / 1000, on_result)
+            self._replica.propose_batch(commands, self._loop.time() + timeout_ms / 1000, on_result)
         except (Overloaded, Unavailable):
             return False
         return True
@@ -166,9 +166,9 @@ class DecideHandler:
                 if result.first:
                     self._on_recorded(result.decision)
                 if self._events.decisions_wanted:
-                    self._events.tell(Decided(txid, result.state, result.first))
+                    self._events.emit(Decided(txid, result.state, result.first))
                 if self._events.transactions_wanted and (abort := make_abort_event(result)):
-                    self._events.tell(abort)
+                    self._events.emit(abort)
 
         decision = ledger.decision(txid)
         if decision is not None:
@@ -212,7 +212,7 @@ class DecideHandler:
         took_s = max(0, self._env.wall_ms() - decision.txid.ms) / 1000
         self._durations.add(took_s)
         if self._events.transactions_wanted:
-            self._events.tell(BlockDecided(decision.txid, decision.state, took_s))
+            self._events.emit(BlockDecided(decision.txid, decision.state, took_s))
         for branch in decision.outstanding:
             if self._sessions.is_connected(branch):
                 self._delivery.deliver(decision.txid, decision.verdict, branch)
@@ -245,7 +245,7 @@ def _parse_batch(requests: Sequence[frames.Message], now_ms: int) -> tuple[list[
     txids = decode_txids(raw)
     if txids is None or longest - shortest > longest * _TIMEOUT_SPREAD_MAX:
         return None
-    if max(txids) >= first_txid_of(now_ms + limits.DECIDE_FUTURE_MS_MAX):
+    if max(txids) >= txid_lower_bound(now_ms + limits.DECIDE_FUTURE_MS_MAX):
         return None
     parsed_verdicts, none = map(VERDICTS.__getitem__, verdicts), repeat(None)
     rows = zip(txids, parsed_verdicts, branches, repeat(""), repeat(""), repeat(now_ms), none, none, none)

@@ -28,7 +28,7 @@ from raftcoord.core.tables.damages import Heuristic
 from raftcoord.core.tables.decisions import Result
 from raftcoord.errors import Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.node.completion import Completion
+from raftcoord.node.completion import AckBatcher
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import DeliveryFailure, ParticipantSession, Sessions
 from raftcoord.node.timers import Timer, TimerQueue
@@ -83,7 +83,7 @@ class Delivery:
         self,
         replica: ReplicatedLedger,
         sessions: Sessions,
-        completion: Completion,
+        completion: AckBatcher,
         timers: TimerQueue,
         env: Env,
         bounds: NodeBounds,
@@ -109,7 +109,7 @@ class Delivery:
             route = self._routes[branch] = _DeliveryQueue(self, branch)
         route.add(txid, verdict, on_acknowledged)
 
-    def pending(self, branch: str) -> int:
+    def count_pending(self, branch: str) -> int:
         """Return the number of outcomes that ``branch`` has not acknowledged to this node."""
         route = self._routes.get(branch)
         return 0 if route is None else len(route.pending)
@@ -124,7 +124,7 @@ class Delivery:
         """The in-flight count of each branch that has no pending outcomes. Empty unless a counter has leaked."""
         return {name: route.in_flight for name, route in self._routes.items() if route.in_flight and not route.pending}
 
-    def holds(self, txid: TxId, branch: str) -> bool:
+    def is_delivering(self, txid: TxId, branch: str) -> bool:
         """Return whether this node is delivering the outcome of ``txid`` to ``branch``."""
         route = self._routes.get(branch)
         return route is not None and txid in route.pending
@@ -195,17 +195,17 @@ class _DeliveryQueue:
         self.in_flight += 1
         outcome.session = session
         outcome.attempt += 1
-        outcome.timer = self._timers.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
+        outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
         events = self._delivery.events
         if events.transactions_wanted:
-            events.tell(Delivering(outcome.txid, self._name, outcome.verdict))
+            events.emit(Delivering(outcome.txid, self._name, outcome.verdict))
         session.endpoint.finish(outcome.txid, outcome.verdict, partial(self._on_response, outcome, outcome.attempt))
 
-    def _overdue(self, outcome: _PendingDelivery) -> None:
+    def _on_timeout(self, outcome: _PendingDelivery) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one."""
         other = self._delivery.sessions.pick(self._name, but=outcome.session)
         if other is None:
-            outcome.timer = self._timers.after(self._bounds.delivery_answer_ms, partial(self._overdue, outcome))
+            outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
             return
         self._end_attempt(outcome)
         outcome.failures += 1
@@ -227,7 +227,7 @@ class _DeliveryQueue:
         if failure is None:
             events = self._delivery.events
             if events.transactions_wanted:
-                events.tell(Acknowledged(outcome.txid, self._name))
+                events.emit(Acknowledged(outcome.txid, self._name))
             self._delivery.completion.add(outcome.txid, self._name)
             self._complete_delivery(outcome)
         elif attempt == outcome.attempt and outcome.session is not None:
@@ -246,7 +246,7 @@ class _DeliveryQueue:
         else:
             events = self._delivery.events
             if events.transactions_wanted:
-                events.tell(Postponed(outcome.txid, self._name, sanitize(error.message)))
+                events.emit(Postponed(outcome.txid, self._name, sanitize(error.message)))
             bounds = self._bounds
             backoff_ms = backoff(outcome.failures - 1, bounds.delivery_retry_ms_min, bounds.delivery_retry_ms_max)
             if error.code == "internal" and outcome.failures == 1:
@@ -258,7 +258,7 @@ class _DeliveryQueue:
                     error.message,
                 )
         jittered = backoff_ms * (0.5 + self._delivery.env.rng.random() / 2)
-        outcome.timer = self._timers.after(jittered, partial(self._retry, outcome))
+        outcome.timer = self._timers.call_after(jittered, partial(self._retry, outcome))
 
     def _record_damage(self, outcome: _PendingDelivery, error: DeliveryFailure) -> None:
         what = f"told to {_VERB_BY_VERDICT[outcome.verdict]}, it answered {error.code}: {sanitize(error.message)}"
@@ -266,7 +266,7 @@ class _DeliveryQueue:
             outcome.is_damaged = True
             self.damaged += 1
             if self._delivery.events.transactions_wanted:
-                self._delivery.events.tell(Damaged(outcome.txid, self._name, what))
+                self._delivery.events.emit(Damaged(outcome.txid, self._name, what))
             self._delivery.log.critical(
                 "DAMAGE: transaction %s is decided, and participant %s cannot carry it out: %s. A person must compare "
                 "its state with the ledger (raftcoord txn show %s)",
@@ -282,7 +282,7 @@ class _DeliveryQueue:
             outcome.is_recorded = not isinstance(result, RaftcoordError)
 
         delivery = self._delivery
-        unseen = delivery.replica.ledger.damages_unseen
+        unseen = delivery.replica.ledger.unacknowledged_damage_count
         if unseen >= self._bounds.damages_unseen_max:
             log.warning("the damage of %s is not recorded: %s", outcome.txid, damage_limit_message(unseen))
             return

@@ -125,7 +125,7 @@ class FairQueue:
         self._is_start_due = False
         self._is_full = False
 
-    def connected(self, conn: Connection, caller: RpcCaller) -> None:
+    def on_connected(self, conn: Connection, caller: RpcCaller) -> None:
         """Register a client after its hello."""
         key = caller.principal or conn
         tenant = self._tenants.get(key)
@@ -139,7 +139,7 @@ class FairQueue:
         tenant.callers[conn] = caller
         caller.methods = tenant.counted
 
-    def disconnected(self, conn: Connection, caller: RpcCaller) -> None:
+    def on_disconnected(self, conn: Connection, caller: RpcCaller) -> None:
         """Remove a closed connection. Its open requests continue, and count until they are answered."""
         tenant = self._tenants.get(caller.principal or conn)
         if tenant is not None:
@@ -169,7 +169,7 @@ class FairQueue:
         """
         now = tenant.last_request_at = self._loop.time()
         if self._rebalance_timer is None:
-            self._rebalance_timer = self._timers.after(_REBALANCE_INTERVAL_MS, self._rebalance)
+            self._rebalance_timer = self._timers.call_after(_REBALANCE_INTERVAL_MS, self._rebalance)
         if handler.operation is DECIDE and not tenant.is_greedy:
             caller.methods = tenant.methods
             handler.handle(request, caller, answer)
@@ -281,7 +281,7 @@ class FairQueue:
         self._is_full = sum(opened_by.values()) - self._resting() > bounds.proposals_max // 2
         self._rebalance_timer = None
         if active:
-            self._rebalance_timer = self._timers.after(_REBALANCE_INTERVAL_MS, self._rebalance)
+            self._rebalance_timer = self._timers.call_after(_REBALANCE_INTERVAL_MS, self._rebalance)
 
     def _refuse_expired(self, tenant: Tenant, now: float) -> None:
         waiting, tenant.waiting = tenant.waiting, deque()

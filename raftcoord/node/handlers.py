@@ -1,8 +1,8 @@
 """The request handlers of a node: one for each operation of the table (api/operations.py).
 
-The client port (port_rpc.py) and the HTTP port (http/app.py) decode a request, call the handler that ``methods`` has
-for the caller's role, and send the response. A handler calls ``answer`` once, with a value or a RaftcoordError, or it
-raises the error.
+The client port (port_rpc.py) and the HTTP port (http/app.py) decode a request, call the handler that
+``methods_for_role`` has for the caller's role, and send the response. A handler calls ``answer`` once, with a value or
+a RaftcoordError, or it raises the error.
 
 A response is either a recorded outcome or an error that says whether anything was attempted. Unavailable and Overloaded
 mean that nothing was. Invalid input changes nothing.
@@ -20,8 +20,17 @@ from typing import Any, Final, NamedTuple
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import RateLimitedLogger, sanitize
 from raftcoord.api import fields, operations
-from raftcoord.api.answers import ActRow, DamagePage, DamageRow, ManyAcknowledged, NodeStatus, Page, ParticipantRow, Row
-from raftcoord.api.operations import A, AuditLogListing, Operation, R
+from raftcoord.api.answers import (
+    AcknowledgedCounts,
+    ActRow,
+    DamagePage,
+    DamageRow,
+    NodeStatus,
+    Page,
+    ParticipantRow,
+    Row,
+)
+from raftcoord.api.operations import A, ListAuditLogRequest, Operation, R
 from raftcoord.api.tracing import Trace
 from raftcoord.core import outcome_queries, repairs
 from raftcoord.core.ledger import Ledger
@@ -159,12 +168,12 @@ class RequestHandlers:
 
         return done
 
-    def refused(self, operation: Operation[Any, Any], error: Exception) -> None:
+    def report_refusal(self, operation: Operation[Any, Any], error: Exception) -> None:
         """Report to the observers that a request was answered with ``error``."""
         if self._events.transactions_wanted:
-            self._events.tell(Refused(operation.name, error))
+            self._events.emit(Refused(operation.name, error))
 
-    def methods(self, role: Role) -> dict[str, OperationHandler]:
+    def methods_for_role(self, role: Role) -> dict[str, OperationHandler]:
         """Return the handlers that a caller with this role may use, keyed by RPC method name."""
         found = ((each.operation.method_for(role), each) for each in self._all)
         return {method: each for method, each in found if method is not None}
@@ -204,14 +213,14 @@ class RequestHandlers:
             answer(outcome_queries.status_of_decision(decision))
             return
         running, now_ms = self._transactions.running, self._env.wall_ms()
-        outcome_queries.check_new(replica, txid, running, now_ms, self._clocks, request.digest)
+        outcome_queries.check_new_txid(replica, txid, running, now_ms, self._clocks, request.digest)
         if replica.leader is None:
             raise Unavailable(
                 "this node has no leader, so nothing was attempted; try another node, or try again in a moment "
                 "(raftcoord status)"
             )
         if self._events.transactions_wanted:
-            self._events.tell(Received(txid, caller.who))
+            self._events.emit(Received(txid, caller.who))
         self._transactions.submit(
             Submission(
                 txid,
@@ -299,7 +308,7 @@ class RequestHandlers:
     def report_damage(self, request: operations.DamageReport, caller: Caller, answer: OnAnswer) -> None:
         callers.check_branch_access(caller, request.branch)
         now_ms, unseen_max = self._env.wall_ms(), self._bounds.damages_unseen_max
-        self._run_query(repairs.report(self._replica, *request, now_ms, unseen_max), answer)
+        self._run_query(repairs.report_damage(self._replica, *request, now_ms, unseen_max), answer)
 
     def report_postponed(self, request: operations.PostponedOutcome, caller: Caller, answer: OnAnswer) -> None:
         txid, branch, what = request
@@ -309,7 +318,7 @@ class RequestHandlers:
                 "participant %s cannot carry out the outcome of %s yet: %s", branch, str(txid), what
             )
             if self._events.transactions_wanted:
-                self._events.tell(Postponed(txid, branch, sanitize(what)))
+                self._events.emit(Postponed(txid, branch, sanitize(what)))
         answer(None)
 
     def report_undone(self, request: operations.UndoneBranch, caller: Caller, answer: OnAnswer) -> None:
@@ -322,38 +331,42 @@ class RequestHandlers:
 
     def acknowledge_all(self, request: operations.AcknowledgeAllRequest, caller: Caller, answer: OnAnswer) -> None:
         query = repairs.acknowledge_all(self._replica, *request, self._env.wall_ms())
-        self._run_query(query, _map_result(lambda done: ManyAcknowledged(*done), answer))
+        self._run_query(query, _map_result(lambda done: AcknowledgedCounts(*done), answer))
 
     def close_branch(self, request: operations.CloseRequest, caller: Caller, answer: OnAnswer) -> None:
         self._run_query(
-            repairs.close(self._replica, *request, self._env.wall_ms(), lambda name: bool(self._sessions.of(name))),
+            repairs.close_branches(
+                self._replica, *request, self._env.wall_ms(), lambda name: bool(self._sessions.live_sessions(name))
+            ),
             answer,
         )
 
-    def list_damages(self, request: operations.DamageListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_damages(self, request: operations.ListDamageRequest, caller: Caller, answer: OnAnswer) -> None:
         def read() -> DamagePage:
-            found = repairs.listed(self._replica, request.txid)
+            found = repairs.list_damages(self._replica, request.txid)
             pending = sum(not each.acknowledged_by for each in found)
             return DamagePage([DamageRow(*each[:5]) for each in found[: request.limit]], pending, len(found))
 
-        self.listings.ask(caller, listings.single_page_listing(read), answer)
+        self.listings.enqueue(caller, listings.single_page_listing(read), answer)
 
-    def list_audit_log(self, request: AuditLogListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_audit_log(self, request: ListAuditLogRequest, caller: Caller, answer: OnAnswer) -> None:
         def read() -> Page[ActRow]:
             portion, before = (
                 listings.PageBuilder[ActRow](ActRow._asdict, self._bounds.listing_bytes_max),
                 request.before,
             )
-            found = (act for act in self._replica.ledger[AuditLog].newest() if before is None or act.key < before)
+            found = (
+                act for act in self._replica.ledger[AuditLog].iter_newest_first() if before is None or act.key < before
+            )
             for key, who, what, why in islice(found, request.limit):
                 if not portion.add(ActRow(key, key.ms, who, what, why)):
                     break
             return portion.page
 
-        self.listings.ask(caller, listings.single_page_listing(read), answer)
+        self.listings.enqueue(caller, listings.single_page_listing(read), answer)
 
     def record_outcome(self, request: operations.RecordOutcomeRequest, caller: Caller, answer: OnAnswer) -> None:
-        self._run_query(outcome_queries.record(self._replica, *request, self._env.wall_ms()), answer)
+        self._run_query(outcome_queries.record_lost_outcome(self._replica, *request, self._env.wall_ms()), answer)
 
     # -- operator commands ----------------------------------------------------------------------------------------
 
@@ -394,9 +407,9 @@ class RequestHandlers:
         )
         self._run_query(query, _map_result(lambda command: dict(command._asdict()), answer))
 
-    def list_participants(self, request: operations.ParticipantListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_participants(self, request: operations.ListParticipantsRequest, caller: Caller, answer: OnAnswer) -> None:
         portion = listings.PageBuilder[ParticipantRow](ParticipantRow._asdict, self._bounds.listing_bytes_max)
-        for row in self._admission.listed():
+        for row in self._admission.list_participants():
             if row.name > request.after and not portion.add(row):
                 break
         answer(portion.page)
@@ -424,9 +437,9 @@ class RequestHandlers:
             **replica.position()._asdict(),  # type: ignore[typeddict-item]
             "open": ledger.open_count,
             "oldest_open_ms": 0 if ledger.oldest_open is None else ledger.oldest_open.at_ms,
-            "committed": ledger.recorded[Verdict.COMMIT],
-            "aborted": ledger.recorded[Verdict.ABORT],
-            "damages": ledger.damages_unseen,
+            "committed": ledger.recorded_counts[Verdict.COMMIT],
+            "aborted": ledger.recorded_counts[Verdict.ABORT],
+            "damages": ledger.unacknowledged_damage_count,
             "decisions_in_memory": ledger.memory_count,
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
@@ -448,9 +461,9 @@ class RequestHandlers:
         }
         answer(status)
 
-    def list_transactions(self, request: operations.Listing, caller: Caller, answer: OnAnswer) -> None:
-        pages = listings.decisions(self._stored, request, self._bounds)
-        self.listings.ask(caller, listings.run_when_stored(self._replica.store_soon(), pages), answer)
+    def list_transactions(self, request: operations.ListTransactionsRequest, caller: Caller, answer: OnAnswer) -> None:
+        pages = listings.list_decisions(self._stored, request, self._bounds)
+        self.listings.enqueue(caller, listings.run_when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         """Respond with the range of txid times in which all transactions are finished.
@@ -459,7 +472,7 @@ class RequestHandlers:
         """
 
         def send_list() -> None:
-            self.listings.ask(caller, listings.list_finished_span(self._replica.ledger), answer)
+            self.listings.enqueue(caller, listings.list_finished_span(self._replica.ledger), answer)
 
         self.after_read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE, send_list, answer)
 
@@ -469,8 +482,8 @@ class RequestHandlers:
     def _build_row(self, txid: TxId) -> Row | None:
         decision = self._replica.ledger.decision(txid)
         running = self._transactions.running.get(txid)
-        row = None if decision is None else listings.row(decision)
-        return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.show()}
+        row = None if decision is None else listings.decision_row(decision)
+        return row if running is None else {**(row or listings.undecided_row(txid)), "running": running.describe()}
 
     def trace(self, request: operations.TxidRequest, caller: Caller, answer: OnAnswer) -> None:
         self._traces.fetch_trace(request.txid, lambda found: answer(self._build_trace(request.txid, found)))
@@ -486,7 +499,7 @@ class RequestHandlers:
             leaders=found.leaders,
             clocks={name: ahead for name, ahead in replica.clock_offsets().items() if ahead is not None},
             row=row,
-            damages=[DamageRow(*each[:5]) for each in repairs.listed(replica, txid)],
+            damages=[DamageRow(*each[:5]) for each in repairs.list_damages(replica, txid)],
             connected=sorted(filter(sessions.pick, branches)),
             resources=sorted(filter(sessions.is_resource, branches)),
             unseen=[(span.from_ms, span.until_ms) for span in found.unseen],

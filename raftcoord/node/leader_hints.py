@@ -65,15 +65,15 @@ class LeaderHints:
         self._last_hint = LeaderHint(None)
         self._began = timers.time(), self._busy_s()
         replica.on_leader_change.append(self._broadcast_hint)
-        timers.after(self._every_ms, self._measure_load)
+        timers.call_after(self._every_ms, self._measure_load)
 
-    def connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
+    def on_connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
         """Return the current leader hint for the hello response, and subscribe ``conn`` to changes if requested."""
         if details.get(SUBSCRIBE_KEY) is True:
             self._subscribers[conn] = None
-        return self._build_hint().write()
+        return self._build_hint().encode()
 
-    def disconnected(self, conn: Connection) -> None:
+    def on_disconnected(self, conn: Connection) -> None:
         """Remove a closed connection."""
         self._subscribers.pop(conn, None)
 
@@ -88,7 +88,7 @@ class LeaderHints:
         if hint.leader is None or hint == self._last_hint:
             return
         self._last_hint = hint
-        written = hint.write()
+        written = hint.encode()
         for conn in self._subscribers:
             conn.notify(LEADER_HINT_KEY, written)
 
@@ -111,4 +111,4 @@ class LeaderHints:
             )
             log.info("%s (it was busy for %d %% of the time)", what, 100 * load)
         self._broadcast_hint()
-        self._timers.after(self._every_ms, self._measure_load)
+        self._timers.call_after(self._every_ms, self._measure_load)

@@ -17,7 +17,7 @@ from typing import Any, Final, Generic, Protocol
 
 from raftcoord import limits
 from raftcoord.api.answers import FinishedSpan, Page, Row, T
-from raftcoord.api.operations import Listing
+from raftcoord.api.operations import ListTransactionsRequest
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import status_of_decision
 from raftcoord.core.tables.decision import Decision
@@ -64,7 +64,7 @@ class PageBuilder(Generic[T]):
 
         The first row is always added, whatever its size. Once a row is rejected, so are all later ones.
         """
-        self._bytes += len(frames.packer()(self._write(row)))
+        self._bytes += len(frames.get_packer()(self._write(row)))
         if self.page.is_cut or (self.page.rows and self._bytes > self._bytes_max):
             self.page = self.page._replace(is_cut=True)
         else:
@@ -72,7 +72,7 @@ class PageBuilder(Generic[T]):
         return not self.page.is_cut
 
 
-def row(decision: Decision) -> Row:
+def decision_row(decision: Decision) -> Row:
     """Return a recorded decision as a row."""
     status = status_of_decision(decision)
     return {
@@ -97,7 +97,7 @@ def undecided_row(txid: TxId) -> Row:
     return {"txid": txid, "state": State.UNDECIDED, "cause": None, "code": None, **empty}
 
 
-def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> Pages:
+def list_decisions(stored: StoredDecisions, wanted: ListTransactionsRequest, bounds: NodeBounds) -> Pages:
     """Read the stored decisions that match ``wanted``, yielding between batches, and return them as a Page.
 
     A decision that changes during the listing may appear in its old or its new form.
@@ -107,7 +107,7 @@ def decisions(stored: StoredDecisions, wanted: Listing, bounds: NodeBounds) -> P
     while True:
         room = min(bounds.listing_page_rows, wanted.limit - len(portion.page.rows))
         read = stored.decisions(wanted.state, room, before)
-        fitted = all(portion.add(row(decision)) for decision in read)
+        fitted = all(portion.add(decision_row(decision)) for decision in read)
         if not fitted or len(read) < room or len(portion.page.rows) >= wanted.limit:
             return portion.page
         before = read[-1].txid
@@ -151,7 +151,7 @@ class Listings:
         self._waiting: dict[Caller, deque[tuple[Pages, OnAnswer]]] = {}
         self._timer: asyncio.TimerHandle | None = None
 
-    def ask(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
+    def enqueue(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
         """Queue the listing ``pages``, and pass its result to ``answer`` when it is complete.
 
         Raises Overloaded if the caller already has too many listings queued.

@@ -54,7 +54,7 @@ class LockQueue:
     def _table(self) -> LockTable:
         return self._replica.ledger[LockTable]
 
-    def take(
+    def acquire(
         self,
         command: Acquire,
         timeout_ms: int,
@@ -94,7 +94,7 @@ class LockQueue:
                     "(await), or submit the same again later; use a new txid only for another transaction",
                     txid,
                 )
-        why = self._table.full(command) or "too many requests wait for it"
+        why = self._table.capacity_error(command) or "too many requests wait for it"
         return Overloaded(f"{why}; nothing was locked, try again later")
 
     def get_ticket_state(self, key: Key) -> LockAnswer:
@@ -121,7 +121,7 @@ class LockQueue:
             self._table.settled = []
             self._replica.events.attach(self._on_event, holds=True, decisions=False)
         before = self._waiting.get(key)
-        late = self._timers.at(until, lambda: self._finish_wait(key))
+        late = self._timers.call_at(until, lambda: self._finish_wait(key))
         self._waiting[key] = _LockWaiter(is_gone, answer, late)
         if before is not None:  # the same program has connected again
             self._timers.cancel(before.late)
@@ -143,7 +143,7 @@ class LockQueue:
     def _on_event(self, event: Any) -> None:
         """Schedule a check of the waiting tickets. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied) and self._table.settled != []:
-            self._due = self._timers.at(self._timers.time(), self._check_waiters)
+            self._due = self._timers.call_at(self._timers.time(), self._check_waiters)
 
     def _check_waiters(self) -> None:
         """Reply to the callers whose tickets have stopped waiting.

@@ -14,8 +14,8 @@ from raftcoord._internal.env import Env
 from raftcoord.api.answers import Page
 from raftcoord.api.locks import (
     BreakLockRequest,
+    ListLocksRequest,
     LockAnswer,
-    LockListing,
     LockRequest,
     LockRow,
     RenewRequest,
@@ -77,7 +77,7 @@ class LockHandlers:
                 raise LocalProtocolError("the locks of a transaction are exclusive: leave out shared and wound")
             check_decidable(TxId.parse(lease), now_ms)  # it is aborted when its lease expires
         command = Acquire(lease, number, program, ttl_ms, names, shared, flow, now_ms, wounds, branches)
-        self._queue.take(
+        self._queue.acquire(
             command,
             timeout_ms + limits.CLIENT_DEADLINE_SLACK_MS // 2,  # even a non-blocking request needs time to commit
             min(timeout_ms, self._bounds.watch_ms_max),
@@ -100,7 +100,7 @@ class LockHandlers:
 
     # -- listing and breaking -------------------------------------------------------------------------------------
 
-    def list_locks(self, request: LockListing, caller: Caller, answer: OnAnswer) -> None:
+    def list_locks(self, request: ListLocksRequest, caller: Caller, answer: OnAnswer) -> None:
         table, portion = self._table, PageBuilder[LockRow](lambda row: row, self._bounds.listing_bytes_max)
         for ticket in table if request.name is None else table.queue(request.name):
             if len(portion.page.rows) == request.limit:
@@ -129,7 +129,9 @@ class LockHandlers:
                 f"no program holds the lock {name!r}, and nothing was changed; see raftcoord lock ls"
             )
         is_free = False
-        for txid in self._table.undecided(name).values():  # it could still commit while another program holds the lock
+        for txid in self._table.undecided_holders(
+            name
+        ).values():  # it could still commit while another program holds the lock
             reason = f"its lock {name!r} was broken by {who}: {why}"[: limits.REASON_LENGTH_MAX]
             yield Propose(abort_command(self._replica, txid, reason, AbortCause.LOCKED, self._env.wall_ms()))
             is_free = self._replica.ledger.open_decision(txid) is None
@@ -187,10 +189,10 @@ class LeaseExpiry:
 
     def start(self) -> None:
         """Check the leases periodically, until the timers are closed."""
-        self._timers.after(self._every_ms, self._look)
+        self._timers.call_after(self._every_ms, self._check_leases)
 
-    def _look(self) -> None:
-        self._timers.after(self._every_ms, self._look)
+    def _check_leases(self) -> None:
+        self._timers.call_after(self._every_ms, self._check_leases)
         looked_at, self._looked_at = self._looked_at, self._timers.time()
         now = self._now = self._now + min(self._looked_at - looked_at, 2 * self._every_ms / 1000)
         if not self._replica.is_leader or self._term != self._replica.term:

@@ -15,7 +15,7 @@ from raftcoord.api.lookups import (
     HomeRows,
     LookUpRequest,
     LookUpResult,
-    PollRequest,
+    PollLookupsRequest,
 )
 from raftcoord.errors import Overloaded
 from raftcoord.node.callers import Caller, OnAnswer, check_branch_access
@@ -31,7 +31,7 @@ class _PendingLookUp:
 
 
 class LookUpRelay:
-    """The open look-ups of one node. ``resources`` holds the databases in cluster.yaml."""
+    """Relays look-up requests to polling resolvers. ``resources`` holds the databases in cluster.yaml."""
 
     def __init__(self, timers: TimerQueue, resources: Collection[str]) -> None:
         self._timers = timers
@@ -46,16 +46,18 @@ class LookUpRelay:
         since = self._timers.time() - limits.REPORT_SILENT_MS / 1000
         new = _PendingLookUp(request.text, answer, {name for name, at in self._polled_at.items() if at > since})
         self._open.append(new)
-        self._timers.after(ANSWER_MS if new.awaited else 0, partial(self._finish_look_up, new))
+        self._timers.call_after(ANSWER_MS if new.awaited else 0, partial(self._finish_look_up, new))
         for poll in tuple(self._polls):
             self._end_poll(poll)
 
-    def poll(self, request: PollRequest, caller: Caller, answer: OnAnswer) -> None:
+    def poll(self, request: PollLookupsRequest, caller: Caller, answer: OnAnswer) -> None:
         check_branch_access(caller, request.branch)
         if request.branch in self._resources:
             self._polled_at[request.branch] = self._timers.time()
         self._polls[answer] = request.branch
-        self._timers.after(0 if self._get_pending_queries(request.branch) else POLL_MS, partial(self._end_poll, answer))
+        self._timers.call_after(
+            0 if self._get_pending_queries(request.branch) else POLL_MS, partial(self._end_poll, answer)
+        )
 
     def on_result(self, request: LookUpResult, caller: Caller, answer: OnAnswer) -> None:
         check_branch_access(caller, request.branch)

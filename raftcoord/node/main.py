@@ -28,17 +28,17 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.limits import NodeBounds
 from raftcoord.node.node import Node
 from raftcoord.node.preflight import check_machine
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.processes import daemon
 from raftcoord.processes.readiness import ProgressReporter
 from raftcoord.storage import known_members, started
-from raftcoord.storage.files import stored_members
+from raftcoord.storage.files import read_stored_members
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
 from raftcoord.storage.known_members import MemberRecord
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.storage.trace_store import TraceStore
 from raftcoord.telemetry.events import Observer
-from raftcoord.tls.keyring import Keyring, credentials_of
+from raftcoord.tls.keyring import Keyring, require_credentials_file
 from raftcoord.tls.principals import Principal, Role
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ The service manager's own timeout applies until the first report.
 """
 
 
-class Supervisor:
+class SystemdNotifier:
     """Reports the state of this process to its service manager (sd_notify(3)). Does nothing without one.
 
     ``address`` is the manager's socket, or "". The manager restarts the process if it is silent for ``watchdog_s``; 0
@@ -94,7 +94,7 @@ class Supervisor:
         self._next: asyncio.TimerHandle | None = None
 
     @classmethod
-    def of(cls, environment: Mapping[str, str], pid: int) -> Self:
+    def from_environment(cls, environment: Mapping[str, str], pid: int) -> Self:
         """Create a Supervisor for process ``pid`` from the NOTIFY_SOCKET and WATCHDOG_* environment variables."""
         watched = environment.get("WATCHDOG_PID", str(pid)) == str(pid)
         microseconds = environment.get("WATCHDOG_USEC", "0")
@@ -103,11 +103,11 @@ class Supervisor:
             int(microseconds) / 1e6 if watched and microseconds.isdecimal() else 0.0,
         )
 
-    def starting(self, line: str) -> None:
+    def notify_starting(self, line: str) -> None:
         """Report startup progress and extend the service manager's startup timeout. Thread-safe."""
         self._notify(f"STATUS={line}\nEXTEND_TIMEOUT_USEC={_START_TIMEOUT_US}")
 
-    def ready(self, line: str) -> None:
+    def notify_ready(self, line: str) -> None:
         """Signal readiness, and start the watchdog heartbeat if the service manager expects one."""
         self._notify(f"READY=1\nSTATUS={line}")
         if self._address and self._pause_s:
@@ -117,7 +117,7 @@ class Supervisor:
         self._notify("WATCHDOG=1")
         self._next = asyncio.get_running_loop().call_later(self._pause_s, self._ping_watchdog)
 
-    def stopping(self) -> None:
+    def notify_stopping(self) -> None:
         """Report that the node is stopping."""
         self._notify("STOPPING=1")
         if self._next is not None:
@@ -181,18 +181,18 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
     started.check_data(config)
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
-    logs.to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
+    logs.log_to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
     signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(_terminate_during_startup))
     if os.getpid() == 1:  # in a container, the kernel ignores signals without a handler
         signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
-    raise_open_files()
+    raise_open_file_limit()
     pin_mmap_threshold()
     if config.tls is None:
         warn_of_open_ports(node)
-    if known_members.is_grown(config) and stored_members([node.data_dir]) is None:
+    if known_members.uses_invitations(config) and read_stored_members([node.data_dir]) is None:
         _refresh_members(config, name)
-    manager = Supervisor.of(os.environ, os.getpid())
-    with ProgressReporter(manager.starting) as progress:
+    manager = SystemdNotifier.from_environment(os.environ, os.getpid())
+    with ProgressReporter(manager.notify_starting) as progress:
         db = NodeDb.open(
             node.data_dir,
             cluster_name=config.cluster,
@@ -219,7 +219,7 @@ def _refresh_members(config: Config, name: str) -> None:
     from raftcoord.client.members import refresh
 
     assert config.tls is not None
-    refresh(config, credentials_of(config.tls, Principal(Role.NODE, name)))
+    refresh(config, require_credentials_file(config.tls, Principal(Role.NODE, name)))
 
 
 def _check_ledger_identity(config: Config, name: str, consensus: Consensus) -> None:
@@ -234,13 +234,13 @@ def _check_ledger_identity(config: Config, name: str, consensus: Consensus) -> N
             f"the ledger in {config.node(name).data_dir} has the cluster id {cluster}, but {config.path} belongs to "
             f"{record.cluster}. The node was not started. Move that data directory away, and start the node again"
         )
-    if consensus.members is None and known_members.members_of(config) == (config.node(name),):
+    if consensus.members is None and known_members.load_members(config) == (config.node(name),):
         raise started.missing_data_error(config)
 
 
 def _save_members(config: Config, consensus: Consensus) -> None:
     ledger = consensus.ledger
-    if ledger.members is not None and ledger.cluster and known_members.is_grown(config):
+    if ledger.members is not None and ledger.cluster and known_members.uses_invitations(config):
         rows = [(str(each.name), *consensus.addresses_of(each)[:2]) for each in ledger.members.members]
         known_members.save_record(config, MemberRecord(ledger.cluster, consensus.position().applied_index, rows))
 
@@ -259,7 +259,7 @@ def warn_of_open_ports(node: NodeConfig) -> None:
             )
 
 
-def raise_open_files() -> None:
+def raise_open_file_limit() -> None:
     """Raise the limit of open files as far as allowed.
 
     Each client needs one, and the usual soft limit is 1024, or 256 on macOS.
@@ -283,7 +283,12 @@ def pin_mmap_threshold() -> None:
 
 
 async def _serve(
-    config: Config, name: str, db: NodeDb, on_ready: Callable[[str], None], overrides: Overrides, manager: Supervisor
+    config: Config,
+    name: str,
+    db: NodeDb,
+    on_ready: Callable[[str], None],
+    overrides: Overrides,
+    manager: SystemdNotifier,
 ) -> None:
     loop = asyncio.get_running_loop()
     stop_requested = asyncio.Event()
@@ -298,9 +303,9 @@ async def _serve(
     def halt(error: Exception) -> NoReturn:
         _halt(name, error)
 
-    trust = None if config.tls is None else Trust(config.tls, config, name)
+    trust = None if config.tls is None else Authenticator(config.tls, config, name)
     keyring = None if trust is None else trust.keyring
-    known = known_members.members_of(config) if known_members.is_grown(config) else ()
+    known = known_members.load_members(config) if known_members.uses_invitations(config) else ()
     consensus = Consensus(
         config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring, known=known
     )
@@ -318,14 +323,14 @@ async def _serve(
         assert trust is not None
         if trust.has_new_files():
             reload()
-        trust.keyring.warn_daily()
+        trust.keyring.warn_if_expiring()
         recheck_credentials()
         loop.call_later(_CREDENTIALS_CHECK_S, check_periodically)
 
     if overrides.observer is not None:
         every = overrides.observes_all
         node.events.attach(overrides.observer, holds=True, decisions=every, consensus=every)
-    http = http_port(node, config, trust)
+    http = open_http_port(node, config, trust)
     await node.start()
     if trust is not None:
         check_periodically()
@@ -337,17 +342,17 @@ async def _serve(
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     line = f"raftcoord node {name} ready: peers {node.config.peer}, clients {node.config.client}"
     on_ready(line)
-    manager.ready(line)
+    manager.notify_ready(line)
     await stop_requested.wait()
     log.info("asked to stop")
-    manager.stopping()
+    manager.notify_stopping()
     if http is not None:
         await http.stop()
     await node.stop()
     db.close()
 
 
-def _reload_credentials(trust: Trust, recheck_credentials: Callable[[], None]) -> None:
+def _reload_credentials(trust: Authenticator, recheck_credentials: Callable[[], None]) -> None:
     """Reload certificates and tokens, and close connections whose credentials were revoked."""
     try:
         trust.reload()
@@ -358,7 +363,7 @@ def _reload_credentials(trust: Trust, recheck_credentials: Callable[[], None]) -
     recheck_credentials()
 
 
-def http_port(node: Node, config: Config, trust: Trust | None = None) -> HttpPort | None:
+def open_http_port(node: Node, config: Config, trust: Authenticator | None = None) -> HttpPort | None:
     """Return the HTTP port of ``node``, already listening, or None if it has none.
 
     Raises ConfigError if it cannot be opened.

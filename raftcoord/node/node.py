@@ -19,7 +19,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.admission import Admission
 from raftcoord.node.calls import ParticipantCalls
 from raftcoord.node.commit_pauses import CommitPauses
-from raftcoord.node.completion import Completion
+from raftcoord.node.completion import AckBatcher
 from raftcoord.node.decisions import DecideHandler
 from raftcoord.node.delivery import Delivery
 from raftcoord.node.fair_queue import FairQueue
@@ -41,7 +41,7 @@ from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import TraceHistory, Traces
 from raftcoord.node.transactions import Transactions
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.node.watches import OutcomeWatchers
 from raftcoord.rpc.server import Server, listen
 from raftcoord.storage.trace_store import TraceStore
@@ -75,7 +75,7 @@ class Node:
         *,
         on_halt: Callable[[Exception], None],
         bounds: NodeBounds = NodeBounds(),
-        trust: Trust | None = None,
+        trust: Authenticator | None = None,
         past: TraceStore | None = None,
     ) -> None:
         self.config = config.node(name)
@@ -89,7 +89,7 @@ class Node:
         self.consensus = consensus
         self.events = consensus.events
         self.sessions = Sessions(self._timers, (resource.name for resource in config.resources))
-        self.completion = Completion(self.consensus, self._timers, bounds)
+        self.completion = AckBatcher(self.consensus, self._timers, bounds)
         self.delivery = Delivery(self.consensus, self.sessions, self.completion, self._timers, env, bounds)
         queue = LockQueue(self.consensus, self._timers)
         self.transactions = Transactions(
@@ -160,14 +160,14 @@ class Node:
         """The port for clients. If the configuration has port 0, the real one is known after ``start``."""
         return self.config.client.port if self._server is None else self._server.port
 
-    def queues(self) -> dict[str, tuple[int, int]]:
+    def queue_usage(self) -> dict[str, tuple[int, int]]:
         """Return the current length and the limit of each bounded queue."""
         bounds = self._bounds
         return {
             "transactions": (len(self.transactions.running), bounds.transactions_running_max),
             "proposals": (self.consensus.proposals_open, bounds.proposals_max),
             "deliveries": (self.delivery.largest_backlog, bounds.deliveries_pending_max),
-            "acknowledgements": (self.completion.waiting, bounds.acks_held_max),
+            "acknowledgements": (self.completion.pending_count, bounds.acks_held_max),
             "watchers": (len(self._watchers), bounds.watchers_max),
             "handoffs": (self._handoff.longest_queue, WAITING_MAX),
         }
@@ -212,7 +212,7 @@ class Node:
 
         This spares clients an election and aborted transactions.
         """
-        self._port.leave()
+        self._port.start_draining()
         self._pauses.end()
         end = self._loop.time() + DRAIN_TIMEOUT_S
         while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - no single event

@@ -11,7 +11,7 @@ from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import cause_of, retryable_reason
+from raftcoord._internal.abort_reasons import infer_cause, retryable_reason
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
@@ -25,7 +25,7 @@ from raftcoord.errors import (
     NotTrusted,
     RemoteProtocolError,
     Unavailable,
-    code_of,
+    extract_code,
     is_code,
     parse_abort_cause,
 )
@@ -39,14 +39,14 @@ from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.rosters import RosterPublisher
 from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.rpc import codes
-from raftcoord.rpc.codes import RpcError, unknown_method
+from raftcoord.rpc.codes import RpcError, unknown_method_error
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.frames import Message
 from raftcoord.tls.issued import token_id
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import Payload, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_name
+from raftcoord.types import Payload, TxId, TxnStatus, Verdict, Vote, VoteKind, validate_name
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -138,7 +138,7 @@ def _read_vote(result: Any) -> Vote | None:
 def _read_no_vote(reason: str, more: list[Any]) -> Vote | None:
     match more:
         case []:  # from an earlier release
-            return Vote(VoteKind.NO, reason, None, cause_of(reason, "participant"), code_of(reason))
+            return Vote(VoteKind.NO, reason, None, infer_cause(reason, "participant"), extract_code(reason))
         case [str(cause), code] if code is None or is_code(code):
             return Vote(VoteKind.NO, reason, None, parse_abort_cause(cause), code)
     return None
@@ -215,7 +215,7 @@ class ClientPort:
         fair_queue: FairQueue,
         env: Env,
         bounds: NodeBounds,
-        trust: Trust | None,
+        trust: Authenticator | None,
         *,
         node: str,
         cluster_name: str,
@@ -223,7 +223,7 @@ class ClientPort:
         self._trust = trust
         self._handlers = handlers
         self._decisions = decisions
-        self._decide: Final = handlers.methods(Role.CLIENT)[DECIDE.method]
+        self._decide: Final = handlers.methods_for_role(Role.CLIENT)[DECIDE.method]
         self._replica = replica
         self._sessions = sessions
         self._admission = admission
@@ -259,10 +259,12 @@ class ClientPort:
             conn.set_batch_handler(DECIDE.method, self._on_decide_batch)
             may = Role.OPERATOR if principal is None else principal.role
             if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVER_DATABASES_KEY), list):
-                checked = [checked_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
+                checked = [validate_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
                 self._sessions.add_resources(name for name in checked if name not in self._replica.ledger.participants)
-            conn.context = RpcCaller(conn, self._handlers.methods(may), principal, claimed_name=details.get("name"))
-            self._fair_queue.connected(conn, conn.context)
+            conn.context = RpcCaller(
+                conn, self._handlers.methods_for_role(may), principal, claimed_name=details.get("name")
+            )
+            self._fair_queue.on_connected(conn, conn.context)
         else:
             raise LocalProtocolError(
                 f"role {role[:60]!r} is not served on this port; it serves 'client' and 'participant'"
@@ -279,16 +281,16 @@ class ClientPort:
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
-            LEADER_HINT_KEY: self._leader_hints.connected(conn, details),
-            **({} if other else self._rosters.connected(conn, details)),
+            LEADER_HINT_KEY: self._leader_hints.on_connected(conn, details),
+            **({} if other else self._rosters.on_connected(conn, details)),
         }
 
-    def leave(self) -> None:
+    def start_draining(self) -> None:
         """Refuse new work, because this node is stopping."""
         self._leaving = True
         self._fair_queue.refuse_waiting()
 
-    def recheck_credentials(self, conn: Connection, trust: Trust) -> None:
+    def recheck_credentials(self, conn: Connection, trust: Authenticator) -> None:
         """Close the connection if the caller's certificate or token has expired or was revoked."""
         if isinstance(conn.context, RpcCaller):
             try:
@@ -299,7 +301,7 @@ class ClientPort:
     def _admit_participant(
         self, conn: Connection, details: dict[str, Any], other: str, principal: Principal | None
     ) -> None:
-        name = checked_name(details.get("name"), "participant")
+        name = validate_name(details.get("name"), "participant")
         if principal is not None and principal != Principal(Role.PARTICIPANT, name):
             raise NotTrusted(
                 f"its hello names participant {name!r}, but its certificate or token is for {principal}; start it "
@@ -325,7 +327,7 @@ class ClientPort:
         session = self._sessions.add(
             name, instance, RpcEndpoint(conn, self._prepares_max, _parse_version(details)), identity
         )
-        conn.context = RpcCaller(conn, self._handlers.methods(Role.PARTICIPANT), principal, session)
+        conn.context = RpcCaller(conn, self._handlers.methods_for_role(Role.PARTICIPANT), principal, session)
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         """Dispatch a request to its handler. A raised RaftcoordError is sent as the response."""
@@ -333,7 +335,7 @@ class ClientPort:
         served = caller.methods.get(method)
         if served is None:
             if caller.principal is None:
-                raise LocalProtocolError(str(unknown_method(method)))
+                raise LocalProtocolError(str(unknown_method_error(method)))
             raise self._handlers.permission_error(method, caller.principal)
         operation, handle = served
         if self._leaving and not operation.reads and operation is not ALIVE:
@@ -341,7 +343,7 @@ class ClientPort:
         try:
             handle(operation.decode(params), caller, partial(self._send_response, conn, request_id, operation))
         except Exception as error:
-            self._handlers.refused(operation, error)
+            self._handlers.report_refusal(operation, error)
             raise
 
     def _on_decide_batch(self, conn: Connection, requests: list[Message]) -> None:
@@ -369,19 +371,19 @@ class ClientPort:
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         """Unregister a closed connection. A participant's session ends; a client's transactions continue."""
-        self._rosters.disconnected(conn)
-        self._leader_hints.disconnected(conn)
+        self._rosters.on_disconnected(conn)
+        self._leader_hints.on_disconnected(conn)
         caller = conn.context
         if not isinstance(caller, RpcCaller):
             return
         if caller.session is None:
-            self._fair_queue.disconnected(conn, caller)
+            self._fair_queue.on_disconnected(conn, caller)
         else:
             self._sessions.remove(caller.session, reason)
 
     def _send_response(self, conn: Connection, request_id: int, operation: Operation[Any, Any], result: Any) -> None:
         if isinstance(result, Exception):
-            self._handlers.refused(operation, result)
+            self._handlers.report_refusal(operation, result)
             conn.reply_exception(request_id, operation.name, result)
             return
         if type(result) is TxnStatus and conn.context.version < CAUSES:

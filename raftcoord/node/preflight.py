@@ -8,14 +8,14 @@ from typing import Final
 
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
-from raftcoord.storage.directory import NETWORK_FILE_SYSTEMS, kind_of
+from raftcoord.storage.directory import NETWORK_FILE_SYSTEMS, file_system_type
 
 LISTEN_SETTING: Final = "'listen: 0.0.0.0'"
 
 
 def check_machine(config: Config, node: NodeConfig) -> None:
     """Raise ConfigError if ``node`` cannot run on this machine as configured."""
-    kind = kind_of(node.data_dir)
+    kind = file_system_type(node.data_dir)
     if kind in NETWORK_FILE_SYSTEMS and not config.allow_network_disk:
         raise ConfigError(
             f"{node.data_dir} is on a network file system ({kind}). Another machine could write to it at the same time "

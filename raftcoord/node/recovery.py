@@ -77,7 +77,7 @@ class Recovery:
         sessions.on_connected.append(self._on_participant_connected)
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this node is the leader and has applied everything that earlier leaders committed."""
         return self._replica.is_leader and self._led_term == self._replica.term
 
@@ -90,7 +90,7 @@ class Recovery:
 
         def on_barrier(result: tuple[int, int] | RaftcoordError) -> None:
             if isinstance(result, RaftcoordError):
-                self._timers.after(self._bounds.redrive_every_ms, self._on_leader_change)
+                self._timers.call_after(self._bounds.redrive_every_ms, self._on_leader_change)
             elif self._replica.is_leader and self._replica.term == term:
                 self._led_term = term
                 log.info("leading in term %d with %d open decisions", term, self._replica.ledger.open_count)
@@ -100,11 +100,11 @@ class Recovery:
         try:
             self._replica.barrier(self._timers.time() + self._bounds.ask_ms / 1000, on_barrier)
         except (Overloaded, Unavailable):
-            self._timers.after(self._bounds.redrive_every_ms, self._on_leader_change)
+            self._timers.call_after(self._bounds.redrive_every_ms, self._on_leader_change)
 
     def _on_participant_connected(self, name: str) -> None:
         self._connected.append(name)
-        if self.leads and self._sweep is None:
+        if self.is_ready_leader and self._sweep is None:
             self._start_sweep(self._deliver_to_newly_connected())
 
     def _run_periodic_sweep(self) -> None:
@@ -131,7 +131,7 @@ class Recovery:
 
     def _step(self) -> None:
         sweep, self._timer = self._sweep, None
-        if sweep is None or not self.leads:
+        if sweep is None or not self.is_ready_leader:
             self._sweep = None
             self._reset_tracking()
             return
@@ -139,14 +139,14 @@ class Recovery:
             if next(sweep, self) is self:
                 self._finish_sweep()
                 return
-        self._timer = self._timers.after(self._bounds.redrive_step_ms, self._step)
+        self._timer = self._timers.call_after(self._bounds.redrive_step_ms, self._step)
 
     def _finish_sweep(self) -> None:
         self._sweep = None
         if self._connected:
-            self._timer = self._timers.after(0, lambda: self._start_sweep(self._deliver_to_newly_connected()))
+            self._timer = self._timers.call_after(0, lambda: self._start_sweep(self._deliver_to_newly_connected()))
         else:
-            self._timer = self._timers.at(self._next_at, self._run_periodic_sweep)
+            self._timer = self._timers.call_at(self._next_at, self._run_periodic_sweep)
 
     def _sweep_new_decisions(self, mark: int) -> Iterator[None]:
         """Index new open decisions by branch, then deliver them to connected participants.
@@ -194,7 +194,7 @@ class Recovery:
             return
         left = []
         for txid in parked:
-            if self._outstanding(txid, name):
+            if self._find_outstanding_decision(txid, name):
                 left.append(txid)
             yield
         self._purge_at[name] = 2 * len(left) + _PURGE_SLACK
@@ -209,7 +209,7 @@ class Recovery:
         aside: list[TxId] = []
         while parked and self._sessions.pick(name):
             txid = parked.popleft()
-            if self._outstanding(txid, name) is None:
+            if self._find_outstanding_decision(txid, name) is None:
                 pass
             elif self._deliver(txid, name):
                 self._handed.setdefault(name, deque()).append((txid, False))
@@ -231,9 +231,9 @@ class Recovery:
             return
         for _ in range(min(len(handed), self._bounds.redrive_step)):
             txid, missed = handed.popleft()
-            if self._outstanding(txid, name) is None:
+            if self._find_outstanding_decision(txid, name) is None:
                 continue
-            if self._delivery.holds(txid, name):
+            if self._delivery.is_delivering(txid, name):
                 handed.append((txid, False))
             elif not missed:  # the branch may have acknowledged, which the ledger does not have yet
                 handed.append((txid, True))
@@ -244,13 +244,13 @@ class Recovery:
 
     def _deliver(self, txid: TxId, name: str) -> bool:
         """Queue the outcome for ``name`` if it is outstanding and the queue has room. Return whether it was queued."""
-        decision = self._outstanding(txid, name)
+        decision = self._find_outstanding_decision(txid, name)
         damaged = self._replica.ledger.damage(txid, name) is not None
         if decision is None or not self._delivery.has_room(name, damaged=damaged):
             return False
         self._delivery.deliver(txid, decision.verdict, name)
         return True
 
-    def _outstanding(self, txid: TxId, branch: str) -> Decision | None:
+    def _find_outstanding_decision(self, txid: TxId, branch: str) -> Decision | None:
         decision = self._replica.ledger.open_decision(txid)
         return decision if decision is not None and branch in decision.outstanding else None

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
-from raftcoord.consensus.consensus import Position
+from raftcoord.consensus.consensus import RaftStatus
 from raftcoord.consensus.identity import MemberAddresses
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Query, ReadBarrier
@@ -54,7 +54,7 @@ class ReplicatedLedger(Protocol):
     def proposals_open(self) -> int:
         """The number of open proposals and read barriers of this node."""
 
-    def position(self) -> Position:
+    def position(self) -> RaftStatus:
         """Return a consistent view of this node's Raft state."""
 
     def store_soon(self) -> Callable[[], bool]:
@@ -134,7 +134,7 @@ class ReplicatedLedger(Protocol):
         reached a leader, or with NotKnown if it may still be applied. ``done`` must not raise.
         """
 
-    def propose_together(
+    def propose_batch(
         self,
         commands: Sequence[Decide],
         deadline: float,

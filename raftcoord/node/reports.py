@@ -87,7 +87,7 @@ class Reports:
             else:
                 continue
             work = work._replace(age_ms=work.age_ms + int((now - at) * 1000), is_served=False)
-            yield ReceivedReport(ReportRequest(name, _NODE_REPORTER_ID, overdue=(work,)), 0).write()
+            yield ReceivedReport(ReportRequest(name, _NODE_REPORTER_ID, overdue=(work,)), 0).encode()
 
     def on_report(self, request: ReportRequest, caller: Caller, answer: OnAnswer) -> None:
         """Store a report in place of its sender's previous one, and drop the branch's stale reports.
@@ -117,7 +117,7 @@ class Reports:
         participants: list[dict[str, Any]] = []
         for name in filter(self._is_tracked, self._by_branch):
             rows = [
-                ReceivedReport(report, int((now - at) * 1000)).write() for at, report in self._by_branch[name].values()
+                ReceivedReport(report, int((now - at) * 1000)).encode() for at, report in self._by_branch[name].values()
             ]
             if self._sessions.is_resource(name):
                 databases += rows

@@ -32,7 +32,7 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.listings import StoredDecisions
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.timers import Timer, TimerQueue
-from raftcoord.types import first_txid_of
+from raftcoord.types import txid_lower_bound
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -76,14 +76,14 @@ class ClusterIdProposer:
             _propose(self._replica, self._timers, RaiseVersion(newest), lambda ok: None)
         self._proposing = _propose(self._replica, self._timers, SetClusterId(cluster), self._on_result)
         if not self._proposing:
-            self._timers.after(_CLUSTER_ID_RETRY_MS, self._propose)
+            self._timers.call_after(_CLUSTER_ID_RETRY_MS, self._propose)
 
     def _on_result(self, ok: bool) -> None:
         self._proposing = False
         if ok:
             log.info("this is cluster %s", self._replica.ledger.cluster)
         else:
-            self._timers.after(_CLUSTER_ID_RETRY_MS, self._propose)
+            self._timers.call_after(_CLUSTER_ID_RETRY_MS, self._propose)
 
 
 class HorizonAdvancer:
@@ -107,13 +107,13 @@ class HorizonAdvancer:
         """The horizon target for the current period (ms)."""
         self._next_move: Timer | None = None
         self._bounds: Final = bounds
-        timers.after(bounds.retire_every_ms, self._update_target)
+        timers.call_after(bounds.retire_every_ms, self._update_target)
 
     def _update_target(self) -> None:
-        self._timers.after(self._bounds.retire_every_ms, self._update_target)
+        self._timers.call_after(self._bounds.retire_every_ms, self._update_target)
         if not self._replica.is_leader:
             return
-        if not self.clock_agrees():
+        if not self.is_clock_in_sync():
             log.warning(
                 "no majority of the clocks is within %d s of this node's, so nothing is forgotten; check the "
                 "clocks of the nodes",
@@ -132,12 +132,12 @@ class HorizonAdvancer:
         horizon_ms, before_ms = self._replica.ledger.horizon_ms, self._goal_ms
         if before_ms <= horizon_ms or not self._replica.is_leader:
             return
-        left = self._stored.txid_after(first_txid_of(horizon_ms), self._bounds.retire_rows_max)
+        left = self._stored.txid_after(txid_lower_bound(horizon_ms), self._bounds.retire_rows_max)
         if left is not None:
             before_ms = min(before_ms, max(int.from_bytes(left[:6]), horizon_ms + 1))
         _propose(self._replica, self._timers, AdvanceHorizon(before_ms), lambda ok: None)
         if before_ms < self._goal_ms:
-            self._next_move = self._timers.after(self._bounds.retire_pause_ms, self._advance_horizon)
+            self._next_move = self._timers.call_after(self._bounds.retire_pause_ms, self._advance_horizon)
 
     def _compute_target_ms(self) -> int:
         """Return the next target for the horizon (Unix time, ms).
@@ -145,19 +145,19 @@ class HorizonAdvancer:
         After a recovery, the horizon stays in place for one retention period, so that an operator can record the lost
         outcomes. Outcomes behind the horizon cannot be recorded, and their branches would stay prepared permanently.
         """
-        offsets = sorted((offset for offset in self._offsets() if offset is not None), reverse=True)
-        reached_ms = self._env.wall_ms() + min(0, offsets[len(self._offsets()) // 2])
+        offsets = sorted((offset for offset in self._clock_offsets() if offset is not None), reverse=True)
+        reached_ms = self._env.wall_ms() + min(0, offsets[len(self._clock_offsets()) // 2])
         ledger, before_ms = self._replica.ledger, reached_ms - self._retention_ms
         if before_ms < ledger.lost_until_ms:
             return ledger.horizon_ms
         return min(before_ms, ledger.horizon_ms + self._bounds.retire_step_ms_max) if ledger.horizon_ms else before_ms
 
-    def _offsets(self) -> list[int | None]:
+    def _clock_offsets(self) -> list[int | None]:
         """Return how far the clock of each node is ahead of this one's (ms). This node is included, with 0."""
         return [0, *self._replica.clock_offsets().values()]
 
-    def clock_agrees(self) -> bool:
+    def is_clock_in_sync(self) -> bool:
         """Return whether a majority of the voters' clocks are within ``spread_ms_max`` of this node's clock."""
-        offsets = self._offsets()
+        offsets = self._clock_offsets()
         agreeing = sum(offset is not None and abs(offset) <= self._env.clocks.spread_ms_max for offset in offsets)
         return agreeing * 2 > len(offsets)

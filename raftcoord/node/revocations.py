@@ -8,7 +8,7 @@ from typing import Final
 from raftcoord.api.operations import EmptyRequest, RevokeRequest
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.node.callers import Caller, OnAnswer
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 
 log: Final = logging.getLogger("raftcoord.node")
 
@@ -16,7 +16,7 @@ log: Final = logging.getLogger("raftcoord.node")
 class RevocationHandlers:
     """Handles revocation requests. ``trust`` is None without TLS."""
 
-    def __init__(self, trust: Trust | None) -> None:
+    def __init__(self, trust: Authenticator | None) -> None:
         self._trust = trust
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:

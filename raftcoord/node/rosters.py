@@ -17,14 +17,14 @@ class RosterPublisher:
         self._sent: dict[Connection, list[Any]] = {}
         replica.on_members_change.append(self._broadcast_roster)
 
-    def connected(self, conn: Connection, details: dict[str, Any]) -> dict[str, Any]:
+    def on_connected(self, conn: Connection, details: dict[str, Any]) -> dict[str, Any]:
         """Subscribe ``conn`` to roster updates if its hello requests them. Return the fields to add to the response."""
         if details.get(ROSTER) is not True:
             return {}
         self._sent[conn] = roster = self._build_roster()
         return {ROSTER: roster}
 
-    def disconnected(self, conn: Connection) -> None:
+    def on_disconnected(self, conn: Connection) -> None:
         """Remove a closed connection."""
         self._sent.pop(conn, None)
 
@@ -34,7 +34,11 @@ class RosterPublisher:
         if ledger.members is None:
             return []
         found = [(member.name, self._replica.addresses_of(member)) for member in ledger.members.members]
-        return [ledger.recovery, ledger.members.epoch, [[name, at.client, at.is_confirmed] for name, at in found]]
+        return [
+            ledger.recovery_number,
+            ledger.members.epoch,
+            [[name, at.client, at.is_confirmed] for name, at in found],
+        ]
 
     def _broadcast_roster(self) -> None:
         roster = self._build_roster()

@@ -128,7 +128,7 @@ class Sessions:
         for listener in self.on_connected:
             listener(name)
         if name in self._waits:
-            self._timers.after(0, partial(self._wake_waiters, name))
+            self._timers.call_after(0, partial(self._wake_waiters, name))
         return session
 
     def when_connected(self, name: str, until: float, callback: OnConnected) -> Callable[[], None]:
@@ -137,10 +137,10 @@ class Sessions:
         The callback always runs from a timer, so it never interrupts this call or a hello. Returns a function that
         cancels the wait.
         """
-        deadline: Timer = self._timers.at(until, lambda: self._end_wait(name, deadline))
+        deadline: Timer = self._timers.call_at(until, lambda: self._end_wait(name, deadline))
         self._waits.setdefault(name, {})[deadline] = callback
         if self.pick(name) is not None:
-            self._timers.after(0, partial(self._wake_waiters, name))
+            self._timers.call_after(0, partial(self._wake_waiters, name))
         return partial(self._cancel_wait, name, deadline)
 
     def _wake_waiters(self, name: str) -> None:
@@ -211,7 +211,7 @@ class Sessions:
         live = [session for session in sessions if not session.endpoint.gone and session is not but]
         return min(live, key=lambda session: session.endpoint.waiting, default=None)
 
-    def of(self, name: str) -> list[ParticipantSession]:
+    def live_sessions(self, name: str) -> list[ParticipantSession]:
         """Return the live sessions of ``name``."""
         return [session for session in self._by_name.get(name, ()) if not session.endpoint.gone]
 

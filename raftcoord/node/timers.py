@@ -17,7 +17,7 @@ _SWEEP_MIN: Final = 1024
 
 
 class Timer:
-    """A handle for cancelling a callback scheduled with ``TimerQueue.at``."""
+    """A handle for cancelling a callback scheduled with ``TimerQueue.call_at``."""
 
     __slots__ = ("callback",)
 
@@ -43,7 +43,7 @@ class TimerQueue:
         """Return the time of the event loop (s)."""
         return self._loop.time()
 
-    def at(self, when: float, callback: Callable[[], None]) -> Timer:
+    def call_at(self, when: float, callback: Callable[[], None]) -> Timer:
         """Call ``callback()`` at ``when``."""
         timer = Timer(callback)
         heapq.heappush(self._heap, (when, next(self._order), timer))
@@ -51,9 +51,9 @@ class TimerQueue:
             self._schedule_wakeup(when)
         return timer
 
-    def after(self, delay_ms: float, callback: Callable[[], None]) -> Timer:
+    def call_after(self, delay_ms: float, callback: Callable[[], None]) -> Timer:
         """Call ``callback()`` after ``delay_ms``."""
-        return self.at(self._loop.time() + delay_ms / 1000, callback)
+        return self.call_at(self._loop.time() + delay_ms / 1000, callback)
 
     def cancel(self, timer: Timer | None) -> None:
         """Cancel ``timer``. Does nothing if it is None, has fired or was cancelled."""

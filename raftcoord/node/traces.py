@@ -245,7 +245,7 @@ class TraceHistory:
         self._is_writing = False
         self._found: dict[TxId, tuple[float, RecordedTrace]] = {}
         """Cached search results with their expiry (loop time), keyed by txid."""
-        self._next = timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
+        self._next = timers.call_after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
     def record_step(self, txid: TxId, kind: StepKind, branch: str, at_ms: int, times: int, detail: str) -> None:
         """Buffer a step for past.db. ``times`` is how often the step has occurred so far.
@@ -295,16 +295,16 @@ class TraceHistory:
             self._thread.run(partial(self._db.skip_until, self._wall_ms()), _ignore_result)
         if not self._gathered:
             self._timers.cancel(self._next)
-            self._next = self._timers.after(FLUSH_INTERVAL_MS, self._flush_periodically)
+            self._next = self._timers.call_after(FLUSH_INTERVAL_MS, self._flush_periodically)
         self._gathered.setdefault(key, []).append(step)
         self._bytes += size
 
     def _flush_periodically(self) -> None:
         if self._is_writing:
-            self._next = self._timers.after(FLUSH_INTERVAL_MS, self._flush_periodically)
+            self._next = self._timers.call_after(FLUSH_INTERVAL_MS, self._flush_periodically)
             return
         self._flush_buffer()
-        self._next = self._timers.after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
+        self._next = self._timers.call_after(IDLE_FLUSH_INTERVAL_MS, self._flush_periodically)
 
     def _flush_buffer(self) -> None:
         gathered, until_ms = self._gathered, self._wall_ms()

@@ -19,10 +19,10 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import deadlock, lock_timeout_reason, not_connected_reason
+from raftcoord._internal.abort_reasons import deadlock_reason, lock_timeout_reason, not_connected_reason
 from raftcoord._internal.env import Env
 from raftcoord.api.locks import LockAnswer
-from raftcoord.api.payloads import build_step_payload, payload_with_token, validate_result
+from raftcoord.api.payloads import build_step_payload, substitute_fencing_token, validate_result
 from raftcoord.api.times import DurationHistogram
 from raftcoord.core.outcome_queries import cause_and_code
 from raftcoord.core.protocols.results import NoSuchResult
@@ -192,7 +192,7 @@ class Transactions:
                     )
                 connected.append(branch)
         if self.events.transactions_wanted:
-            self.events.tell(events.Submitting(request.txid, tuple(request.payloads)))
+            self.events.emit(events.Submitting(request.txid, tuple(request.payloads)))
         transaction = self.running[request.txid] = RunningTransaction(self, request)
         if request.locks is None:
             transaction.start(frozenset(connected))
@@ -288,7 +288,7 @@ class RunningTransaction:
         self._waits_for = lambda: owner.queue.get_ticket_state((lease, number)).why
         left_ms = max(1, round((self._vote_deadline - owner.timers.time()) * 1000))
         try:
-            owner.queue.take(command, left_ms, left_ms, partial(self._on_lock_result, locks.names))
+            owner.queue.acquire(command, left_ms, left_ms, partial(self._on_lock_result, locks.names))
         except RaftcoordError as error:
             self._refuse(error)
 
@@ -306,14 +306,14 @@ class RunningTransaction:
         match answer:
             case LockAnswer(_, TicketState.HELD, token):
                 payloads = {
-                    name: payload_with_token(payload, token) for name, payload in self._request.payloads.items()
+                    name: substitute_fencing_token(payload, token) for name, payload in self._request.payloads.items()
                 }
                 self._request = self._request._replace(payloads=payloads)
                 self.start(frozenset(branch for branch in self._request.payloads if owner.sessions.pick(branch)))
             case LockAnswer(_, TicketState.WAITING, _, why):
                 self.feed(NotBegun(lock_timeout_reason(called, why), "", AbortCause.LOCKED))
             case LockAnswer(_, TicketState.DEADLOCK, _, why):
-                self.feed(NotBegun(deadlock(called, why), "", AbortCause.DEADLOCK))
+                self.feed(NotBegun(deadlock_reason(called, why), "", AbortCause.DEADLOCK))
             case LockAnswer(_, _, _, why):
                 self.feed(NotBegun(f"the lock {called} was not granted: {why}", "", AbortCause.LOCKED))
             case NotKnown():
@@ -410,7 +410,7 @@ class RunningTransaction:
         try:
             payload = self._build_step_payload(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
-                owner.events.tell(events.Asking(request.txid, branch))
+                owner.events.emit(events.Asking(request.txid, branch))
             session.endpoint.prepare(request.txid, payload, left_ms, partial(self._on_vote, branch))
         except (LocalProtocolError, NoSuchResult) as error:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
@@ -430,7 +430,7 @@ class RunningTransaction:
             self._results[branch] = vote.result
         observers = self._owner.events
         if observers.transactions_wanted:
-            observers.tell(
+            observers.emit(
                 events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote)
             )
         self.feed(Lost(branch, *vote) if isinstance(vote, VoteUnknown) else BranchVoted(branch, vote))
@@ -455,15 +455,15 @@ class RunningTransaction:
             proposal.code,
         ).for_version(owner.replica.ledger.version)
         try:
-            owner.replica.propose(command, self._deadline, partial(self._decided, proposal))
+            owner.replica.propose(command, self._deadline, partial(self._on_decided, proposal))
         except (Overloaded, Unavailable):
             if owner.timers.time() >= self._deadline:
                 self._feed_later(ProposalNotKnown())
             else:
                 pause_ms = _PROPOSE_RETRY_MS * (1 + owner.env.rng.random())
-                self._timers.append(owner.timers.after(pause_ms, partial(self._propose, proposal)))
+                self._timers.append(owner.timers.call_after(pause_ms, partial(self._propose, proposal)))
 
-    def _decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
+    def _on_decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
         if self._request.locks is not None and isinstance(result, DecideResult) and result.first:
             self._acknowledge_skipped_branches(proposal, result)
@@ -471,11 +471,11 @@ class RunningTransaction:
             self._owner.durations.add(self._owner.timers.time() - self._began)
             if self._owner.events.transactions_wanted:
                 abort = make_abort_event(result)
-                self._owner.events.tell(
+                self._owner.events.emit(
                     events.Decided(self._request.txid, result.state, result.first, abort and abort.cause)
                 )
                 if abort is not None:
-                    self._owner.events.tell(abort)
+                    self._owner.events.emit(abort)
         if not isinstance(result, DecideResult):
             self.feed(ProposalNotKnown())
         elif result.decision is None and self._owner.replica.ledger.in_gap(self._request.txid):
@@ -497,7 +497,7 @@ class RunningTransaction:
     # -- time and clean-up ----------------------------------------------------------------------------------------
 
     def _feed_at(self, when: float, event: Event) -> None:
-        self._timers.append(self._owner.timers.at(when, partial(self.feed, event)))
+        self._timers.append(self._owner.timers.call_at(when, partial(self.feed, event)))
 
     def _feed_later(self, event: Event) -> None:
         """Handle ``event`` after the remaining effects of the current one."""
@@ -517,7 +517,7 @@ class RunningTransaction:
         self._request = request._replace(payloads={})
         self._results = {}
 
-    def show(self) -> dict[str, Any]:
+    def describe(self) -> dict[str, Any]:
         """Return the state of the transaction, for ``raftcoord txn show``."""
         ballots: dict[str, Ballot] = self.coordinator.ballots
         return {

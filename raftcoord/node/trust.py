@@ -15,11 +15,11 @@ from raftcoord.config import Config
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.issued import Tokens
-from raftcoord.tls.keyring import Keyring, credentials_of, file_stamp
+from raftcoord.tls.keyring import Keyring, file_stamp, require_credentials_file
 from raftcoord.tls.principals import Principal, Role, VerifiedIdentity
 
 
-class Trust:
+class Authenticator:
     """Authenticates the callers of node ``name`` by certificate or token.
 
     ``directory`` is the ``tls:`` directory from cluster.yaml. Raises ConfigError if its credentials cannot be loaded or
@@ -27,7 +27,7 @@ class Trust:
     """
 
     def __init__(self, directory: Path, config: Config, name: str) -> None:
-        self.keyring: Final = Keyring(credentials_of(directory, Principal(Role.NODE, name)))
+        self.keyring: Final = Keyring(require_credentials_file(directory, Principal(Role.NODE, name)))
         held = self.keyring.held
         if held.cluster != config.cluster:
             raise ConfigError(f"{self.keyring.path} is for cluster {held.cluster!r}, but this is {config.cluster!r}")
@@ -58,7 +58,7 @@ class Trust:
         self.reload()
 
     def _load_tokens(self) -> Tokens:
-        return Tokens(self._cluster, issued.valid_tokens(self._directory))
+        return Tokens(self._cluster, issued.read_unrevoked_tokens(self._directory))
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""

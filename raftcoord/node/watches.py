@@ -131,7 +131,7 @@ class OutcomeWatchers:
                 self._add_waiter(caller, deadline, lambda: self._replica.applied_index > page.upto, again, answer)
 
         try:
-            self._listings.ask(caller, self._list_outcomes(after, prefix), on_page)
+            self._listings.enqueue(caller, self._list_outcomes(after, prefix), on_page)
         except Overloaded as error:
             answer(error)
 
@@ -148,7 +148,7 @@ class OutcomeWatchers:
             outcomes = [
                 each for each in self._get_entry_outcomes(upto + 1, *entry) if str(each.txid).startswith(prefix)
             ]
-            size += len(frames.packer()(outcomes)) if outcomes else 0
+            size += len(frames.get_packer()(outcomes)) if outcomes else 0
             if found and size > bounds.listing_bytes_max:
                 break
             found += outcomes
@@ -204,7 +204,7 @@ class OutcomeWatchers:
             answer(error)
         else:
             try:
-                self._listings.ask(caller, pages, answer)
+                self._listings.enqueue(caller, pages, answer)
             except Overloaded as error:
                 answer(error)
 
@@ -276,7 +276,7 @@ class OutcomeWatchers:
         if not self._waiting:
             self._replica.events.attach(self._on_event, holds=True, decisions=False)
         self._count += 1
-        late = self._timers.at(deadline, partial(self._stop_waiting, self._count))
+        late = self._timers.call_at(deadline, partial(self._stop_waiting, self._count))
         self._waiting[self._count] = _Waiter(caller, is_ready, resume, late)
 
     def _stop_waiting(self, number: int) -> None:
@@ -291,7 +291,7 @@ class OutcomeWatchers:
     def _on_event(self, event: Any) -> None:
         """Schedule a check of the waiting requests. It is deferred because this callback runs inside consensus."""
         if self._due is None and type(event) in (Applied, LedgerCopied):
-            self._due = self._timers.at(max(self._timers.time(), self._cooldown_until), self._check_waiters)
+            self._due = self._timers.call_at(max(self._timers.time(), self._cooldown_until), self._check_waiters)
 
     def _check_waiters(self) -> None:
         self._due = None

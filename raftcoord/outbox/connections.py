@@ -95,7 +95,7 @@ class _RowInserter:
 
     def __init__(self, session: BaseSession | None, row: Row) -> None:
         self._row = row
-        self._database = session.database if session else registry.named("sqlite")
+        self._database = session.database if session else registry.get_database("sqlite")
         self._dialect = session.dialect if session else self._database.dialect
         self._known: dict[str, str] = {}
         if session is not None:
@@ -106,7 +106,7 @@ class _RowInserter:
     def locate_table(self) -> SqlProgram[None]:
         if self._row.table in self._known:
             return
-        if found := (yield from self._dialect.places(self._row.table, found_by_name=True)):
+        if found := (yield from self._dialect.find_table_prefixes(self._row.table, found_by_name=True)):
             self._schema = found[0]
             if len(found) == 1:  # otherwise the choice depends on search_path, which can change
                 self._known[self._row.table] = self._schema

@@ -21,7 +21,7 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox import connections
 from raftcoord.outbox.messages import KEY_LENGTH_MAX, literal
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 TABLE: Final = "rc_inbox"
 
@@ -69,7 +69,7 @@ def _build_row(consumer: str, message_id: str) -> connections.Row:
             f"the message id {message_id!r:.60} is invalid: use a str of 1 to {KEY_LENGTH_MAX} printable characters "
             "that does not end with a space"
         )
-    name = f"'{checked_name(consumer, 'consumer')}'"
+    name = f"'{validate_name(consumer, 'consumer')}'"
 
     def statements(database: Database, _: Dialect, table: str) -> list[str]:
         once, now_ms = database.statements.outbox.once, time.time_ns() // 1_000_000

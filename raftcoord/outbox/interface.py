@@ -9,7 +9,7 @@ from concurrent.futures import CancelledError
 from typing import Any, Protocol
 
 from raftcoord._internal.loop_thread import LoopThread
-from raftcoord._internal.user_code import check_signature, run_to_end_with
+from raftcoord._internal.user_code import call_with_runner, check_signature
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.outbox.messages import OutboxMessage
 
@@ -108,10 +108,10 @@ class CheckedAdapter:
 
     def _resolve_adapter(self, given: Any) -> Any:
         if inspect.isawaitable(given):  # first, because a coroutine also has the methods send and close
-            return run_to_end_with(self._loop.run, lambda: given)
+            return call_with_runner(self._loop.run, lambda: given)
         if callable(given) and not hasattr(given, "send"):
             check_signature(given, [])
-            return run_to_end_with(self._loop.run, given)
+            return call_with_runner(self._loop.run, given)
         return given
 
     def send_many(self, messages: Sequence[OutboxMessage]) -> Sequence[NotDelivered | None]:
@@ -120,7 +120,7 @@ class CheckedAdapter:
             return list(self._adapter.send_many(messages))
         (message,) = messages
         try:
-            run_to_end_with(self._loop.run, self._adapter.send, message)
+            call_with_runner(self._loop.run, self._adapter.send, message)
         except CancelledError:
             raise NotDelivered("the adapter call was cancelled") from None
         return [None]
@@ -133,6 +133,6 @@ class CheckedAdapter:
         try:
             self._loop.cancel_calls()
             if hasattr(self._adapter, "close"):
-                run_to_end_with(self._loop.run, self._adapter.close)
+                call_with_runner(self._loop.run, self._adapter.close)
         finally:
             self._loop.stop()

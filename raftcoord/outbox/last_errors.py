@@ -8,9 +8,9 @@ import time
 from typing import Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import error_for_observers, sanitize
+from raftcoord._internal.sanitize import sanitize, sanitize_error
 from raftcoord.databases import schema
-from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, text_of
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.outbox.messages import TABLE, error_table_statement, find_outbox_table, literal
 
@@ -34,7 +34,7 @@ def read(session: DriverSession) -> dict[str, LastError]:
         if error.code in NO_TABLE_CODES or error.code in session.database.statements.steps.denied:
             return {}
         raise
-    return {text_of(topic): LastError(error_for_observers(text_of(text)), int(at_ms)) for topic, text, at_ms in rows}
+    return {to_text(topic): LastError(sanitize_error(to_text(text)), int(at_ms)) for topic, text, at_ms in rows}
 
 
 def ensure_table(session: DriverSession) -> None:
@@ -98,7 +98,7 @@ class ErrorWriter:
         """Insert, update or delete the row, and return whether anything was written."""
         table, where = f"{find_outbox_table(session)}_errors", f"WHERE topic = '{self._topic}'"
         exists = bool(execute(session, f"SELECT 1 FROM {table} {where}", reads=True).rows)
-        reason, now_ms = literal(session.database, error_for_observers(text)), time.time_ns() // 1_000_000
+        reason, now_ms = literal(session.database, sanitize_error(text)), time.time_ns() // 1_000_000
         if text and exists:
             execute(session, f"UPDATE {table} SET reason = {reason}, at_ms = {now_ms} {where}")
         elif text:

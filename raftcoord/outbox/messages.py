@@ -21,12 +21,12 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
-from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, SqlProgram, Statement, text_of
+from raftcoord.databases.programs import NO_TABLE_CODES, SqlError, SqlProgram, Statement, to_text
 from raftcoord.databases.schema import create
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox import connections
-from raftcoord.types import Payload, TxId, checked_name
+from raftcoord.types import Payload, TxId, validate_name
 
 TABLE: Final = "rc_outbox"
 """The message table. The key locks are in rc_outbox_keys."""
@@ -37,7 +37,7 @@ BODY_BYTES_MAX: Final = 1 << 20
 """Maximum size of a JSON-encoded message (1 MiB)."""
 
 TOPICS_MAX: Final = 1_000
-"""Maximum number of topics that ``first_messages`` returns. Each topic costs one query."""
+"""Maximum number of topics that ``read_oldest_messages`` returns. Each topic costs one query."""
 
 
 class OutboxMessage(NamedTuple):
@@ -109,10 +109,10 @@ class PendingMessage:
             return (insert,)
         key = f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({where}, {now_ms})"
         lock = outbox.in_turn.format(key, at_ms=now_ms)
-        return (lock, insert) if dialect is None else dialect.insert_after(lock, into, values)
+        return (lock, insert) if dialect is None else dialect.chain_inserts_sql(lock, into, values)
 
     def insert(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
-        """Insert the message within a branch. ``schemas`` is the result of ``schemas_with_outbox``."""
+        """Insert the message within a branch. ``schemas`` is the result of ``find_outbox_schemas``."""
         for sql in self.statements(database, None, f"{schemas[0] if schemas else database.dialect.home}{TABLE}"):
             yield Statement(sql, given=True)
 
@@ -129,7 +129,7 @@ class PendingMessage:
 
 def ensure_tables(session: DriverSession) -> None:
     """Create the outbox tables if they are missing. The CREATE privilege is needed only in that case."""
-    if session.run(schemas_with_outbox(session.database)):
+    if session.run(find_outbox_schemas(session.database)):
         return
     try:
         execute(session, f"SELECT number FROM {session.dialect.home}{TABLE} LIMIT 1", reads=True)
@@ -165,20 +165,20 @@ def error_table_statement(database: Database, outbox: str) -> str:
     )
 
 
-def schemas_with_outbox(database: Database) -> SqlProgram[list[str]]:
+def find_outbox_schemas(database: Database) -> SqlProgram[list[str]]:
     """Return the schema prefix of each outbox in the database. Programs write to the first.
 
     There are several only if an earlier release ran ``outbox init`` in several schemas.
     """
-    return database.dialect.places(TABLE, found_by_name=True)
+    return database.dialect.find_table_prefixes(TABLE, found_by_name=True)
 
 
 def find_outbox_table(session: DriverSession) -> str:
     """Return the schema-qualified name of the message table."""
-    return f"{(session.run(schemas_with_outbox(session.database)) or [session.dialect.home])[0]}{TABLE}"
+    return f"{(session.run(find_outbox_schemas(session.database)) or [session.dialect.home])[0]}{TABLE}"
 
 
-class WaitingMessages(NamedTuple):
+class TopicBacklog(NamedTuple):
     """A topic's backlog. ``oldest_s`` is the age of its oldest message, by this machine's clock."""
 
     topic: str
@@ -186,17 +186,17 @@ class WaitingMessages(NamedTuple):
     oldest_s: int
 
 
-def read_backlog(session: DriverSession) -> list[WaitingMessages]:
+def read_backlog(session: DriverSession) -> list[TopicBacklog]:
     """Return the backlog of each topic in the database."""
     sql = f"SELECT topic, count(*), min(at_ms) FROM {find_outbox_table(session)} GROUP BY topic ORDER BY topic"
     now_ms = time.time_ns() // 1_000_000
     rows = execute(session, sql, reads=True).rows
     return [
-        WaitingMessages(text_of(topic), int(count), max(0, now_ms - int(at_ms)) // 1000) for topic, count, at_ms in rows
+        TopicBacklog(to_text(topic), int(count), max(0, now_ms - int(at_ms)) // 1000) for topic, count, at_ms in rows
     ]
 
 
-def all_messages(session: DriverSession) -> list[OutboxMessage]:
+def read_unsent_messages(session: DriverSession) -> list[OutboxMessage]:
     """Return all unsent messages, or [] if the database has no outbox. This is meant for tests."""
     columns = f"number, id, topic, message_key, {session.database.statements.outbox.body}, at_ms"
     try:
@@ -205,10 +205,10 @@ def all_messages(session: DriverSession) -> list[OutboxMessage]:
         if error.code not in NO_TABLE_CODES:
             raise
         return []
-    return [OutboxMessage._make((int(number), *map(text_of, texts), int(at_ms))) for number, *texts, at_ms in rows]
+    return [OutboxMessage._make((int(number), *map(to_text, texts), int(at_ms))) for number, *texts, at_ms in rows]
 
 
-class FirstMessage(NamedTuple):
+class OldestMessage(NamedTuple):
     """A topic's oldest unsent message. ``at_ms`` is the Unix time at which it was written."""
 
     topic: str
@@ -216,7 +216,7 @@ class FirstMessage(NamedTuple):
     at_ms: int
 
 
-def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
+def read_oldest_messages(session: DriverSession) -> Iterator[OldestMessage]:
     """Yield the oldest unsent message of each topic, for at most TOPICS_MAX topics.
 
     Each query reads one row through the index, however many messages wait.
@@ -228,11 +228,11 @@ def first_messages(session: DriverSession) -> Iterator[FirstMessage]:
         rows = execute(session, sql, reads=True).rows
         if not rows:
             return
-        topic = text_of(rows[0][0])
-        yield FirstMessage(topic, text_of(rows[0][1]), int(rows[0][2]))
+        topic = to_text(rows[0][0])
+        yield OldestMessage(topic, to_text(rows[0][1]), int(rows[0][2]))
 
 
-def count_up_to(session: DriverSession, topic: str, most: int) -> int:
+def count_unsent(session: DriverSession, topic: str, most: int) -> int:
     """Count the unsent messages of ``topic``, stopping at ``most``.
 
     For a condition ``topic = ...`` without statistics, PostgreSQL would read all messages of the topic. So this reads
@@ -269,7 +269,7 @@ def prune_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) 
 
 def _select_keys(session: DriverSession, sql: str) -> list[str]:
     """Return the keys that ``sql`` selects, as SQL literals."""
-    return [literal(session.database, text_of(key)) for (key,) in execute(session, sql, reads=True).rows]
+    return [literal(session.database, to_text(key)) for (key,) in execute(session, sql, reads=True).rows]
 
 
 def literal(database: Database, text: str) -> str:
@@ -279,7 +279,7 @@ def literal(database: Database, text: str) -> str:
 
 def validate_topic(topic: object) -> str:
     """Return ``topic`` if it is a valid name, and otherwise raise LocalProtocolError."""
-    return checked_name(topic, "topic")
+    return validate_name(topic, "topic")
 
 
 def _validate_key(key: object) -> str:

@@ -14,7 +14,7 @@ import time
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from raftcoord.databases.programs import text_of
+from raftcoord.databases.programs import to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.limits import OutboxBounds
 from raftcoord.outbox.messages import OutboxMessage, literal
@@ -109,7 +109,7 @@ class MessagePager:
         columns = f"number, id, message_key, {self._sql.body}, at_ms"
         sql = f"SELECT {columns} {self._from_topic_sql}{conditions} ORDER BY number LIMIT {self.rows}"
         return [
-            OutboxMessage(int(number), text_of(message_id), self._topic, text_of(key), text_of(body), int(at_ms))
+            OutboxMessage(int(number), to_text(message_id), self._topic, to_text(key), to_text(body), int(at_ms))
             for number, message_id, key, body, at_ms in execute(self._session, *ahead, sql, reads=True).rows
         ]
 
@@ -151,7 +151,7 @@ class MessagePager:
         rows = self._query(
             f"SELECT number, id {self._from_topic_sql} AND number < {number} ORDER BY number DESC LIMIT 1"
         )
-        self._floor = RowId(int(rows[0][0]), text_of(rows[0][1])) if rows and self._has_floor_row() else None
+        self._floor = RowId(int(rows[0][0]), to_text(rows[0][1])) if rows and self._has_floor_row() else None
 
     def _has_floor_row(self) -> bool:
         """Return whether the message at the floor still exists, or True if there is no floor.
@@ -161,7 +161,7 @@ class MessagePager:
         if self._floor is None:
             return True
         rows = self._query(f"SELECT id FROM {self._table} WHERE number = {self._floor.number}")
-        return bool(rows) and text_of(rows[0][0]) == self._floor.id
+        return bool(rows) and to_text(rows[0][0]) == self._floor.id
 
     def _query(self, sql: str) -> Sequence[Sequence[Any]]:
         return execute(self._session, *self._sql.by_index, sql, reads=True).rows

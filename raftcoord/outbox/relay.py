@@ -31,10 +31,10 @@ from raftcoord.outbox.last_errors import ErrorWriter
 from raftcoord.outbox.messages import (
     TABLE,
     OutboxMessage,
-    count_up_to,
-    first_messages,
+    count_unsent,
+    find_outbox_schemas,
     prune_keys,
-    schemas_with_outbox,
+    read_oldest_messages,
     validate_topic,
 )
 from raftcoord.outbox.pages import MessagePager, RowId
@@ -220,7 +220,7 @@ class OutboxRelay:
 
         Earlier releases created an outbox in each schema in which ``outbox init`` was run.
         """
-        first, *others = session.run(schemas_with_outbox(session.database)) or [session.dialect.home]
+        first, *others = session.run(find_outbox_schemas(session.database)) or [session.dialect.home]
         table = f"{first}{TABLE}"
         if others:
             self._limited_log.warning(
@@ -357,10 +357,12 @@ class OutboxRelay:
             return
         self._report_at = now + self._bounds.report_ms / 1000
         first = (
-            next((each for each in first_messages(session) if each.topic == self.topic), None) if self._held else None
+            next((each for each in read_oldest_messages(session) if each.topic == self.topic), None)
+            if self._held
+            else None
         )
         if first is not None:
-            count = count_up_to(session, self.topic, _BACKLOG_COUNT_MAX)
+            count = count_unsent(session, self.topic, _BACKLOG_COUNT_MAX)
             log.warning(
                 "outbox topic %s: %d keys are held back, %s messages are waiting, the oldest for %d s: %s",
                 self.topic,

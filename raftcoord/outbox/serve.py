@@ -16,7 +16,7 @@ from raftcoord.errors import ConfigError
 from raftcoord.outbox import last_errors
 from raftcoord.outbox.adapters import TIMEOUT_S, Webhook, adapter_for
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import WaitingMessages, ensure_tables, read_backlog, validate_topic
+from raftcoord.outbox.messages import TopicBacklog, ensure_tables, read_backlog, validate_topic
 from raftcoord.outbox.relay import END_S, OutboxRelay, UnservedTopics
 from raftcoord.processes import daemon
 
@@ -70,7 +70,7 @@ def run_relays(
         yield
 
 
-def make_tables(config: Config, resource: str) -> None:
+def create_tables(config: Config, resource: str) -> None:
     """Create any missing outbox and inbox tables in ``resource``. Raises ConfigError, SqlError or ConnectionLost."""
     session = drivers.connect(_resource_url(config, resource))
     try:
@@ -81,7 +81,7 @@ def make_tables(config: Config, resource: str) -> None:
         session.close()
 
 
-def list_backlog(config: Config, resource: str) -> list[WaitingMessages]:
+def list_backlog(config: Config, resource: str) -> list[TopicBacklog]:
     """Return the number and age of the waiting messages by topic. Raises ConfigError, SqlError or ConnectionLost."""
     session = drivers.connect(_resource_url(config, resource))
     try:

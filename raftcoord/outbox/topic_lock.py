@@ -72,7 +72,7 @@ class TopicLock:
 
     def _acquire(self) -> bool:
         database = self.session.database
-        if path := database.place.file(self._url):
+        if path := database.place.file_path(self._url):
             portable.require_unix("the relay for a SQLite file")
             self._file = os.open(f"{path}.outbox-{self._topic}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:

@@ -12,7 +12,7 @@ from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.times import format_duration
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import OutboxBounds
-from raftcoord.outbox.messages import count_up_to, first_messages
+from raftcoord.outbox.messages import count_unsent, read_oldest_messages
 
 log: Final = logging.getLogger("raftcoord.outbox")
 
@@ -48,12 +48,12 @@ class UnservedTopics:
 
     def _log_stalled_topics(self, session: DriverSession) -> None:
         before, self._first = self._first, {}
-        for first in first_messages(session):
+        for first in read_oldest_messages(session):
             if first.topic in self._served:
                 continue
             self._first[first.topic] = first.id
             if before.get(first.topic) == first.id:
-                count = count_up_to(session, first.topic, _BACKLOG_COUNT_MAX)
+                count = count_unsent(session, first.topic, _BACKLOG_COUNT_MAX)
                 self._limited_log.warning(
                     "outbox topic %s: this relay does not serve it, and its messages are waiting (%s, the oldest for "
                     "%s). Add --to %s=URL, or start a relay for the topic. If another relay serves it, that relay or "

@@ -134,39 +134,39 @@ class AccountsFile:
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def meta(self, name: str) -> bytes:
+    def read_meta(self, name: str) -> bytes:
         """Return a value from the meta table, or b"" if it is missing."""
         return (
             self._read_value("SELECT value FROM meta WHERE name = ?", name, bytes, "the entry {!r} in table meta")
             or b""
         )
 
-    def identity(self) -> str:
+    def read_identity(self) -> str:
         """Return the state's identity (32 hex digits), or "" for a new file. Raises CorruptionError if invalid."""
-        stored = self.meta("identity").decode("ascii", "replace")
+        stored = self.read_meta("identity").decode("ascii", "replace")
         if stored and not is_identity(stored):
             raise CorruptionError(_corruption_message(self.path, "its identity is not 32 hex digits"))
         return stored
 
-    def cluster_named(self, name: str) -> str:
+    def read_cluster_id(self, name: str) -> str:
         """Return the id of the cluster with this name, or ""."""
-        return self.meta(f"{_CLUSTER_KEY_PREFIX}{name}").decode("ascii", "replace")
+        return self.read_meta(f"{_CLUSTER_KEY_PREFIX}{name}").decode("ascii", "replace")
 
-    def name_of(self, cluster: str) -> str:
+    def read_cluster_name(self, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or ""."""
         sql = "SELECT name FROM meta WHERE value = ? AND name LIKE ?"
         rows = self._read(sql, (cluster.encode(), f"{_CLUSTER_KEY_PREFIX}%"))
         return str(rows[0][0]).removeprefix(_CLUSTER_KEY_PREFIX) if rows else ""
 
-    def name_cluster(self, name: str, cluster: str) -> None:
+    def store_cluster_id(self, name: str, cluster: str) -> None:
         """Store the id of the cluster with this name."""
         self.write(Changes(meta={f"{_CLUSTER_KEY_PREFIX}{name}": cluster.encode()}))
 
-    def amount(self, key: str) -> int | None:
+    def read_amount(self, key: str) -> int | None:
         """Return an account's balance or a fence's latest fencing token, or None if ``key`` does not exist."""
         if key.startswith(FENCE_PREFIX):
             try:
-                return int(self.meta(key) or 0) or None
+                return int(self.read_meta(key) or 0) or None
             except ValueError:
                 what = f"the token of the fence {key.removeprefix(FENCE_PREFIX)!r} is not a number"
                 raise CorruptionError(_corruption_message(self.path, what)) from None
@@ -184,7 +184,7 @@ class AccountsFile:
         )
         for name in {*(name for (name,) in self._read(sql)), *filter(_is_unnormalized, locked)}:
             composed = unicodedata.normalize("NFC", name)
-            if composed not in locked and self.amount(composed) is None:
+            if composed not in locked and self.read_amount(composed) is None:
                 self._old_names[composed] = name
             self._old_names[name] = name
 
@@ -199,7 +199,7 @@ class AccountsFile:
         composed = unicodedata.normalize("NFC", key)
         return self._old_names.get(key) or self._old_names.get(composed, composed)
 
-    def finished(self, txid: TxId) -> Verdict | None:
+    def read_outcome(self, txid: TxId) -> Verdict | None:
         """Return the outcome of a finished txid, or None if it is not recorded."""
         what = "the verdict of transaction {} in table 'finished'"
         found = self._read_value("SELECT verdict FROM finished WHERE txid = ?", txid, int, what)
@@ -216,7 +216,7 @@ class AccountsFile:
             )
         return [raw for raw, ended_ms in rows if ended_ms < at_ms]
 
-    def prepared(self) -> Iterator[tuple[TxId, PreparedBranch]]:
+    def iter_prepared(self) -> Iterator[tuple[TxId, PreparedBranch]]:
         """Yield every prepared branch. Raises CorruptionError if one is damaged."""
         for raw, record, crc in self._read("SELECT txid, record, crc FROM prepared ORDER BY txid"):
             try:
@@ -233,10 +233,11 @@ class AccountsFile:
             return _corruption_message(
                 self.path, f"table 'prepared' has the key {str(raw)[:40]!r}, which is not a txid"
             )
-        txid, cluster = raw[:16].hex(), raw[16:].hex() or self.meta("cluster").decode("ascii", "replace")
+        txid, cluster = raw[:16].hex(), raw[16:].hex() or self.read_meta("cluster").decode("ascii", "replace")
         return (
             f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). Restore the file "
-            f"from a backup. Alternatively, get the outcome from {describe_cluster(self.name_of(cluster), cluster)}, "
+            f"from a backup. Alternatively, get the outcome from "
+            f"{describe_cluster(self.read_cluster_name(cluster), cluster)}, "
             f"because no other cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that "
             f'cluster. Apply the branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE '
             f"FROM prepared WHERE txid = x'{raw.hex()}'\""
@@ -355,7 +356,7 @@ def _restrict_access(path: Path) -> None:
     """Make the database and its auxiliary files accessible only to their owner."""
     for file in (path, *(path.with_name(f"{path.name}{side}") for side in ("-wal", "-shm", ".lock"))):
         try:
-            if file.exists() and permissions.restrict(file):
+            if file.exists() and permissions.restrict_to_owner(file):
                 _log.info("%s was accessible to other users; their permissions were removed", file)
         except OSError as error:
             raise ConfigError(f"{file} is not writable ({error.strerror}); choose another file with --db") from None

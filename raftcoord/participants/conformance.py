@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
-from raftcoord.api.plain import plain
+from raftcoord.api.plain import to_plain
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -226,7 +226,7 @@ class ParticipantConformance:
             txid = TxId.new()
             first = subject.must_prepare(txid, self.good_payload(1))
             again = subject.must_prepare(txid, self.good_payload(1))
-            is_same = plain(again.result, "the result") == plain(first.result, "the result")
+            is_same = to_plain(again.result, "the result") == to_plain(first.result, "the result")
             require(
                 is_same, 6, f"a repeated prepare returned {again.result!r}, but the first returned {first.result!r}"
             )

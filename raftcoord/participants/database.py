@@ -47,7 +47,7 @@ from raftcoord.participants.managed import (
     ManagedParticipant,
     TransactionEnded,
     clock_ms,
-    outcome_rule,
+    outcome_transition,
     vote_from_record,
 )
 from raftcoord.participants.records import (
@@ -60,7 +60,7 @@ from raftcoord.participants.records import (
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
-from raftcoord.types import TxId, Vote, VoteKind, checked_cluster_id
+from raftcoord.types import TxId, Vote, VoteKind, validate_cluster_id
 
 __all__ = ["DatabaseParticipant", "VoteNo"]
 
@@ -116,7 +116,7 @@ class DatabaseBacked(ManagedParticipant):
 
     def join(self, cluster: str) -> None:
         """Store the cluster's id, or raise WrongCluster if another one is stored."""
-        checked_cluster_id(cluster)
+        validate_cluster_id(cluster)
         self._sessions.retry(lambda session: self._records.join(session, cluster))
         self._check_joined(cluster, self._read_state_record().cluster)
 
@@ -128,12 +128,12 @@ class DatabaseBacked(ManagedParticipant):
     def name_of(self, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or "". If the name was too long, return the id."""
         identity = self.identity()
-        return self._sessions.retry(lambda session: self._records.name_of(session, identity, cluster))
+        return self._sessions.retry(lambda session: self._records.read_cluster_name(session, identity, cluster))
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
         records, identity = self._records.for_cluster(name), self.identity()
-        self._sessions.retry(lambda session: records.name_cluster(session, identity, checked_cluster_id(cluster)))
+        self._sessions.retry(lambda session: records.store_cluster_id(session, identity, validate_cluster_id(cluster)))
 
     def count_prepared(self) -> Mapping[str, int]:
         """Return the number of prepared branches for each cluster id."""
@@ -149,8 +149,8 @@ class DatabaseBacked(ManagedParticipant):
         """Return the txids of all prepared branches, and delete branches whose retention period has ended."""
 
         def read(session: DriverSession) -> set[TxId]:
-            self._records.forget(session, clock_ms() - self._retention_ms)
-            return self._records.prepared(session)
+            self._records.prune_finished(session, clock_ms() - self._retention_ms)
+            return self._records.list_prepared(session)
 
         return self._prepared_cache.refresh(lambda: self._sessions.retry(read), self.state_trouble)
 
@@ -276,7 +276,7 @@ class DatabaseBacked(ManagedParticipant):
     def _handle_outcome(self, session: DriverSession, request: Commit | Abort) -> None:
         txid, now_ms = request.txid, clock_ms()
         state, text = self._set_savepoint_and_read_branch(session, txid, now_ms)
-        action, after = outcome_rule(request, state)
+        action, after = outcome_transition(request, state)
         match action:
             case Action.TOMBSTONE:
                 self._insert_branch(session, txid, after, now_ms)

@@ -1,7 +1,7 @@
 """Tracks in-doubt branches, and schedules the queries for their outcomes.
 
-The worker calls ``take`` to get the queries that are due, and sends them. Only a limited number are in flight. The
-caller passes in all times, as seconds on the event loop's clock.
+The worker calls ``take_due_queries`` to get the queries that are due, and sends them. Only a limited number are in
+flight. The caller passes in all times, as seconds on the event loop's clock.
 
 A query is either ``status`` or ``resolve``. ``status`` is read-only, so it is safe while the coordinator collects
 votes. ``resolve`` aborts an undecided transaction. It is allowed after the branch's deadline, or once the coordinator
@@ -112,7 +112,7 @@ class InDoubtBranches:
             self._doubts[txid] = _InDoubtBranch(resolve_at, query_at, coordinator)
             self._schedule_query(query_at, txid)
 
-    def coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
+    def on_coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
         """Bring the deadlines of a disconnected coordinator's branches forward to ``resolve_at``."""
         for txid, branch in self._doubts.items():
             if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
@@ -123,7 +123,7 @@ class InDoubtBranches:
                     branch.query_at = resolve_at
                     self._schedule_query(resolve_at, txid)
 
-    def coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
+    def on_coordinator_found(self, txid: TxId, coordinator: object, now: float) -> None:
         """Record that ``coordinator`` is running the transaction, and extend the wait for its decision."""
         branch = self._doubts.get(txid)
         if branch is not None and branch.coordinator is not PROGRAM:
@@ -135,12 +135,12 @@ class InDoubtBranches:
         if branch is not None and branch.coordinator is node and branch.runs:
             branch.runs, branch.resolve_at = False, now
 
-    def failed(self, txid: TxId, error: str, now: float) -> None:
+    def record_failure(self, txid: TxId, error: str, now: float) -> None:
         """Record why the branch cannot be finished."""
         if (branch := self._doubts.get(txid)) is not None:
             branch.failed_at, branch.last_error = min(branch.failed_at, now), error
 
-    def overdue(self, now: float) -> dict[TxId, str]:
+    def overdue_errors(self, now: float) -> dict[TxId, str]:
         """Return the last error of each overdue branch, keyed by txid.
 
         A branch becomes overdue limits.OVERDUE_MS after its deadline or its first failure, whichever is earlier.
@@ -158,7 +158,7 @@ class InDoubtBranches:
         if branch is not None and branch.open:
             self._open -= 1
 
-    def take(self, now: float) -> list[OutcomeQuery]:
+    def take_due_queries(self, now: float) -> list[OutcomeQuery]:
         """Return the queries to send now. Each counts as in flight until ``retry`` or ``drop`` is called."""
         queries = []
         while self._heap and self._heap[0][0] <= now:
@@ -203,8 +203,11 @@ class InDoubtBranches:
             branch.query_at = branch.resolve_at
         self._schedule_query(branch.query_at, txid)
 
-    def next_at(self) -> float | None:
-        """Return when to call ``take`` next, or None if no branch is in doubt. A time in the past means now."""
+    def next_query_at(self) -> float | None:
+        """Return when to call ``take_due_queries`` next, or None if no branch is in doubt.
+
+        A time in the past means now.
+        """
         if self._due and self._open < CONCURRENT_QUERIES_MAX:
             return 0.0
         while self._heap:

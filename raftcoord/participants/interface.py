@@ -47,7 +47,7 @@ import logging
 from collections.abc import Callable, Collection, Sequence
 from typing import Final, NamedTuple
 
-from raftcoord._internal.user_code import run_to_end
+from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.core.participant import ParticipantFailed
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError
 from raftcoord.participants.functions import check_parameters
@@ -223,14 +223,14 @@ class Participant(abc.ABC):
         try:
             match request:
                 case Prepare(txid, payload):
-                    vote = run_to_end(self.prepare, txid, payload)
+                    vote = call_in_new_loop(self.prepare, txid, payload)
                     if not isinstance(vote, Vote | RaftcoordError):
                         raise TypeError(f"prepare must return Vote.yes() or Vote.no(reason), got {vote!r:.80}")
                     return vote
                 case Commit(txid):
-                    run_to_end(self.commit, txid)
+                    call_in_new_loop(self.commit, txid)
                 case Abort(txid):
-                    run_to_end(self.abort, txid)
+                    call_in_new_loop(self.abort, txid)
         except Exception as error:
             return self._reply_to_error(request, error)
         return None

@@ -167,7 +167,7 @@ class WorkerLink:
         return conn if conn is not None and self._admitted and not conn.closed else None
 
     @property
-    def why_down(self) -> str:
+    def disconnect_reason(self) -> str:
         """The reason why the link is disconnected."""
         return self.refused or self._dialer.last_error
 

@@ -21,13 +21,13 @@ from typing import Any, ClassVar, Final
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import sanitize
-from raftcoord._internal.user_code import run_to_end
+from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.api.payloads import validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState, Rule
 from raftcoord.databases.session import DriverSession
-from raftcoord.databases.timeouts import within
+from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import LocalProtocolError, RaftcoordError, broken
 from raftcoord.participants import votes
 from raftcoord.participants.clusters import SeveralClusters
@@ -51,9 +51,9 @@ from raftcoord.participants.records import (
     DatabaseBusy,
 )
 from raftcoord.participants.stored import StoredBranch
-from raftcoord.participants.typed import reader_of
+from raftcoord.participants.typed import make_payload_reader
 from raftcoord.participants.votes import VoteNo
-from raftcoord.types import Payload, TxId, Vote, checked_name
+from raftcoord.types import Payload, TxId, Vote, validate_name
 
 _log: Final = logging.getLogger("raftcoord.participants")
 GROUP_COMMIT_S: Final = 0.05
@@ -120,12 +120,12 @@ class ManagedParticipant(SeveralClusters):
     """
 
     def __init__(self, name: str, retention_ms: int) -> None:
-        self._name = checked_name(name, "participant")
+        self._name = validate_name(name, "participant")
         self._check_class()
         self._retention_ms = retention_ms
         self._current_call = _CurrentCall()
         self._parts = {"": _ClusterBranches(partial(self._serve_for_cluster, ""))}
-        self._read = reader_of(self.payload) if self.payload else lambda payload: payload
+        self._read = make_payload_reader(self.payload) if self.payload else lambda payload: payload
         self._has_threads = self.concurrency > 1
         threads = max(self.concurrency, 1)
         self._request_dispatcher = Dispatcher(ThreadPoolExecutor(threads, f"participant {name}"), threads)
@@ -199,7 +199,7 @@ class ManagedParticipant(SeveralClusters):
         delay the others. A worker gets each reply as soon as it is ready. Any other caller waits for the whole batch.
         """
         part = self._current_branches
-        due = part.blocked.due(clock_ms())
+        due = part.blocked.take_due(clock_ms())
         if self._has_threads:
             self._request_dispatcher.submit(part.source, [*batch, *due])
             if not part.is_served:
@@ -323,8 +323,8 @@ class ManagedParticipant(SeveralClusters):
         can_stop = session is not None and session.fileno() >= 0
         until = monotonic() + limit_s
         try:
-            with within(session, limit_s) if session else nullcontext():
-                return run_to_end(getattr(self, name), *arguments, **keywords)
+            with statement_timeout(session, limit_s) if session else nullcontext():
+                return call_in_new_loop(getattr(self, name), *arguments, **keywords)
         finally:
             if monotonic() >= until:
                 self._report_overrun(request, limit_s, is_stopped=can_stop)
@@ -376,7 +376,7 @@ class ManagedParticipant(SeveralClusters):
         try:
             payload = stored.payload(self.payload, self._read)
             what = "result"
-            return payload, stored.returned()
+            return payload, stored.decode_return_value()
         except (DoesNotFit, VoteNo) as error:
             raise ParticipantFailed(
                 f"the stored {what} of transaction {request.txid} no longer matches its class ({error}), so "
@@ -402,7 +402,7 @@ class ManagedParticipant(SeveralClusters):
 
     def _new_branch(self, request: Prepare) -> tuple[StoredBranch, Any]:
         """Return the record of a new branch, and the payload for its function. Raises VoteNo for an invalid payload."""
-        stored = StoredBranch.of(request.payload)
+        stored = StoredBranch.from_payload(request.payload)
         payload = self._read(stored.sent_payload())  # a copy: the function may change it, and be called again
         return stored.with_typed_payload(payload) if self.payload else stored, payload
 
@@ -430,7 +430,7 @@ def vote_from_record(request: Prepare, state: BranchState, text: str) -> Vote | 
     return Vote.yes(stored.plain_result())
 
 
-def outcome_rule(request: Commit | Abort, state: BranchState) -> Rule:
+def outcome_transition(request: Commit | Abort, state: BranchState) -> Rule:
     """Return the state transition for a commit or abort of a branch in ``state``.
 
     Raises NotPrepared or AlreadyCommitted if the request contradicts that state.

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import msgpack
 
-from raftcoord._internal.user_code import run_to_end
+from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.errors import RaftcoordError
 from raftcoord.participants.interface import Participant, Reply, Request, check_methods
 from raftcoord.processes.commands import python
@@ -77,14 +77,14 @@ class ParticipantUnderTest:
     def restart(self) -> None:
         """Simulate a crash, and recreate the participant from its directory."""
         self.drop()
-        self._participant = participant = run_to_end(self._suite.make, self._directory)
+        self._participant = participant = call_in_new_loop(self._suite.make, self._directory)
         check_methods(participant)
-        run_to_end(participant.join, CLUSTER)
+        call_in_new_loop(participant.join, CLUSTER)
 
     def drop(self) -> None:
         """Simulate a crash by discarding the participant without closing it."""
         if self._participant is not None:
-            run_to_end(self._suite.crash, self._participant)
+            call_in_new_loop(self._suite.crash, self._participant)
             alive = weakref.ref(self._participant)
             self._participant = None
             for generation in range(3):  # the youngest first, because a full collection is slow
@@ -99,14 +99,14 @@ class ParticipantUnderTest:
         return self._participant
 
     def identity(self) -> str:
-        identity: str = run_to_end(self._participant_for_call().identity)
+        identity: str = call_in_new_loop(self._participant_for_call().identity)
         return identity
 
     def join(self, cluster: str) -> None:
-        run_to_end(self._participant_for_call().join, cluster)
+        call_in_new_loop(self._participant_for_call().join, cluster)
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:
-        vote: Vote = run_to_end(self._participant_for_call().prepare, txid, payload)
+        vote: Vote = call_in_new_loop(self._participant_for_call().prepare, txid, payload)
         return vote
 
     def must_prepare(self, txid: TxId, payload: Payload) -> Vote:
@@ -116,26 +116,26 @@ class ParticipantUnderTest:
         return vote
 
     def commit(self, txid: TxId) -> None:
-        run_to_end(self._participant_for_call().commit, txid)
+        call_in_new_loop(self._participant_for_call().commit, txid)
 
     def abort(self, txid: TxId) -> None:
-        run_to_end(self._participant_for_call().abort, txid)
+        call_in_new_loop(self._participant_for_call().abort, txid)
 
     def prepared(self) -> set[TxId]:
-        return set(run_to_end(self._participant_for_call().prepared))
+        return set(call_in_new_loop(self._participant_for_call().prepared))
 
     def observe(self) -> object:
-        return run_to_end(self._suite.observe, self._participant_for_call())
+        return call_in_new_loop(self._suite.observe, self._participant_for_call())
 
     def run(self, batch: list[Request]) -> dict[int, Reply]:
         """Run a batch and wait for all replies. Return them keyed by ``id(request)``."""
         participant = self._participant_for_call()
-        replies = list(run_to_end(participant.run, batch))
+        replies = list(call_in_new_loop(participant.run, batch))
         polls = int(self._suite.patience_s / _POLL_S) + 2
         while len(replies) < len(batch) and polls:
             polls -= 1
             time.sleep(_POLL_S)
-            replies += run_to_end(participant.run, [])
+            replies += call_in_new_loop(participant.run, [])
         require(len(replies) == len(batch), 0, f"run() returned {len(replies)} replies to {len(batch)} requests")
         return {id(request): reply for request, reply in replies}
 
@@ -160,21 +160,21 @@ def _main(importable: str, directory: str) -> None:
     make: Any = importlib.import_module(module)
     for name in attribute.split("."):
         make = getattr(make, name)
-    participant: Participant = run_to_end(make, Path(directory))
+    participant: Participant = call_in_new_loop(make, Path(directory))
     for verb, argument, payload in msgpack.unpackb(sys.stdin.buffer.read()):
         match verb:
             case "join":
-                run_to_end(participant.join, argument.decode())
+                call_in_new_loop(participant.join, argument.decode())
             case "prepare":
-                vote = run_to_end(participant.prepare, TxId(argument), payload)
+                vote = call_in_new_loop(participant.prepare, TxId(argument), payload)
                 if vote.kind is not VoteKind.YES:
                     raise SystemExit(
                         f"prepare must vote yes on a valid payload, but returned {vote.kind.name}: {vote.reason}"
                     )
             case "commit":
-                run_to_end(participant.commit, TxId(argument))
+                call_in_new_loop(participant.commit, TxId(argument))
             case "abort":
-                run_to_end(participant.abort, TxId(argument))
+                call_in_new_loop(participant.abort, TxId(argument))
     os.write(1, _DONE_MARKER)
     os.kill(os.getpid(), signal.SIGKILL)
 

@@ -101,7 +101,7 @@ class BlockedPrepares:
         """Remove and return the record of ``request``'s previous attempt, or None if this is its first."""
         return self._blocked.pop(id(request), None)
 
-    def due(self, now_ms: int) -> list[Prepare]:
+    def take_due(self, now_ms: int) -> list[Prepare]:
         """Return the requests whose backoff has expired. Each is returned only once."""
         due = [each for each in tuple(self._blocked.values()) if each.due_ms is not None and each.due_ms <= now_ms]
         for each in due:

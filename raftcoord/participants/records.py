@@ -8,7 +8,7 @@ the id of that cluster. Its branches are under the same name, except those of th
 participant's first row.
 
 Several instances of a participant can share the database. The primary key of raftcoord_branches lets only one of them
-continue with a txid. ``Records`` leaves BEGIN and COMMIT to its caller, except in ``forget``. All values in its
+continue with a txid. ``Records`` leaves BEGIN and COMMIT to its caller, except in ``prune_finished``. All values in its
 statements are numbers or checked text of [0-9a-z:-], and need no quotes.
 """
 
@@ -30,7 +30,7 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError, StorageError
-from raftcoord.types import TxId, first_txid_of
+from raftcoord.types import TxId, txid_lower_bound
 
 _TABLES: Final = (
     "CREATE TABLE IF NOT EXISTS raftcoord_branches (participant VARCHAR(32) NOT NULL, txid CHAR(32) NOT NULL, "
@@ -42,7 +42,10 @@ _TABLES: Final = (
 _DELETE_ROWS: Final = 1_000
 """Rows per DELETE."""
 _DELETE_BATCHES_MAX: Final = 30
-"""Maximum DELETE statements per ``forget`` call. At one call per 30 s, this sustains 1,000 transactions a second."""
+"""Maximum DELETE statements per ``prune_finished`` call.
+
+At one call per 30 s, this sustains 1,000 transactions a second.
+"""
 
 _LOCK_WAIT_MS: Final = 250
 """The database lock timeout, in milliseconds.
@@ -106,7 +109,7 @@ class ThreadSessions:
         self.trouble = ""
         """Why the last attempt to connect failed, or ""."""
         database = registry.database_for_url(url)
-        file = database.place.file(url) if database else None
+        file = database.place.file_path(url) if database else None
         self._sqlite_lock: AbstractContextManager[object] = threading.RLock() if file and is_quick else nullcontext()
         if file is not None:
             try:
@@ -228,14 +231,14 @@ class Records:
         row = f"{self._name}@{name}"
         return Records(row if len(row) <= limits.NAME_LENGTH_MAX else f"@{sha256(row.encode()).hexdigest()[:31]}")
 
-    def name_cluster(self, session: DriverSession, identity: str, cluster: str) -> None:
+    def store_cluster_id(self, session: DriverSession, identity: str, cluster: str) -> None:
         """Insert this object's row in raftcoord_participants with the id ``cluster``, unless the row exists."""
         if self.read_state(session) is None:
             execute(
                 session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"
             )
 
-    def name_of(self, session: DriverSession, identity: str, cluster: str) -> str:
+    def read_cluster_name(self, session: DriverSession, identity: str, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or "". If only a hash is stored, return the id.
 
         The participant's rows are found by ``identity``, which they all share.
@@ -303,7 +306,7 @@ class Records:
             which += f" AND payload = '{text}'"
         return execute(session, f"{change} WHERE {which}").touched == 1
 
-    def prepared(self, session: DriverSession) -> set[TxId]:
+    def list_prepared(self, session: DriverSession) -> set[TxId]:
         """Return the txids of all prepared branches."""
         sql = f"SELECT txid FROM raftcoord_branches WHERE {self._filter} AND state = 'prepared'"
         return {TxId.parse(txid) for (txid,) in execute(session, sql, reads=True).rows}
@@ -317,9 +320,9 @@ class Records:
         )
         return {cluster: int(count) for cluster, count in execute(session, sql, reads=True).rows}
 
-    def forget(self, session: DriverSession, before_ms: int) -> None:
+    def prune_finished(self, session: DriverSession, before_ms: int) -> None:
         """Delete branches that were created and ended before ``before_ms``, and store the greatest deleted txid."""
-        old = f"{self._filter} AND txid < '{first_txid_of(before_ms).hex()}' AND at_ms < {before_ms} AND state"
+        old = f"{self._filter} AND txid < '{txid_lower_bound(before_ms).hex()}' AND at_ms < {before_ms} AND state"
         for _ in range(_DELETE_BATCHES_MAX):
             found: list[str] = []
             for state in ("committed", "aborted"):

@@ -28,7 +28,7 @@ from typing import Final, NamedTuple
 from raftcoord._internal import logs, loops, permissions
 from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
-from raftcoord._internal.user_code import await_result, run_to_end
+from raftcoord._internal.user_code import await_result, call_in_new_loop
 from raftcoord.api import environment
 from raftcoord.api.roster import NodeAddress
 from raftcoord.config import Address, Config, load_clusters, parse_url
@@ -38,12 +38,12 @@ from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.outages import RestartNeeded, describe, is_outage
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.participants.worker import Worker, refuse_class
+from raftcoord.participants.worker import Worker, require_instance
 from raftcoord.processes import daemon
-from raftcoord.storage.known_members import is_grown, members_of
-from raftcoord.tls.keyring import Keyring, keyring_for
+from raftcoord.storage.known_members import load_members, uses_invitations
+from raftcoord.tls.keyring import Keyring, load_keyring
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 __all__ = ["accounts_of", "ready_line", "run", "serve", "serve_accounts", "serve_http", "serve_in_thread"]
 
@@ -212,7 +212,7 @@ def _run_until(
         _run_with_restarts(source, name, clusters, partial(_log.info, "%s"), None, stop)
     finally:
         if isinstance(given, Participant):
-            run_to_end(given.close)
+            call_in_new_loop(given.close)
 
 
 def _run_with_restarts(
@@ -230,16 +230,18 @@ def _run_with_restarts(
 
     def start() -> list[Participant]:
         created.close()
-        participant = given if isinstance(given, Participant) else run_to_end(given)
+        participant = given if isinstance(given, Participant) else call_in_new_loop(given)
         if not isinstance(participant, Participant):
             raise LocalProtocolError(f"the function for participant {name} must return a Participant")
         if participant is not given:
-            created.callback(run_to_end, participant.close)
+            created.callback(call_in_new_loop, participant.close)
         warn_of_unserved_clusters(participant, name, names)
         return split_by_cluster(participant, names)
 
     with created:
-        while parts := daemon.wait_for(store, start, lambda error: describe(error) if is_outage(error) else "", stop):
+        while parts := daemon.retry_until_success(
+            store, start, lambda error: describe(error) if is_outage(error) else "", stop
+        ):
             try:
                 loops.run(
                     _run_workers(parts, name, clusters, on_ready, metrics, stop, not isinstance(given, Participant))
@@ -255,7 +257,7 @@ def _run_with_restarts(
 
 
 def _check_participant(given: Participant | Callable[[], Participant]) -> None:
-    refuse_class(given)
+    require_instance(given)
     if not isinstance(given, Participant):
         check_parameters(given, ())
 
@@ -264,11 +266,11 @@ def _resolve_clusters(
     name: str, config: Config | Iterable[Config] | None, credentials: str | Path | None = None
 ) -> list[_ClusterSettings]:
     """Return the clusters in ``config``, or the one in the environment. Raises ConfigError."""
-    principal = Principal(Role.PARTICIPANT, checked_name(name, "participant"))
+    principal = Principal(Role.PARTICIPANT, validate_name(name, "participant"))
     if config is None:
         url, file = environment.cluster_source()
         if url:
-            keyring = keyring_for(None, credentials or environment.credentials_file(), principal)
+            keyring = load_keyring(None, credentials or environment.credentials_file(), principal)
             return [_ClusterSettings("", [NodeAddress(each.host, each.port) for each in parse_url(url)], keyring, True)]
         if file is None:
             raise ConfigError(
@@ -278,7 +280,10 @@ def _resolve_clusters(
         config = Config.load(file)
     return [
         _ClusterSettings(
-            each.cluster, _node_addresses(each), keyring_for(each.tls, credentials, principal), each.allows_remote_nodes
+            each.cluster,
+            _node_addresses(each),
+            load_keyring(each.tls, credentials, principal),
+            each.allows_remote_nodes,
         )
         for each in load_clusters(config)
     ]
@@ -344,10 +349,10 @@ def serve_http(
 
 
 def _prepare_process(name: str) -> None:
-    checked_name(name, "participant")
+    validate_name(name, "participant")
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
-    logs.to_stderr("%(asctime)s %(levelname)s %(message)s", participant=name)
+    logs.log_to_stderr("%(asctime)s %(levelname)s %(message)s", participant=name)
 
 
 def accounts_of(options: Iterable[str]) -> dict[str, int]:
@@ -443,6 +448,6 @@ async def _run_workers(
 
 
 def _node_addresses(config: Config) -> list[NodeAddress]:
-    if is_grown(config):
-        return [NodeAddress(node.client.host, node.client.port, node.name) for node in members_of(config)]
+    if uses_invitations(config):
+        return [NodeAddress(node.client.host, node.client.port, node.name) for node in load_members(config)]
     return [NodeAddress(*endpoint) for endpoint in config.endpoints]

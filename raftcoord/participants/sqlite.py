@@ -48,7 +48,7 @@ from raftcoord.participants.interface import (
 )
 from raftcoord.participants.locks import Locks
 from raftcoord.participants.operations import AccountOperation, PayloadRefused
-from raftcoord.types import Payload, TxId, Verdict, Vote, checked_cluster_id, first_txid_of
+from raftcoord.types import Payload, TxId, Verdict, Vote, txid_lower_bound, validate_cluster_id
 
 PRUNE_BATCH_MIN: Final = 64
 """Each batch deletes at most this many expired txids, plus one per request."""
@@ -116,9 +116,9 @@ class SqliteParticipant(SeveralClusters):
             raise
 
     def _load(self) -> None:
-        self._cluster = self._file.meta("cluster").decode("ascii", "replace")
-        self._forgotten = self._file.meta("forgotten")
-        self._prepared = dict(self._file.prepared())
+        self._cluster = self._file.read_meta("cluster").decode("ascii", "replace")
+        self._forgotten = self._file.read_meta("forgotten")
+        self._prepared = dict(self._file.iter_prepared())
         self._locks = Locks()
         for txid, branch in self._prepared.items():
             self._locks.acquire(txid, branch.keys)
@@ -166,7 +166,7 @@ class SqliteParticipant(SeveralClusters):
                 (operation,) = operations.parse([{"op": "set", "key": key, "amount": amount}], self._file.stored_name)
             except PayloadRefused as refused:
                 raise LocalProtocolError(f"the account cannot be opened: {refused}") from None
-            exists = operation.key in amounts or self._file.amount(operation.key) is not None
+            exists = operation.key in amounts or self._file.read_amount(operation.key) is not None
             if exists or self._locks.owner(operation.key) is not None:
                 raise LocalProtocolError(
                     f"account {key!r} already exists or is locked by a transaction; nothing was changed"
@@ -179,7 +179,7 @@ class SqliteParticipant(SeveralClusters):
 
         This lets you use the same command line every time you start the participant.
         """
-        if self._file.meta("opened"):
+        if self._file.read_meta("opened"):
             return False
         self.open_accounts(accounts)
         return True
@@ -188,7 +188,7 @@ class SqliteParticipant(SeveralClusters):
 
     def identity(self) -> str:
         """Return the file's identity, which is created on the first call."""
-        identity = self._file.identity()
+        identity = self._file.read_identity()
         if not identity:
             identity = self._entropy(16).hex()
             self._file.write(Changes(meta={"identity": identity.encode()}))
@@ -200,7 +200,7 @@ class SqliteParticipant(SeveralClusters):
 
     def join(self, cluster: str) -> None:
         """Store the cluster's id, or raise WrongCluster if another one is stored."""
-        checked_cluster_id(cluster)
+        validate_cluster_id(cluster)
         if self._cluster and self._cluster != cluster:
             raise WrongCluster(
                 f"{self._file.path} belongs to cluster {self._cluster}, not to {cluster}; connect the participant to "
@@ -213,17 +213,17 @@ class SqliteParticipant(SeveralClusters):
 
     def cluster_named(self, name: str) -> str:
         """Return the id of the cluster with this name, or "" if none is stored."""
-        return self._file.cluster_named(name)
+        return self._file.read_cluster_id(name)
 
     def name_of(self, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or ""."""
-        return self._file.name_of(cluster)
+        return self._file.read_cluster_name(cluster)
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
-        if not self._file.cluster_named(name):
+        if not self._file.read_cluster_id(name):
             with self._escalate_write_failure():
-                self._file.name_cluster(name, checked_cluster_id(cluster))
+                self._file.store_cluster_id(name, validate_cluster_id(cluster))
 
     @contextmanager
     def _escalate_write_failure(self) -> Iterator[None]:
@@ -240,7 +240,7 @@ class SqliteParticipant(SeveralClusters):
         return Counter(self._cluster_of(key) for key in self._prepared)
 
     def _select_cluster(self, name: str) -> None:
-        self._suffix = bytes.fromhex(self._file.cluster_named(name)) if name else b""
+        self._suffix = bytes.fromhex(self._file.read_cluster_id(name)) if name else b""
 
     def _cluster_of(self, key: TxId) -> str:
         return key[16:].hex() or self._cluster
@@ -328,7 +328,7 @@ class SqliteParticipant(SeveralClusters):
         if txid in self._prepared:
             return BranchState.PREPARED
         staged = self._changes.finished.get(txid)
-        if (ended := staged[0] if staged else self._file.finished(txid)) is not None:
+        if (ended := staged[0] if staged else self._file.read_outcome(txid)) is not None:
             return _STATE_BY_VERDICT[ended]
         return table.state_without_record(txid, self._forgotten, now_ms, self._retention_ms)
 
@@ -442,11 +442,11 @@ class SqliteParticipant(SeveralClusters):
         if holder[16:] == txid[16:]:
             return reason
         cluster = self._cluster_of(holder)
-        return f"{reason} of {describe_cluster(self._file.name_of(cluster), cluster)}"
+        return f"{reason} of {describe_cluster(self._file.read_cluster_name(cluster), cluster)}"
 
     def _current_amount(self, key: str) -> int | None:
         amounts = self._changes.amounts
-        return amounts[key] if key in amounts else self._file.amount(key)
+        return amounts[key] if key in amounts else self._file.read_amount(key)
 
     def _reply(self, request: Request, reply: Reply) -> None:
         self._replies.append((request, reply))
@@ -458,7 +458,7 @@ class SqliteParticipant(SeveralClusters):
         bound_ms = now_ms - self._retention_ms
         if bound_ms <= 0:
             return
-        self._changes.forget = self._file.list_finished_before(first_txid_of(bound_ms), bound_ms, limit)
+        self._changes.forget = self._file.list_finished_before(txid_lower_bound(bound_ms), bound_ms, limit)
         if self._changes.forget and self._changes.forget[-1] > self._forgotten:
             self._forgotten = self._changes.forget[-1]
             self._changes.meta["forgotten"] = self._forgotten

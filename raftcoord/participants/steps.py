@@ -24,7 +24,7 @@ from typing import Any, ClassVar, Final, Self, TypeVar
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON
 from raftcoord._internal.env import wall_ms
-from raftcoord._internal.user_code import run_to_end
+from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.core.participant import BranchState
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import AbortCause, LocalProtocolError, RaftcoordError
@@ -180,7 +180,7 @@ class RemoteStep(_Step):
             return Vote.yes(done.plain_result()[0])
         # Another instance aborted the branch, possibly before do() took effect. Call undo() again.
         self._write_record(lambda session: self._records.reopen(session, txid, done.text))
-        run_to_end(self.abort, txid)
+        call_in_new_loop(self.abort, txid)
         why = "the saga was aborted while the step was running; the step is undone"
         return Vote.no(why, cause=AbortCause.DECIDED_ELSEWHERE)
 

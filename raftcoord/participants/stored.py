@@ -45,20 +45,20 @@ class StoredBranch(NamedTuple):
         return _SEPARATOR.join(self).rstrip(_SEPARATOR)
 
     @classmethod
-    def of(cls, payload: Payload) -> Self:
+    def from_payload(cls, payload: Payload) -> Self:
         """Return a new branch with this payload."""
         return cls(_encode(payload))
 
     def with_typed_payload(self, payload: object) -> Self:
         """Return a copy that includes a snapshot of the typed ``payload``."""
-        return self._replace(typed_payload=_encode(SnapshotEncoder(is_payload=True).of(payload)))
+        return self._replace(typed_payload=_encode(SnapshotEncoder(is_payload=True).encode(payload)))
 
     def with_result(self, returned: object, result: Payload) -> Self:
         """Return a copy that stores the function's return value ``returned`` and its wire form ``result``.
 
         Raises LocalProtocolError if the value cannot be serialized.
         """
-        typed = "" if _is_plain(returned) else _encode(SnapshotEncoder(is_payload=False).of(returned))
+        typed = "" if _is_plain(returned) else _encode(SnapshotEncoder(is_payload=False).encode(returned))
         return self._replace(result=_encode(result), typed_result=typed)
 
     def has_payload(self, payload: Payload) -> bool:
@@ -84,12 +84,12 @@ class StoredBranch(NamedTuple):
             return validated()
         match _decode(self.typed_payload):
             case ["instance", _, *state]:
-                return Restorer().instance(kind, state, validated)
+                return Restorer().restore_instance(kind, state, validated)
         return validated()
 
-    def returned(self) -> Any:
+    def decode_return_value(self) -> Any:
         """Return a copy of the first phase's return value. Raises DoesNotFit."""
-        return Restorer().value(_decode(self.typed_result), None) if self.typed_result else self.plain_result()
+        return Restorer().restore(_decode(self.typed_result), None) if self.typed_result else self.plain_result()
 
 
 def _encode(value: Payload) -> str:

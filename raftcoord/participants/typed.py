@@ -20,12 +20,12 @@ from math import isfinite
 from typing import Any, Final
 from uuid import UUID
 
-from raftcoord.api.plain import is_model, is_struct, plain
+from raftcoord.api.plain import is_model, is_struct, to_plain
 from raftcoord.errors import LocalProtocolError, did_you_mean
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
 
-__all__ = ["VoteNo", "reader_of"]
+__all__ = ["VoteNo", "make_payload_reader"]
 
 _REPR_LENGTH_MAX: Final = 60
 _PRIMITIVE_CHECKS: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
@@ -56,7 +56,7 @@ Reader = Callable[[Payload, str], Any]
 """A function that converts a value. Its second argument is the value's path in the payload, for error messages."""
 
 
-def reader_of(kind: type) -> Callable[[Payload], Any]:
+def make_payload_reader(kind: type) -> Callable[[Payload], Any]:
     """Return a function that converts a payload to ``kind`` or raises VoteNo.
 
     ``kind`` is a dataclass, a pydantic model or a msgspec Struct. pydantic and msgspec do their own conversion. The
@@ -161,7 +161,7 @@ def _make_reader(kind: Any, where: str, known: dict[type, Reader]) -> Reader:
         if dataclasses.is_dataclass(kind):
             return _make_dataclass_reader(kind, known)
         if is_model(kind) or is_struct(kind):
-            return _make_nested_reader(reader_of(kind))
+            return _make_nested_reader(make_payload_reader(kind))
     raise LocalProtocolError(
         f"{where} has the type {kind!r}, which is not supported in a payload; use str, int, float, bool, bytes, "
         "Decimal, UUID, datetime, date, time, an enum, list[...], tuple[...], dict[str, ...], Literal[...] or a "
@@ -195,7 +195,7 @@ def _make_text_reader(name: str, parse: Callable[[str], Any]) -> Reader:
 
 
 def _make_enum_reader(kind: type[Enum]) -> Reader:
-    members = [(plain(member, kind.__name__), member) for member in kind]
+    members = [(to_plain(member, kind.__name__), member) for member in kind]
 
     def read(value: Payload, where: str) -> Any:
         for sent, member in members:

@@ -11,7 +11,7 @@ from typing import Final
 from raftcoord._internal.abort_reasons import LATE_PREPARE_REASON, retryable_reason
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
-from raftcoord.errors import AbortCause, with_code
+from raftcoord.errors import AbortCause, prefix_with_code
 from raftcoord.participants.interface import ParticipantFailed
 from raftcoord.types import TxId, Vote
 
@@ -32,7 +32,7 @@ class VoteNo(Exception):
     cause: AbortCause = AbortCause.VOTED_NO
 
     def __init__(self, reason: str = "", code: str | None = None, *, cause: AbortCause = AbortCause.VOTED_NO) -> None:
-        super().__init__(with_code(reason, code))
+        super().__init__(prefix_with_code(reason, code))
         self.cause = AbortCause(cause)
         if code:
             self.code = code

@@ -21,8 +21,8 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal.env import Env
-from raftcoord._internal.sanitize import RateLimitedLogger, error_for_observers, sanitize
-from raftcoord._internal.user_code import call_blocking, run_to_end
+from raftcoord._internal.sanitize import RateLimitedLogger, sanitize, sanitize_error
+from raftcoord._internal.user_code import call_blocking, call_in_new_loop
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.operations import (
     POSTPONED,
@@ -39,7 +39,7 @@ from raftcoord.api.operations import (
 )
 from raftcoord.api.overdue import OverdueWork, WorkKind
 from raftcoord.api.problems import ReportRequest
-from raftcoord.api.roster import LearnedMembers, NodeAddress
+from raftcoord.api.roster import NodeAddress, RosterCache
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError, LocalProtocolError, Overloaded, StorageError
 from raftcoord.participants.clusters import ClusterPart, SeveralClusters
@@ -64,7 +64,7 @@ from raftcoord.rpc.connection import Connection
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Role
-from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, checked_cluster_id, checked_name
+from raftcoord.types import State, TxId, TxnStatus, Verdict, Vote, VoteKind, validate_cluster_id, validate_name
 
 WORKER_BATCH_MAX: Final = 512
 """Maximum number of requests per batch. It bounds the latency that batching adds."""
@@ -118,7 +118,7 @@ _START_RETRY_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = limits.REPORT_EVERY_MS / 1000
 
 
-def refuse_class(given: object) -> None:
+def require_instance(given: object) -> None:
     """Raise LocalProtocolError if a participant's class was passed instead of an instance."""
     if isinstance(given, type):
         raise LocalProtocolError(f"{given.__name__} is a class; pass an instance instead: {given.__name__}(...)")
@@ -159,11 +159,11 @@ class Worker:
         allow_remote: bool = True,
         can_restart: bool = False,
     ) -> None:
-        refuse_class(participant)
+        require_instance(participant)
         check_methods(participant)
         self.ready = asyncio.Event()
         self._participant = participant
-        self._name = checked_name(name, "participant")
+        self._name = validate_name(name, "participant")
         self._label = f"{cluster_name}/{name}" if is_one_of_several else name
         self._exits_if_refused = not is_one_of_several
         self._can_restart = can_restart
@@ -179,7 +179,7 @@ class Worker:
             for each in addresses
         ]
         self._links = list(self._configured)
-        self._members = LearnedMembers(allow_remote)
+        self._members = RosterCache(allow_remote)
         self._learned: dict[NodeAddress, WorkerLink] = {}
         self._members_due = False
         self._cluster_name = cluster_name
@@ -207,7 +207,7 @@ class Worker:
         return WorkerLink(endpoint, self._label, self._build_hello, self._env, self, tls)
 
     def _build_hello(self) -> dict[str, str]:
-        return self._hello if self._keyring is None else self._hello | self._keyring.introduction
+        return self._hello if self._keyring is None else self._hello | self._keyring.hello_fields
 
     async def run(self) -> None:
         """Serve requests until ``stop`` is called. Exceptions from the participant's ``run`` propagate to the caller.
@@ -285,7 +285,7 @@ class Worker:
 
     def disconnected(self, conn: Connection) -> None:
         """Handle a closed node connection: schedule its branches to be resolved, and update ``ready``."""
-        self._doubts.coordinator_lost(conn, asyncio.get_running_loop().time() + ORPHANED_GRACE_S)
+        self._doubts.on_coordinator_lost(conn, asyncio.get_running_loop().time() + ORPHANED_GRACE_S)
         self._schedule_queries()
         if self.ready.is_set() and not any(link.conn for link in self._links):
             self.ready.clear()
@@ -297,7 +297,7 @@ class Worker:
         """Log a periodic warning while no node is connected, with the reason for each node."""
         if any(link.conn for link in self._links):
             return
-        why = "; ".join(dict.fromkeys(f"{link.address}: {link.why_down}" for link in self._links))
+        why = "; ".join(dict.fromkeys(f"{link.address}: {link.disconnect_reason}" for link in self._links))
         _log.warning(
             "participant %s is not connected to any node and cannot receive transactions: %s",
             self._label,
@@ -321,8 +321,8 @@ class Worker:
         """Add the participant's identity and cluster to the hello. Return False during an outage of its store."""
         loop = asyncio.get_running_loop()
         try:
-            self._hello["cluster"] = await loop.run_in_executor(executor, run_to_end, self._participant.cluster)
-            identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
+            self._hello["cluster"] = await loop.run_in_executor(executor, call_in_new_loop, self._participant.cluster)
+            identity = await loop.run_in_executor(executor, call_in_new_loop, self._participant.identity)
         except Exception as error:
             self._report_outage_or_raise(error)
             return False
@@ -346,7 +346,7 @@ class Worker:
         loop = asyncio.get_running_loop()
         self._set_timer("identity", loop.time() + OUTAGE_SWEEP_INTERVAL_S, self._wake.set)
         try:
-            identity = await loop.run_in_executor(executor, run_to_end, self._participant.identity)
+            identity = await loop.run_in_executor(executor, call_in_new_loop, self._participant.identity)
         except Exception as error:
             self._report_outage_or_raise(error)
             return
@@ -361,7 +361,7 @@ class Worker:
             self._wake.set()
 
         self._members.update(roster, link.address.host)
-        is_settled = all(each.endpoint.node or each.why_down for each in self._configured)
+        is_settled = all(each.endpoint.node or each.disconnect_reason for each in self._configured)
         self._set_timer("members", asyncio.get_running_loop().time() + (0 if is_settled else _DISCOVERY_DELAY_S), due)
 
     async def _update_member_links(self) -> None:
@@ -417,8 +417,10 @@ class Worker:
 
     async def _check_cluster(self, executor: Executor, cluster: str) -> None:
         if not self._cluster:
-            checked_cluster_id(cluster)
-            await asyncio.get_running_loop().run_in_executor(executor, run_to_end, self._participant.join, cluster)
+            validate_cluster_id(cluster)
+            await asyncio.get_running_loop().run_in_executor(
+                executor, call_in_new_loop, self._participant.join, cluster
+            )
             self._hello["cluster"] = cluster
             await self._sweep(executor)
             self._cluster = cluster  # last: if the first sweep fails, the next connection must repeat it
@@ -437,7 +439,7 @@ class Worker:
                 link.address,
                 sanitize(error),
             )
-        self.tally.failed("node refused")
+        self.tally.record_failure("node refused")
         link.refuse(conn, str(error))
         if isinstance(error, WrongCluster) and self._exits_if_refused and all(link.refused for link in self._links):
             raise error
@@ -462,7 +464,7 @@ class Worker:
         self._report_store_health()
 
     def _run_in_thread(self, batch: Sequence[Request]) -> tuple[Sequence[tuple[Request, Reply]], int | None]:
-        return run_to_end(self._participant.run, batch), run_to_end(self._participant.due_ms)
+        return call_in_new_loop(self._participant.run, batch), call_in_new_loop(self._participant.due_ms)
 
     def _send_replies(self, replies: Sequence[tuple[Request, Reply]]) -> None:
         for request, reply in replies:
@@ -502,7 +504,7 @@ class Worker:
                     self._set_timer("sweep", resolve_at, self._request_sweep)
             case _, (NotPrepared() | AlreadyCommitted()) as error:
                 _log.error("participant %s: %s", self._label, sanitize(error))
-                tally.failed("not prepared" if isinstance(error, NotPrepared) else "already committed")
+                tally.record_failure("not prepared" if isinstance(error, NotPrepared) else "already committed")
                 self._doubts.drop(txid)
             case _, None:
                 if txid in self._doubts:
@@ -511,15 +513,15 @@ class Worker:
                 if conn is None and isinstance(request, Abort):
                     self._send_to_all(UNDONE, UndoneBranch(txid, self._name))
             case _, error:
-                self._doubts.failed(txid, str(error), asyncio.get_running_loop().time())
+                self._doubts.record_failure(txid, str(error), asyncio.get_running_loop().time())
                 tally.retries += 1
-                tally.failed("outcome postponed")
+                tally.record_failure("outcome postponed")
                 if not self._state_trouble():
                     self._log_postponed.warning(
                         "participant %s could not finish transaction %s yet: %s", self._label, str(txid), error
                     )
                 if conn is None:  # otherwise the node gets the error as the reply
-                    self._report_postponed(txid, error_for_observers(error))
+                    self._report_postponed(txid, sanitize_error(error))
                 self._doubts.retry(txid, asyncio.get_running_loop().time())
 
     def _report_postponed(self, txid: TxId, why: str) -> None:
@@ -572,8 +574,8 @@ class Worker:
         if self._outage_since is not None:
             why = sanitize(self._state_trouble(), limits.REASON_LENGTH_MAX)
             report = report._replace(trouble=why, trouble_ms=int((now - self._outage_since) * 1000))
-        if late := self._doubts.overdue(now):
-            oldest, error = min(late), error_for_observers(next(filter(None, late.values()), ""))
+        if late := self._doubts.overdue_errors(now):
+            oldest, error = min(late), sanitize_error(next(filter(None, late.values()), ""))
             age_ms = max(0, self._env.wall_ms() - oldest.ms)
             work = OverdueWork(WorkKind.BRANCHES, "", len(late), age_ms, True, error, str(oldest))
             report = report._replace(overdue=(work,))
@@ -596,7 +598,7 @@ class Worker:
         loop = asyncio.get_running_loop()
         before = self._doubts.txids()  # the list may lack a branch that is prepared while it is read
         try:
-            prepared = set(await loop.run_in_executor(executor, run_to_end, self._participant.prepared))
+            prepared = set(await loop.run_in_executor(executor, call_in_new_loop, self._participant.prepared))
         except Exception as error:
             if not self._cluster:  # the first sweep is part of a node's admission
                 raise
@@ -634,7 +636,7 @@ class Worker:
     def _schedule_queries(self) -> None:
         if self._doubts and "report" not in self._timers:
             self._set_timer("report", asyncio.get_running_loop().time() + _REPORT_INTERVAL_S, self._send_health_report)
-        at = self._doubts.next_at()
+        at = self._doubts.next_query_at()
         if at is not None and any(link.conn for link in self._links):
             self._set_timer("queries", at, self._send_queries)
 
@@ -642,7 +644,7 @@ class Worker:
         conns = [link.conn for link in self._links if link.conn is not None]
         if not conns:  # called again when a node is connected
             return
-        for query in self._doubts.take(asyncio.get_running_loop().time()):
+        for query in self._doubts.take_due_queries(asyncio.get_running_loop().time()):
             conn = conns[(query.txid[-1] + query.number) % len(conns)]
             if query.resolve:
                 self._send_query(conn, RESOLVE_BRANCH, ResolveBranchRequest(query.txid, self._name, RESOLVE_TIMEOUT_MS))
@@ -659,7 +661,7 @@ class Worker:
             except UnreadableAnswer:
                 status = None
             if status is not None and status.state is State.UNDECIDED and not conn.closed:
-                note = self._doubts.coordinator_found if status.reason else self._doubts.record_not_running
+                note = self._doubts.on_coordinator_found if status.reason else self._doubts.record_not_running
                 note(txid, conn, asyncio.get_running_loop().time())
             self._handle_status(txid, status)
 
@@ -671,7 +673,7 @@ class Worker:
             return
         state = None if status is None else status.state
         if needs_operator := status is not None and state is State.FORGOTTEN:  # an operator must record the outcome
-            self._doubts.failed(txid, status.reason, asyncio.get_running_loop().time())
+            self._doubts.record_failure(txid, status.reason, asyncio.get_running_loop().time())
             self._log_postponed.warning(
                 "participant %s: transaction %s stays prepared: %s", self._label, str(txid), status.reason
             )

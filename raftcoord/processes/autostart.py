@@ -26,9 +26,9 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes import data_directory, logins
-from raftcoord.processes.certificates import prepare_resolvers
+from raftcoord.processes.certificates import ensure_resolver_certificates
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.storage.started import check_no_leftovers
 from raftcoord.types import Branch
 
@@ -55,7 +55,7 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
     where = Path(directory).absolute()
     if where.exists() and not where.is_dir():
         raise ConfigError(f"{where} is a file; use a directory for raftcoord's data")
-    if why := data_directory.why_unusable(where):
+    if why := data_directory.unusable_reason(where):
         raise _unusable_directory_error(where, why)
     try:
         permissions.make_directory(where)
@@ -63,11 +63,11 @@ def ensure_running(directory: str | Path, resources: Mapping[str, str]) -> Confi
         with locked_directory(where):
             _write_config(where, resources, logins.can_log_in)
             path = where.resolve() / FILE
-            data_directory.locate_data(path)
+            data_directory.update_data_dir(path)
             config = Config.load(path)
             cluster = LocalCluster(config)
             cluster.start_all()
-            prepare_resolvers(config)
+            ensure_resolver_certificates(config)
             cluster.start_resolver()
     except OSError as error:
         raise _unusable_directory_error(where, str(error.strerror)) from None
@@ -116,7 +116,7 @@ def start_another_node(config: Config, name: str) -> Config:
             "they can reach"
         )
     before = path.read_text(encoding="utf-8")
-    peer, client, http = free_ports(3)
+    peer, client, http = find_free_ports(3)
     page = f", http: '127.0.0.1:{http}'" if any(node.http for node in config.nodes) else ""
     line = f"- {{name: {_quote_yaml(name)}, peer: '127.0.0.1:{peer}', client: '127.0.0.1:{client}'{page}}}\n"
     nodes = _NODE_LIST_PATTERN.search(before)
@@ -228,7 +228,7 @@ def _has_url(known: ResourceConfig | None, url: str) -> bool:
 def _check_same_database(known: ResourceConfig, given: ResourceConfig, path: Path) -> None:
     """Raise ConfigError unless both URLs refer to the same database. Their logins and options may differ."""
     # The comparison does not need the login, whose variables may not be set in this program.
-    login = dict.fromkeys(strict_yaml.variables(known.written.rpartition("@")[0]), "unset")
+    login = dict.fromkeys(strict_yaml.find_variables(known.written.rpartition("@")[0]), "unset")
     environ = login | {name: value for name, value in os.environ.items() if value}
     if _database_locations(known, environ).isdisjoint(_database_locations(given, environ)):
         directory = shlex.quote(str(path.parent))

@@ -11,7 +11,13 @@ from raftcoord.config import Config, NodeConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.files import find_founded_cluster
-from raftcoord.storage.known_members import find_leftovers, is_grown, joined_name, members_of, read_record
+from raftcoord.storage.known_members import (
+    find_leftovers,
+    load_members,
+    read_joined_node_name,
+    read_record,
+    uses_invitations,
+)
 from raftcoord.storage.started import leftovers_error
 from raftcoord.tls import issued
 from raftcoord.tls.issued import DEFAULT_VALIDITY_DAYS, MAX_VALIDITY_DAYS
@@ -33,12 +39,12 @@ def _import_authority() -> type[Authority]:
     return Authority
 
 
-def check_installed() -> None:
+def require_cryptography() -> None:
     """Raise ConfigError if the ``cryptography`` package, which creates keys and certificates, is missing."""
     _import_authority()
 
 
-def authority_of(config: Config, *, may_found: bool = False) -> Authority:
+def load_authority(config: Config, *, may_found: bool = False) -> Authority:
     """Load the cluster's certificate authority, creating a missing one if ``may_found`` is true. Raises ConfigError."""
     authority_class = _import_authority()
     directory = _tls_directory(config)
@@ -55,23 +61,23 @@ def authority_of(config: Config, *, may_found: bool = False) -> Authority:
 def is_authority_elsewhere(config: Config) -> bool:
     """Return whether the cluster has a certificate authority whose key is not in the local TLS directory."""
     directory = _tls_directory(config)
-    has_one = is_grown(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
+    has_one = uses_invitations(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
     return has_one and not (directory / issued.AUTHORITY).exists()
 
 
 def replace_lost_authority(config: Config) -> list[Path]:
     """Create an authority for an existing cluster, and issue certificates for all members. Returns the new files."""
     authority_class = _import_authority()
-    if joined_name(config):
+    if read_joined_node_name(config):
         raise ConfigError(f"the authority must not be in a node's directory. Nothing was changed; {NEW_AUTHORITY}")
     authority = authority_class.init(_tls_directory(config), config.cluster)
     return [
         *authority.renew(MAX_VALIDITY_DAYS, only_due=False),
-        *prepare(config, days=MAX_VALIDITY_DAYS, nodes=members_of(config)),
+        *ensure_certificates(config, days=MAX_VALIDITY_DAYS, nodes=load_members(config)),
     ]
 
 
-def prepare(
+def ensure_certificates(
     config: Config,
     participants: Iterable[str] = (),
     *,
@@ -83,22 +89,26 @@ def prepare(
     They cover the nodes, the resolvers, ``participants``, and this user as an operator. An existing certificate is
     replaced only if it has expired, expires soon or was revoked.
     """
-    authority = authority_of(config, may_found=True)
+    authority = load_authority(config, may_found=True)
     wanted = [
         *(Principal(Role.NODE, node.name) for node in nodes or config.nodes),
         *(Principal(Role.RESOLVER, resource.name) for resource in config.resources),
         *(Principal(Role.PARTICIPANT, name) for name in participants),
         Principal(Role.OPERATOR, current_user_name()),
     ]
-    return [authority.issue(each, days=days, hosts=hosts_of(config, each)) for each in wanted if authority.is_due(each)]
+    return [
+        authority.issue(each, days=days, hosts=certificate_hosts(config, each))
+        for each in wanted
+        if authority.needs_certificate(each)
+    ]
 
 
-def prepare_resolvers(config: Config) -> None:
+def ensure_resolver_certificates(config: Config) -> None:
     """Issue certificates for the resolvers of new resources, if the cluster has TLS and its authority is here."""
     if config.tls is not None and (config.tls / issued.AUTHORITY).exists():
         for resource in config.resources:
             if not any(config.tls.glob(f"{Role.RESOLVER.value}.{resource.name}.*")):
-                authority_of(config).issue(Principal(Role.RESOLVER, resource.name), days=MAX_VALIDITY_DAYS)
+                load_authority(config).issue(Principal(Role.RESOLVER, resource.name), days=MAX_VALIDITY_DAYS)
 
 
 def check_own_authority(config: Config) -> None:
@@ -110,11 +120,11 @@ def check_own_authority(config: Config) -> None:
             raise leftovers_error(found)
 
 
-def hosts_of(config: Config, principal: Principal) -> list[str]:
+def certificate_hosts(config: Config, principal: Principal) -> list[str]:
     """Return the names and addresses at which browsers and scrapers reach a node; [] for other principals."""
     if principal.role is not Role.NODE:
         return []
-    found = [node for node in (*config.nodes, *members_of(config)) if node.name == principal.name]
+    found = [node for node in (*config.nodes, *load_members(config)) if node.name == principal.name]
     there = [address.host for node in found for address in (node.client, node.http) if address is not None]
     return list(dict.fromkeys((*there, *_LOOPBACK_HOSTS)))
 
@@ -127,7 +137,7 @@ def enable_tls(config: Config) -> Config:
     """
     if config.tls is not None:
         return config
-    check_installed()
+    require_cryptography()
     local = LocalCluster(config)
     if any(local.pid(node.name) for node in config.nodes):
         raise LocalProtocolError("the nodes run without TLS, and nothing was changed; stop them first: raftcoord down")

@@ -28,9 +28,9 @@ PARENT_VARIABLE: Final = "RAFTCOORD_LIFELINE"
 """The environment variable that holds the file descriptor of the pipe from the parent process."""
 
 _RETRY_DELAY_S: Final = 1.0
-"""Seconds between attempts in ``wait_for``."""
+"""Seconds between attempts in ``retry_until_success``."""
 _LOG_INTERVAL_S: Final = 60.0
-"""Seconds between log messages in ``wait_for``."""
+"""Seconds between log messages in ``retry_until_success``."""
 
 
 def set_up_process() -> threading.Event:
@@ -40,11 +40,11 @@ def set_up_process() -> threading.Event:
     """
     exit_with_parent()
     os.umask(permissions.UMASK)
-    logs.to_stderr("%(asctime)s %(levelname)s %(message)s")
-    return stop_event()
+    logs.log_to_stderr("%(asctime)s %(levelname)s %(message)s")
+    return install_stop_handlers()
 
 
-def stop_event() -> threading.Event:
+def install_stop_handlers() -> threading.Event:
     """Install the signal handlers and return the stop event, without changing logging or the umask."""
     stop = threading.Event()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -82,7 +82,7 @@ def run_in_threads(work: Mapping[str, Callable[[], object]], stop: threading.Eve
         raise failed[0]
 
 
-def wait_for(
+def retry_until_success(
     what: str, attempt: Callable[[], _T], outage: Callable[[Exception], str], stop: threading.Event | None = None
 ) -> _T | None:
     """Call ``attempt`` every second until it succeeds, and return its result.

@@ -16,7 +16,7 @@ from raftcoord.storage import started
 log: Final = logging.getLogger("raftcoord.local")
 
 
-def why_unusable(directory: Path) -> str:
+def unusable_reason(directory: Path) -> str:
     """Return the reason why this user cannot create or write ``directory``, or "". Nothing is created."""
     nearest = next(each for each in (directory, *directory.absolute().parents) if os.path.lexists(each))
     if nearest.is_symlink() and not os.access(nearest, os.F_OK):
@@ -26,15 +26,15 @@ def why_unusable(directory: Path) -> str:
     return "" if os.access(nearest, os.W_OK | os.X_OK) else f"{nearest} is read-only or belongs to another user"
 
 
-def locate_data(path: Path) -> None:
+def update_data_dir(path: Path) -> None:
     """Update ``data_dir`` in a generated cluster.yaml after its directory was moved or copied.
 
     Raises ConfigError if the data is missing.
     """
     config, text = Config.load(path), path.read_text(encoding="utf-8")
-    if generated_config.data_dir(text) is None:
+    if generated_config.parse_data_dir(text) is None:
         return
-    with_data = started.with_data(config)
+    with_data = started.nodes_with_data(config)
     if not with_data and not started.list_path(path).exists():  # written by 0.3, or copied without the other files
         raise started.missing_data_error(config, path)
     started.record(config, with_data)

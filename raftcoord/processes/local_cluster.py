@@ -17,17 +17,17 @@ from pathlib import Path
 from types import MappingProxyType
 
 from raftcoord._internal import logs, permissions
-from raftcoord._internal.strict_yaml import variables
+from raftcoord._internal.strict_yaml import find_variables
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, logins, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.processes.readiness import ProgressCallback, ignore_progress
-from raftcoord.storage.known_members import is_grown, local_nodes
+from raftcoord.storage.known_members import local_nodes, uses_invitations
 from raftcoord.storage.started import check_data, list_path
 from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
-from raftcoord.types import NodeName, checked_name
+from raftcoord.types import NodeName, validate_name
 
 
 class LocalCluster:
@@ -88,7 +88,7 @@ class LocalCluster:
         If one fails, all nodes that this call started are stopped.
         """
         check_data(replace(self.config, path=self._file), starts_all=True)
-        if not is_grown(self.config) and not any(node.data_dir.exists() for node in self.config.nodes):
+        if not uses_invitations(self.config) and not any(node.data_dir.exists() for node in self.config.nodes):
             self.config.check_founding()
         started = [str(node.name) for node in local_nodes(self.config) if self.pid(node.name) is None]
         try:
@@ -108,7 +108,7 @@ class LocalCluster:
         """Stop a current or former node with SIGTERM, then SIGKILL after 10 s. Returns False if it was not running."""
         return bool(_stop_without_restart([self._find_former_nodes().get(name) or self._node_process(name)]))
 
-    def former(self) -> list[str]:
+    def former_nodes(self) -> list[str]:
         """Return the nodes that are still running on this machine but are no longer in cluster.yaml."""
         return list(self._find_former_nodes())
 
@@ -131,12 +131,12 @@ class LocalCluster:
 
     def reload(self) -> list[str]:
         """Signal the running nodes to reload certificates and tokens, and return their names. Each logs its result."""
-        return [name for name, process in self._nodes.items() if process.hang_up()]
+        return [name for name, process in self._nodes.items() if process.send_sighup()]
 
     def files_of(self, name: str) -> list[Path]:
         """Return the pid file and the logs of node ``name``, whether or not they exist."""
         process = self._node_process(name)
-        return [process.pid_path, *logs.files(process.log_path)]
+        return [process.pid_path, *logs.list_files(process.log_path)]
 
     def process(self, name: str) -> LocalProcess:
         """Return the process handle for node ``name``, whether or not it is running."""
@@ -146,9 +146,9 @@ class LocalCluster:
         """Return the node's pid, or None if it is not running."""
         return self._node_process(name).pid
 
-    def paused(self, name: str) -> bool:
+    def is_paused(self, name: str) -> bool:
         """Return whether the node is paused."""
-        return self._node_process(name).paused
+        return self._node_process(name).is_paused
 
     def log_path(self, name: str) -> Path:
         """Return the path of the node's log, which may not exist yet."""
@@ -231,7 +231,7 @@ class LocalCluster:
         return self._nodes[self.config.node(name).name]
 
     def _participant_process(self, name: str) -> LocalProcess:
-        checked_name(name, "participant")
+        validate_name(name, "participant")
         process = self._participants.get(name)
         if process is None:
             process = self._participants[name] = self._make_process(
@@ -257,7 +257,7 @@ def _login_pid_file_fields(config: Config, *, is_tested: bool) -> dict[str, obje
 
 def _resolver_only_variables(config: Config, text: str) -> frozenset[str]:
     """Return the environment variables that only resource URLs use. Only the resolver inherits them."""
-    named = frozenset[str]().union(*(variables(resource.written) for resource in config.resources))
+    named = frozenset[str]().union(*(find_variables(resource.written) for resource in config.resources))
 
     def is_optional(name: str) -> bool:
         try:
@@ -281,13 +281,13 @@ def _stop_processes(processes: Iterable[LocalProcess]) -> list[str]:
 def _stop_without_restart(processes: Sequence[LocalProcess]) -> list[str]:
     """Stop the processes and mark them as stopped, so that no local client restarts them."""
     for process in processes:
-        process.keep_stopped()
+        process.mark_stopped()
     return _stop_processes(processes)
 
 
 def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
     """Write a cluster.yaml for ``nodes`` nodes on free loopback ports, with their data under ``directory``."""
-    ports = iter(free_ports(2 * nodes))
+    ports = iter(find_free_ports(2 * nodes))
     data_dir = directory.absolute() / "data"
     members = []
     for number in range(1, nodes + 1):

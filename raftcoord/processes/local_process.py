@@ -116,20 +116,20 @@ class LocalProcess:
         return self._child is not None and self._child.pid == self.pid
 
     @property
-    def paused(self) -> bool:
+    def is_paused(self) -> bool:
         """Whether the process is suspended by SIGSTOP."""
         seen = self._read_pid_and_state()[1]
         return seen is not None and seen.paused
 
     @property
     def was_stopped(self) -> bool:
-        """Whether ``keep_stopped`` has been called since the process was last started."""
+        """Whether ``mark_stopped`` has been called since the process was last started."""
         with self._open_pid_file() as file:
             return file is not None and _is_stopped(file)
 
     @property
     def has_died(self) -> bool:
-        """Whether the process has exited without being stopped deliberately; see ``keep_stopped``."""
+        """Whether the process has exited without being stopped deliberately; see ``mark_stopped``."""
         with self._open_pid_file() as file:
             return file is not None and self._has_died(file)
 
@@ -146,7 +146,7 @@ class LocalProcess:
         with self._open_pid_file() as file:
             return None if file is None or self._find_live_process(file)[0] is None else _read_pid_file(file).get(name)
 
-    def keep_stopped(self) -> None:
+    def mark_stopped(self) -> None:
         """Mark the process as deliberately stopped, so that programs do not restart it.
 
         Call this before stopping the process. The next ``start`` clears the mark.
@@ -180,14 +180,14 @@ class LocalProcess:
             logs.rotate_if_full(self.log_path)
             for path in (self.pid_path, self.log_path):
                 permissions.make_file(path)
-                permissions.restrict(path)
+                permissions.restrict_to_owner(path)
             with (
                 _open_locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
                 self.log_path.open("ab") as log,
                 _defer_sigint(),
                 _spawn_lock,
             ):
-                if only_if_died and not self._has_died(file):  # checked under the lock that ``keep_stopped`` takes
+                if only_if_died and not self._has_died(file):  # checked under the lock that ``mark_stopped`` takes
                     return False
                 if (pid := self._find_live_process(file)[0]) is not None:
                     raise ConfigError(f"{self.what} is already running (pid {pid}); nothing was started")
@@ -220,7 +220,7 @@ class LocalProcess:
         """Wait until the process logs that it is ready; see ``readiness.wait_ready``."""
         wait_ready([self], timeout_s, on_reading)
 
-    def ended(self) -> tuple[bool, int | None]:
+    def poll_exit(self) -> tuple[bool, int | None]:
         """Return whether the process has exited, and its exit code if this object started it."""
         gone = self.pid is None  # the process may have exited after the last poll, so poll again below
         return gone, self._child.poll() if gone and self._child is not None else None
@@ -246,13 +246,13 @@ class LocalProcess:
 
     def pause(self) -> bool:
         """Suspend the process with SIGSTOP. Returns False if it is not running."""
-        return self._signal(signal.SIGSTOP) and wait(lambda: self.paused, STOP_TIMEOUT_S)
+        return self._signal(signal.SIGSTOP) and wait_until(lambda: self.is_paused, STOP_TIMEOUT_S)
 
     def resume(self) -> bool:
         """Resume the process with SIGCONT. Returns False if it is not running."""
         return self._signal(signal.SIGCONT)
 
-    def hang_up(self) -> bool:
+    def send_sighup(self) -> bool:
         """Send SIGHUP, which reloads the certificates. Returns False if the process is not running."""
         return self._signal(signal.SIGHUP)
 
@@ -273,7 +273,7 @@ class LocalProcess:
     def _wait_for_exit(self, timeout_s: float) -> bool:
         # Watch the specific pid, because a local client may start a replacement before the exit is observed here.
         ending = self._signalled_pid or self.pid
-        return ending is None or wait(lambda: self.pid != ending, timeout_s)
+        return ending is None or wait_until(lambda: self.pid != ending, timeout_s)
 
     def _read_pid_and_state(self) -> tuple[int | None, ProcessState | None]:
         with self._open_pid_file() as file:
@@ -375,7 +375,7 @@ def _write_pid_file(file: IO[str], record: dict[str, Any]) -> None:
 @contextmanager
 def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
     with path.open(mode) as file:
-        if not wait(lambda: _try_flock(file, lock), PID_LOCK_TIMEOUT_S):
+        if not wait_until(lambda: _try_flock(file, lock), PID_LOCK_TIMEOUT_S):
             raise ConfigError(
                 f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` "
                 "names it; end that one"
@@ -396,7 +396,7 @@ def _try_flock(file: IO[str], lock: int) -> bool:
     return True
 
 
-def wait(condition: Callable[[], bool], timeout_s: float) -> bool:
+def wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:
     """Block until ``condition()`` is true. Returns False if ``timeout_s`` passes first."""
     deadline = time.monotonic() + timeout_s
     while not condition():

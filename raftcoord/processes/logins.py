@@ -6,7 +6,7 @@ import hashlib
 import os
 from collections.abc import Iterable
 
-from raftcoord._internal.strict_yaml import variables
+from raftcoord._internal.strict_yaml import find_variables
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.databases.resource_config import ResourceConfig
@@ -30,5 +30,5 @@ def can_log_in(resource: ResourceConfig) -> bool:
 def environment_digest(resources: Iterable[ResourceConfig]) -> str:
     """Return a digest of the environment variables from which the URLs and the drivers take credentials."""
     names = {"PGUSER", "PGPASSWORD", "PGPASSFILE", "PGSERVICE", "PGSERVICEFILE", "PGSSLCERT", "PGSSLKEY", "MYSQL_PWD"}
-    names.update(*(variables(each.written) for each in resources))
+    names.update(*(find_variables(each.written) for each in resources))
     return hashlib.sha256(ascii([(name, os.environ.get(name)) for name in sorted(names)]).encode()).hexdigest()

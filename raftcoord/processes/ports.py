@@ -16,7 +16,7 @@ The system could give an ephemeral port to an outgoing connection while a node i
 """
 
 
-def free_ports(count: int) -> list[int]:
+def find_free_ports(count: int) -> list[int]:
     """Return ``count`` unused ports. Each stays bound until all are found, so that they are distinct."""
     rng = random.SystemRandom()
     with contextlib.ExitStack() as held:

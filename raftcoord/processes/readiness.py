@@ -137,7 +137,7 @@ class StartedProcess(Protocol):
     log_path: Path
     starting: StartupLog | None
 
-    def ended(self) -> tuple[bool, int | None]:
+    def poll_exit(self) -> tuple[bool, int | None]:
         """Return whether the process has exited, and its exit code if known."""
 
 
@@ -154,7 +154,7 @@ def wait_ready(
     waiting = [(process, process.starting) for process in processes if process.starting is not None]
     try:
         for process, starting in _poll_unready(waiting):
-            ended, code = process.ended()  # checked first, so that the log has its last line
+            ended, code = process.poll_exit()  # checked first, so that the log has its last line
             if starting.read_new_lines() and not starting.ready:
                 on_reading(process.what, starting.reading)
             if starting.ready:

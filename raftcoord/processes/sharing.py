@@ -40,7 +40,7 @@ class SharedDatabaseMonitor:
         self._former = ""  # the warning about a new ledger, deferred until the program needs the ledger
         self._warned: set[bool] = set()  # each of the two warnings is logged once
 
-    def look(self, *, is_new: bool = False) -> None:
+    def check_databases(self, *, is_new: bool = False) -> None:
         """Register this node in each database, and warn about other local nodes that use it.
 
         Pass ``is_new`` if the ledger was just created. The resolver also registers the node, but possibly only after
@@ -50,7 +50,7 @@ class SharedDatabaseMonitor:
             with suppress(RaftcoordError, ConnectionLost, SqlError), closing(drivers.connect(resource.url())) as opened:
                 self._check_database(opened, resource, is_new)
 
-    def use_locks(self) -> None:
+    def on_lock_use(self) -> None:
         """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         self.needs_ledger = True
         self._warn_of_other_node()
@@ -58,7 +58,7 @@ class SharedDatabaseMonitor:
             self._warn(self._former)
 
     def _check_database(self, session: DriverSession, resource: ResourceConfig, is_new: bool) -> None:
-        owners = session.run(session.dialect.owners())
+        owners = session.run(session.dialect.read_owners())
         if owners is None:
             return
         cluster = self._cluster = self._cluster or self._fetch_cluster_id()
@@ -70,7 +70,7 @@ class SharedDatabaseMonitor:
             self.needs_ledger = True
         if self.needs_ledger:
             local_ledgers.renew(session, cluster, wall_ms())
-        if others := local_ledgers.recent_clusters(session, wall_ms()) - {cluster}:
+        if others := local_ledgers.list_recent_clusters(session, wall_ms()) - {cluster}:
             self._other = (resource.name, min(others), wall_ms())
             self._warn_of_other_node()
         elif is_new and (former := {each.cluster for each in owners} - {cluster}):

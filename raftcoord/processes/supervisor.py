@@ -104,10 +104,10 @@ class LocalSupervisor:
         with suppress(RuntimeError):
             self._wake.release()
 
-    def use_locks(self) -> None:
+    def on_lock_use(self) -> None:
         """Record that the program uses locks, and so depends on the ledger. This method does not block."""
         if self._sharing is not None and not self._sharing.needs_ledger:
-            self._sharing.use_locks()
+            self._sharing.on_lock_use()
             self._next_database_check = 0.0
 
     def advice(self) -> str:
@@ -123,7 +123,7 @@ class LocalSupervisor:
 
     def _run(self) -> None:
         while not self._closed and not self._wake.acquire(timeout=CHECK_EVERY_S):
-            self.check(time.monotonic())
+            self.restart_dead_processes(time.monotonic())
             with suppress(RaftcoordError, OSError, RuntimeError):  # no thread can start while the program exits
                 self._start_database_work(time.monotonic())
 
@@ -132,7 +132,7 @@ class LocalSupervisor:
             return
         work: Callable[[], None]
         if self._sharing is not None and self._sharing.needs_ledger and now >= self._next_database_check:
-            self._next_database_check, work = now + DATABASE_CHECK_INTERVAL_S, self._sharing.look
+            self._next_database_check, work = now + DATABASE_CHECK_INTERVAL_S, self._sharing.check_databases
         elif now >= self._offer_at and (self._urls or self._resolver_may_be_locked_out()):
             self._offer_at, work = (
                 now + backoff(self._offers, PAUSE_S_MIN, DATABASE_CHECK_INTERVAL_S),
@@ -160,7 +160,7 @@ class LocalSupervisor:
             if works and not self._closed:
                 self._urls = find_unsaved_urls(update_resolver_login(self._path.parent, self._urls), self._urls)
 
-    def check(self, now: float) -> None:
+    def restart_dead_processes(self, now: float) -> None:
         """Restart the dead processes whose backoff has expired by ``now`` (monotonic seconds)."""
         try:
             cluster = self._load_cluster()

@@ -37,7 +37,7 @@ class FailoverDetector:
         self._probe_hosts()
         self._raise_if_replaced()
 
-    def watch(self) -> None:
+    def check_in_background(self) -> None:
         """Probe the other hosts in the background if a check is due.
 
         The probe has its own thread, so a hung host cannot delay a sweep. Raises ConnectionLost if an earlier probe

@@ -71,7 +71,7 @@ class OutcomePollers:
     def _poll(self, link: Hashable, done: list[TxId]) -> list[BranchOutcome]:
         name, until = self._resource.name, monotonic() + POLL_TIMEOUT_S
         try:
-            return self._client._request(lambda executor: executor.ask_at(link, until, POLL_OUTCOMES, name, done))
+            return self._client._request(lambda executor: executor.ask_node(link, until, POLL_OUTCOMES, name, done))
         except RaftcoordError:  # the caller repeats its request, or a sweep completes the branches
             self._stop.wait(RETRY_DELAY_S)
             return []

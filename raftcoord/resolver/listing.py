@@ -134,7 +134,7 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
     unreachable, and ConfigError if it rejects a statement or belongs to another resource.
     """
     with session_of(resource, "; run this with a url whose user may create tables there, once") as session:
-        schema.create_marks(session)
+        schema.create_marker_table(session)
         if cluster:
             claim(session, Owner(cluster, resource.name), resource.elsewhere(config.resources))
         return SetupResult(bool(cluster), session.run(session.database.checks.check()))
@@ -149,9 +149,9 @@ def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedBranchInfo
     owner = Owner(cluster, resource.name)
     with session_of(resource) as session:
         prepared = session.run(session.dialect.list_prepared(None))
-        prepared = session.run(session.dialect.located(prepared))
+        prepared = session.run(session.dialect.locate_branches(prepared))
         found = [each for each in prepared if each.here and each.gid.cluster != cluster]
-        if found and owner not in (session.run(session.dialect.owners()) or ()):
+        if found and owner not in (session.run(session.dialect.read_owners()) or ()):
             raise LocalProtocolError(
                 f"resource {resource.name} ({resource.shown()}) is not set up for this cluster, and may be the "
                 "original database of another one. Nothing was changed. If it is a copy, run: raftcoord resource init "
@@ -185,7 +185,7 @@ def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
 
     On servers that bind branches to sessions, this also sleeps so that closing sessions can detach (see holds.py).
     """
-    holders = session.run(session.dialect.holders(gids))
+    holders = session.run(session.dialect.read_holders(gids))
     if holders is None:
         return gids
     time.sleep(ResolverBounds().settle_ms / 1000)

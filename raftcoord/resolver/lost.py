@@ -103,8 +103,8 @@ class EvidenceCollector:
     def _read_prepared(self, resource: ResourceConfig, session: DriverSession) -> None:
         dialect = session.dialect
         refuse_replica(resource.name, session.run(dialect.may_be_behind()))
-        listed = session.run(dialect.located(session.run(dialect.list_prepared(self.cluster))))
-        holders = session.run(dialect.holders([each.gid for each in listed]))
+        listed = session.run(dialect.locate_branches(session.run(dialect.list_prepared(self.cluster))))
+        holders = session.run(dialect.read_holders([each.gid for each in listed]))
         names = {each.gid.branch for each in listed if each.here}
         joining = {name for name in names if session.run(dialect.has_join_flag(Owner(self.cluster, name)))}
         for each in listed:
@@ -124,12 +124,12 @@ class EvidenceCollector:
         dialect = session.dialect
         for gid in session.run(dialect.list_markers(self.cluster)):
             self._record_activity(gid, None)
-        has_table = session.run(dialect.owners()) is not None
+        has_table = session.run(dialect.read_owners()) is not None
         for txid, found in self.transactions.items():
             if markers := session.run(dialect.list_markers(self.cluster, txid)):
                 found.markers.update(markers)
                 trace = ObservedState.COMMITTED
-            elif has_table and session.run(dialect.markers_cover(Gid(self.cluster, txid, resource.name))):
+            elif has_table and session.run(dialect.marker_table_predates(Gid(self.cluster, txid, resource.name))):
                 trace = ObservedState.ABSENT
             else:
                 trace = ObservedState.NO_MARKERS
@@ -183,7 +183,7 @@ def chosen_txids(chosen: Choices) -> set[TxId]:
     return {each.txid if isinstance(each, Gid) else each for each in chosen}
 
 
-def plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
+def build_plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
     """Return a Plan for each transaction, oldest first.
 
     Raises LocalProtocolError if an outcome that the operator has ``chosen`` contradicts the evidence.
@@ -192,7 +192,7 @@ def plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
         if isinstance(each, Gid):
             _check_branch_choice(survey.transactions[each.txid], each, verdict, chosen.get(each.txid))
         elif verdict is Verdict.ABORT:
-            refuse_rollback(survey, each, "Omit --roll-back to commit the other branches")
+            check_can_roll_back(survey, each, "Omit --roll-back to commit the other branches")
     made = []
     for txid, found in sorted(survey.transactions.items()):
         outcome, why = _choose_verdict(survey, found, chosen.get(txid))
@@ -230,7 +230,7 @@ def _choose_joined_verdict(survey: EvidenceCollector, gid: Gid, chosen: Choices)
     return chosen[gid], "the operator has chosen this outcome"
 
 
-def refuse_rollback(survey: EvidenceCollector, txid: TxId, advice: str) -> None:
+def check_can_roll_back(survey: EvidenceCollector, txid: TxId, advice: str) -> None:
     """Raise LocalProtocolError if a branch of the transaction has committed."""
     if names := survey.transactions[txid].committed_in:
         raise LocalProtocolError(
@@ -274,7 +274,7 @@ def apply_plans(
     """
     wanted = {plan.txid: plan for plan in confirmed if plan.verdicts}
     for plan in (
-        plans(EvidenceCollector(resources, cluster, {*wanted, *chosen_txids(chosen)}), chosen) if wanted else ()
+        build_plans(EvidenceCollector(resources, cluster, {*wanted, *chosen_txids(chosen)}), chosen) if wanted else ()
     ):
         if (shown := wanted.get(plan.txid)) is None:
             continue
@@ -283,13 +283,17 @@ def apply_plans(
         for gid, verdict in shown.verdicts.items():
             current, why = plan.joined.get(gid, (verdict, ""))
             refusal = error or ("" if current is verdict else f"the evidence has changed: {why}")
-            ended = FinishResult(gid, verdict, refusal) if refusal else end(shown.evidence.prepared[gid], gid, verdict)
+            ended = (
+                FinishResult(gid, verdict, refusal)
+                if refusal
+                else finish_branch(shown.evidence.prepared[gid], gid, verdict)
+            )
             yield ended
             if ended.error and not error and not plan.evidence.markers:  # the ledger may be alive after all
                 error = f"not tried, because branch {gid.branch} failed"
 
 
-def end(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
+def finish_branch(resource: ResourceConfig, gid: Gid, verdict: Verdict) -> FinishResult:
     """Commit or roll back one prepared branch."""
     commits = verdict is Verdict.COMMIT
     try:

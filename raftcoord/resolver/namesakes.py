@@ -45,13 +45,13 @@ class NameConflictDetector:
         """
         return not self._others.issubset(self._own)
 
-    def set_database_identity(self, named_ms: int | None) -> None:
+    def set_database_identity(self, owner_created_ms: int | None) -> None:
         """Derive this database's identity from the time at which its owner row was written."""
-        if named_ms is not None:
-            prefix = database_prefix(named_ms)
+        if owner_created_ms is not None:
+            prefix = database_prefix(owner_created_ms)
             self._own = (*(each for each in self._own if each != prefix), prefix)
 
-    def reporter(self, random_id: str) -> str:
+    def make_reporter_id(self, random_id: str) -> str:
         """Return ``random_id`` with its first digits replaced by this database's prefix."""
         prefix = self._own[-1] if self._own else ""
         return prefix + random_id[len(prefix) :]

@@ -257,7 +257,7 @@ class Resource:
     @property
     def reporter(self) -> str:
         """The id for regular reports, from which other resolvers identify the database."""
-        return self._namesakes.reporter(self.pause.random_id)
+        return self._namesakes.make_reporter_id(self.pause.random_id)
 
     def compare_with_others(self) -> None:
         """Fetch other resolvers' reports to detect name conflicts and to pause or resume. Safe during a sweep."""
@@ -322,9 +322,9 @@ class Resource:
             if claim(self._session, self._owner, self._elsewhere):
                 log.info("%s (%s): the resource's name was added to the marker table", self.label, self.where)
             if self._is_running:  # single sweeps send no regular reports
-                named_ms = self._session.run(self._session.dialect.named_ms(self._owner))
-                self._namesakes.set_database_identity(named_ms)
-                if named_ms is None:  # a service that starts with this resolver may be about to create the table
+                owner_created_ms = self._session.run(self._session.dialect.read_owner_created_ms(self._owner))
+                self._namesakes.set_database_identity(owner_created_ms)
+                if owner_created_ms is None:  # a service that is starting may be about to create the table
                     is_file = (
                         self._session.database.server is None
                     )  # the first joined request creates the table, and waits
@@ -371,7 +371,7 @@ class Resource:
 
     def _record_failure(self, kind: _FailureKind, why: str) -> None:
         self.tally.reachable = False
-        self.tally.failed(kind.name.lower())
+        self.tally.record_failure(kind.name.lower())
         if not self.trouble:
             self._trouble_since = self._now()
         self.trouble = self.config.scrub(f"{kind.value}: {why}")
@@ -390,7 +390,7 @@ class Resource:
         tally.retries += report.failures
         tally.left_alone = len(report.left)
         if report.damaged:
-            tally.failed("damage")
+            tally.record_failure("damage")
         if text := report.text():
             log.info("%s: %s", self.label, text)
         for line in by_reason(left for left in report.left if left not in self._logged):

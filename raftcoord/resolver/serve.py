@@ -24,8 +24,8 @@ from raftcoord.limits import ResolverBounds
 from raftcoord.processes import daemon
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.sweep import SweepReport
-from raftcoord.resolver.threads import running, send_report
-from raftcoord.tls.keyring import credentials_of
+from raftcoord.resolver.threads import run_resolvers, send_report
+from raftcoord.tls.keyring import require_credentials_file
 from raftcoord.tls.principals import Principal, Role
 
 log: Final = logging.getLogger("raftcoord.resolver")
@@ -75,7 +75,7 @@ def resolving(
             from raftcoord.telemetry.metrics import served
 
             stack.enter_context(served(metrics, [resource.tally for resource, _ in resources]))
-        with running(resources, stop, checks_work=checks_work):
+        with run_resolvers(resources, stop, checks_work=checks_work):
             yield [resource for resource, _ in resources]
 
 
@@ -143,7 +143,7 @@ def _create_resources(
         for each in config.resources:
             if shared is None:
                 assert config.tls is not None
-                credentials = credentials_of(config.tls, Principal(Role.RESOLVER, each.name))
+                credentials = require_credentials_file(config.tls, Principal(Role.RESOLVER, each.name))
                 client = clients.enter_context(Client.from_config(config, name="resolver", credentials=credentials))
             else:
                 client = shared

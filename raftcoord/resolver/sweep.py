@@ -128,7 +128,7 @@ def by_reason(left: Iterable[BranchLeft]) -> list[str]:
 
 @dataclass
 class SweepReport:
-    """The result of one sweep, or of several (``add``)."""
+    """The result of one sweep, or the merged results of several."""
 
     prepared: list[TxId] = field(default_factory=list)
     """Transactions with a branch of this resource that was listed as prepared."""
@@ -255,12 +255,12 @@ class Sweep:
         """
         report = self._report = SweepReport(next_s=self._bounds.every_ms / 1000)
         self._finished_span, self._has_asked_hosts = None, False
-        self._other_hosts.watch()
+        self._other_hosts.check_in_background()
         open_rows: list[Row] = []
         unavailable: RaftcoordError | None = None
         try:
             if thorough or self._now() >= self._open_next_at:
-                open_rows.extend(self._read_open())
+                open_rows.extend(self._fetch_open_decisions())
         except RaftcoordError as error:  # finish the prepared branches first: they hold locks
             unavailable = error
         listed = self._list_prepared()
@@ -268,7 +268,7 @@ class Sweep:
             (each.gid.txid.ms for each in listed if each.gid.cluster == self._cluster), default=_TXID_MS_MAX
         )
         # The oldest first. XA RECOVER has no order, so under a backlog a branch could outlast many restarts.
-        mine = sorted(filter(self._is_mine, listed), key=lambda each: each.gid.txid)
+        mine = sorted(filter(self._is_responsible_for, listed), key=lambda each: each.gid.txid)
         self._update_branch_holders([each.gid for each in mine])
         for each in mine:
             self._handle_prepared(each)
@@ -291,7 +291,7 @@ class Sweep:
 
         A branch that fails is left to the sweeps, which report the reason.
         """
-        self._other_hosts.watch()
+        self._other_hosts.check_in_background()
         with self._short_timeout(), contextlib.suppress(SqlError):
             if done := [each for each in outcomes if self._try_to_end(each)]:
                 self._session.run(self._dialect.wait_for_standby())  # see _acknowledge
@@ -303,7 +303,7 @@ class Sweep:
         end = dialect.commit_prepared if commits else dialect.rollback_prepared
         try:
             # Only a sweep may end a branch that is bound to its session (holds.py).
-            effect = self._session.run((end if self._detaches else dialect.proof)(self._gid(outcome.txid)))
+            effect = self._session.run((end if self._detaches else dialect.read_branch_status)(self._gid(outcome.txid)))
         except SqlError:
             return False
         return effect is (BranchStatus.COMMITTED if commits else BranchStatus.ABSENT)
@@ -311,7 +311,7 @@ class Sweep:
     def _read_join_flag(self) -> bool:
         self._must_read_flag = False
         if not self.joins and self._session.run(self._dialect.has_join_flag(Owner(self._cluster, self._name))):
-            self._detaches = self._session.run(self._dialect.detaches())
+            self._detaches = self._session.run(self._dialect.detaches_on_prepare())
             self.joins = True
         return self.joins
 
@@ -352,7 +352,7 @@ class Sweep:
         self._listing_s = max(self._bounds.listing_ms / 1000, _LISTING_TIMEOUT_FACTOR * (self._now() - started))
         return listed
 
-    def _is_mine(self, each: PreparedBranchInfo) -> bool:
+    def _is_responsible_for(self, each: PreparedBranchInfo) -> bool:
         """Return whether this resolver is responsible for the branch, and update the sweep report.
 
         A branch from another cluster is counted as foreign. A branch from this cluster is reported as unresolved if no
@@ -390,7 +390,7 @@ class Sweep:
         now, report = self._now(), self._report
         ages_s = {each.gid: self._tracker.seen(each.gid, now).age(now, each.age_s) for each in foreign}
         old = [each for each in foreign if ages_s[each.gid] * 1000 >= limits.PREPARED_LATE_MS]
-        for each in self._session.run(self._dialect.located(old)) if old else ():
+        for each in self._session.run(self._dialect.locate_branches(old)) if old else ():
             if each.here:
                 report.stranded += 1
                 report.oldest_s = max(report.oldest_s, ages_s[each.gid])
@@ -407,7 +407,7 @@ class Sweep:
             return
         branch.reason = ""
         with self._report_branch_errors(gid, branch):
-            answer = self._ask(gid, final=age_s >= self._safety_s)
+            answer = self._fetch_outcome(gid, final=age_s >= self._safety_s)
             act = ON_ANSWER[answer.state]
             if act is Act.COMMIT and answer.reason and self._read_join_flag():
                 act = self._action_for_manual_commit(gid)
@@ -420,7 +420,7 @@ class Sweep:
             else:
                 self._finish_branch(gid, act, branch)
 
-    def _ask(self, gid: Gid, *, final: bool) -> Answer:
+    def _fetch_outcome(self, gid: Gid, *, final: bool) -> Answer:
         """Return the ledger's outcome for the branch.
 
         If ``final``, an undecided transaction is aborted, unless its application is alive.
@@ -443,7 +443,7 @@ class Sweep:
         return Act.COMMIT if gid.branch in row["branches"] else Act.ROLL_BACK
 
     def _finish_branch(self, gid: Gid, act: Act, branch: TrackedBranch) -> None:
-        if self._is_held(gid, act, branch):
+        if self._postpone_if_held(gid, act, branch):
             return
         end = self._dialect.commit_prepared if act is Act.COMMIT else self._dialect.rollback_prepared
         effect = self._session.run(end(gid))
@@ -477,7 +477,7 @@ class Sweep:
     # -- sessions that hold prepared branches ---------------------------------------------------------------------
 
     def _update_branch_holders(self, prepared: list[Gid]) -> None:
-        self._holders = self._session.run(self._dialect.holders(prepared)) if prepared else None
+        self._holders = self._session.run(self._dialect.read_holders(prepared)) if prepared else None
         if self._holders is None:
             self._holds = {}
             return
@@ -486,7 +486,7 @@ class Sweep:
         for gid, hold in self._holds.items():
             hold.observe(gid, self._holders, now)
 
-    def _is_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
+    def _postpone_if_held(self, gid: Gid, act: Act, branch: TrackedBranch) -> bool:
         """Postpone a decided branch if its original session may still hold it. Return whether it was postponed.
 
         If the branch has been held for too long, also try to terminate that session.
@@ -518,7 +518,7 @@ class Sweep:
 
     # -- decisions that wait for this resource --------------------------------------------------------------------
 
-    def _read_open(self) -> Iterator[Row]:
+    def _fetch_open_decisions(self) -> Iterator[Row]:
         """Yield the decisions that this resource has not acknowledged, newest first.
 
         A backlog may span several sweeps.
@@ -571,7 +571,7 @@ class Sweep:
         There is no proof if the transaction is older than the marker table. The same applies to old transactions from
         before a cluster restore. A backup can bring back completed decisions whose markers were already deleted.
         """
-        if not self._session.run(self._dialect.markers_cover(gid)):
+        if not self._session.run(self._dialect.marker_table_predates(gid)):
             return False
         return gid.txid.ms >= self._fetch_finished_span().since_ms - self._bounds.retention_ms_min
 
@@ -602,7 +602,7 @@ class Sweep:
         gids = [self._gid(row["txid"]) for row in aborted]
         if not gids:
             return
-        marked = self._session.run(self._dialect.marked(gids))
+        marked = self._session.run(self._dialect.find_marked_gids(gids))
         for gid in [gid for gid in gids if str(gid) in marked]:
             branch = self._tracker.seen(("aborted", gid.txid), self._now())
             with self._report_branch_errors(gid, branch):

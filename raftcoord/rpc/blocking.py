@@ -1,9 +1,9 @@
 """A blocking RPC connection that many threads share. It needs no event loop and starts no thread.
 
-``put`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share a packet.
-One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another thread,
-which takes over. While no thread waits, nothing is read: ``poll_input`` processes pending input before the
-next request.
+``queue_request`` adds a request to the output, and ``wait`` sends the output, so requests of several threads can share
+a packet. One of the waiting threads reads for all and delivers the replies. When it has its own reply, it wakes another
+thread, which takes over. While no thread waits, nothing is read: ``poll_input`` processes pending input before the next
+request.
 
 Ctrl-C can interrupt a thread between any two bytecode instructions. The other threads must still get their replies:
 
@@ -39,11 +39,11 @@ from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes, frames, hello
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.connection import PING, log
-from raftcoord.rpc.destination import destination, open_socket
+from raftcoord.rpc.destination import get_destination, open_socket
 from raftcoord.rpc.dial import make_dial_error, make_trust_error
 from raftcoord.rpc.keepalive import QUIET_S, Keepalive
-from raftcoord.rpc.sockets import format_address, is_ready, keep_alive
-from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, get_tls_error, secured
+from raftcoord.rpc.sockets import enable_keepalive, format_address, is_ready
+from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, get_tls_error, wrap_socket
 from raftcoord.tls.session import TlsSessionFactory
 
 _READ_BYTES: Final = 64 << 10
@@ -92,11 +92,11 @@ class PendingCall:
 
 def reject_notification(_conn: SharedConnection, method: str, _params: list[Any]) -> None:
     """Raise RemoteProtocolError. This is the default ``on_notify``, for callers that expect no notifications."""
-    raise codes.unknown_method(method)
+    raise codes.unknown_method_error(method)
 
 
 class SharedConnection:
-    """A thread-safe connection, created by ``dial``. Queue a request with ``put`` and get its reply with ``wait``.
+    """A thread-safe connection, created by ``dial``. Call ``queue_request``, then ``wait`` for the reply.
 
     ``on_end(conn, reason)`` is called once, in the thread that detects the close. ``on_notify(conn, method, params)``
     is called in the reader thread, and after Ctrl-C possibly twice for one notification. If it raises
@@ -137,7 +137,7 @@ class SharedConnection:
         self._heard_at = monotonic()
         sock.setblocking(False)
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        keep_alive(sock, bounds.silent_ms_max)
+        enable_keepalive(sock, bounds.silent_ms_max)
 
     def __del__(self) -> None:
         """Close the socket. ``close`` only shuts it down, because another thread may still use its file descriptor."""
@@ -147,14 +147,14 @@ class SharedConnection:
         """Allow full-length frames once the hello handshake is complete."""
         self._incoming_bytes_max = self._max_frame_bytes
 
-    def put(self, method: str, params: Any) -> PendingCall:
+    def queue_request(self, method: str, params: Any) -> PendingCall:
         """Queue a request, to be sent by the next ``wait`` in any thread.
 
         Raises LocalProtocolError if the request cannot be encoded or is too long.
         """
         request_id = next(self._ids) % frames.ID_MAX + 1
         call = PendingCall(
-            frames.encode((frames.REQUEST, request_id, method, params), frames.packer(), self._max_frame_bytes)
+            frames.encode((frames.REQUEST, request_id, method, params), frames.get_packer(), self._max_frame_bytes)
         )
         if self.closed:
             call.reply = self._make_unsent_error()
@@ -187,7 +187,7 @@ class SharedConnection:
                 now = monotonic()
         finally:
             own_call.is_over = True  # first, because Ctrl-C may prevent the next line
-            self._leave(own_call)
+            self._unregister_call(own_call)
         reply = own_call.reply
         is_lost = type(reply) is RpcError and reply.code == codes.CONNECTION_LOST
         return self._make_unsent_error() if is_lost and self._is_unsent(own_call) else reply
@@ -204,7 +204,7 @@ class SharedConnection:
             self._wait_once(own_call, 0)
         finally:
             own_call.is_over = True
-            self._leave(own_call)
+            self._unregister_call(own_call)
 
     def close(self, reason: str) -> None:
         """Close the connection. This is idempotent and takes no lock, so a signal handler may call it."""
@@ -227,7 +227,7 @@ class SharedConnection:
         if mute_s == math.inf:  # during the hello
             return False
         now, heard_at = monotonic(), self._heard_at
-        if self._keepalive.is_quiet(now, began, heard_at) and not self.put(PING, ()).is_answered:
+        if self._keepalive.is_ping_due(now, began, heard_at) and not self.queue_request(PING, ()).is_answered:
             self._keepalive.asked_at = now
         return self._keepalive.is_unresponsive(now, began, heard_at, mute_s) and not is_ready(self._sock, 0)
 
@@ -260,7 +260,7 @@ class SharedConnection:
             self._followers[own_call] = None
         return self._reader is own_call
 
-    def _leave(self, own_call: PendingCall) -> None:
+    def _unregister_call(self, own_call: PendingCall) -> None:
         """Unregister ``own_call`` and, if no thread is reading, wake a waiting one to take over."""
         call_with_lock(self._roles, partial(self._hand_over_reading, own_call))
 
@@ -314,7 +314,7 @@ class SharedConnection:
     def _queue_ping(self) -> None:
         """Queue a ping, so that the peer does not close the connection as idle."""
         self._ping_at = monotonic() + self._bounds.ping_ms / 1000
-        self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.packer(), self._max_frame_bytes))
+        self._out.append(frames.encode((frames.NOTIFICATION, PING, ()), frames.get_packer(), self._max_frame_bytes))
 
     def _receive(self) -> None:
         """Read from the socket, and dispatch all complete responses and notifications."""
@@ -343,17 +343,17 @@ class SharedConnection:
         if reader.fault:
             self._close_on_violation(reader.fault)
         elif not heard[-1]:
-            if reader.held_bytes:
-                self._close_on_violation(f"cut off inside a frame, after {reader.held_bytes} bytes of it")
+            if reader.buffered_bytes:
+                self._close_on_violation(f"cut off inside a frame, after {reader.buffered_bytes} bytes of it")
             self.close("the other end closed it")
-        self._received = [reader.rest]
+        self._received = [reader.unparsed_data]
         for request_id in answered:
             self._open.pop(request_id, None)
 
     def _dispatch_response(self, message: frames.Message) -> int:
         kind, request_id = message[0], message[1]
         if kind != frames.RESPONSE:
-            raise codes.unknown_method(message[-2])
+            raise codes.unknown_method_error(message[-2])
         waiting = self._open.get(request_id)
         if waiting is None:
             raise RemoteProtocolError(f"an answer to request {request_id}, which is not open")
@@ -380,13 +380,13 @@ def dial(
     tls: TlsSessionFactory | None = None,
 ) -> tuple[SharedConnection, dict[str, Any]]:
     """Connect and send the hello. This is the blocking version of ``rpc.dial.connect``."""
-    there = destination(host, port)
+    there = get_destination(host, port)
     sock: AnySocket | None = None
     try:
         opened = open_socket(there.find(), timeout)
         timeout = opened.handshake_timeout_s(timeout)
         until = monotonic() + timeout
-        sock = opened.connection if tls is None else secured(opened.connection, tls(), until)
+        sock = opened.connection if tls is None else wrap_socket(opened.connection, tls(), until)
         conn = SharedConnection(
             sock, ConnectionBounds(), max_frame_bytes=max_frame_bytes, label=label, on_notify=on_notify
         )
@@ -397,7 +397,7 @@ def dial(
     except NotTrusted as error:
         raise make_trust_error(host, port, error) from None
     try:
-        reply = conn.wait(conn.put(hello.METHOD, (hello.PROTOCOL_VERSION, role, details)), until)
+        reply = conn.wait(conn.queue_request(hello.METHOD, (hello.PROTOCOL_VERSION, role, details)), until)
         if isinstance(reply, RpcError):
             if fault := get_tls_error(sock):
                 raise make_trust_error(host, port, fault)

@@ -145,7 +145,7 @@ def to_error(error: RpcError) -> RaftcoordError:
         return FutureTxid(error.message)
     if error.code == BAD_REQUEST and error.detail.get(_FORGOTTEN_KEY) is True:
         return ForgottenTxid(error.message)
-    if needs_action_first(error):
+    if needs_action_before_retry(error):
         return NotYet(error.message)
     if error.code == WRONG_CLUSTER and error.detail.get(_NO_MEMBER_KEY) is True:
         return (Superseded if error.detail.get(_SUPERSEDED_KEY) is True else NoMember)(error.message)
@@ -158,7 +158,7 @@ def is_clock_error(error: RpcError) -> bool:
     return error.code == BAD_REQUEST and error.detail.get(_CLOCK_KEY) is True
 
 
-def needs_action_first(error: RpcError) -> bool:
+def needs_action_before_retry(error: RpcError) -> bool:
     """Return whether a retry can succeed only after the action named in the message."""
     return error.code == UNAVAILABLE and error.detail.get(_ACTION_FIRST_KEY) is True
 
@@ -191,6 +191,6 @@ def _to_in_doubt_error(error: RpcError) -> RaftcoordError:
     return InDoubt(txid, why) if cause is None else VoteMissing(txid, why, parse_abort_cause(cause))
 
 
-def unknown_method(method: str) -> RemoteProtocolError:
+def unknown_method_error(method: str) -> RemoteProtocolError:
     """Return the error for a handler to raise if it does not know the method."""
     return RemoteProtocolError(f"unknown method {method[:60]!r}; use the same raftcoord release on both ends")

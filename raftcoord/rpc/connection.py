@@ -30,7 +30,7 @@ from raftcoord.rpc import codes, frames
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.intake import MessageDispatcher
 from raftcoord.rpc.keepalive import Keepalive
-from raftcoord.rpc.sockets import format_address, keep_alive
+from raftcoord.rpc.sockets import enable_keepalive, format_address
 from raftcoord.tls.principals import Principal, VerifiedIdentity
 from raftcoord.tls.session import TlsSession
 
@@ -142,7 +142,7 @@ class Connection(asyncio.Protocol):
         self.paused = False
         self._loop = asyncio.get_running_loop()
         self._max_frame_bytes = max_frame_bytes
-        self._pack = frames.packer()
+        self._pack = frames.get_packer()
         items_max = limits.ANSWER_ITEMS_MAX if port is None else limits.FRAME_ITEMS_MAX
         self._reader = frames.FrameReader(min(max_frame_bytes, limits.HELLO_FRAME_BYTES_MAX), items_max)
         self.intake = MessageDispatcher(self, self._reader, port)
@@ -200,7 +200,7 @@ class Connection(asyncio.Protocol):
     @property
     def proof(self) -> VerifiedIdentity | None:
         """The certificate that proves ``principal``, or None."""
-        return None if self._tls is None else self._tls.proof
+        return None if self._tls is None else self._tls.verified_identity
 
     @property
     def _tls(self) -> TlsSession | None:
@@ -223,7 +223,7 @@ class Connection(asyncio.Protocol):
         if self._port is None:
             self._ping = self._loop.call_later(self.bounds.ping_ms / 1000, self._send_ping)
         else:
-            self._port.greeted(self)
+            self._port.on_hello_completed(self)
 
     def _send_ping(self) -> None:
         if not self.closed:
@@ -372,7 +372,7 @@ class Connection(asyncio.Protocol):
         if self.closed:
             return
         self.heard_at = self._loop.time()
-        self.intake.take(data, self._transport)
+        self.intake.feed(data, self._transport)
 
     def receive(self, message: frames.Message) -> None:
         """Process a message. Raises RemoteProtocolError if it breaks the protocol."""
@@ -471,7 +471,7 @@ class Connection(asyncio.Protocol):
             if self._transport.get_write_buffer_size():
                 self._deadline = self._loop.call_later(CLOSE_MS_MAX / 1000, self._transport.abort)
 
-    def fault(self, reason: str) -> None:
+    def close_on_violation(self, reason: str) -> None:
         """Log a protocol violation by the peer and close the connection."""
         if not self.closed:
             self._log.warning("%s: closed the connection of %s: %s", self.label, self.peername, reason)
@@ -479,7 +479,7 @@ class Connection(asyncio.Protocol):
 
     def abort(self, reason: str) -> None:
         """Log ``reason`` and abort the connection, discarding output that the peer is not reading."""
-        self.fault(reason)
+        self.close_on_violation(reason)
         if self._transport is not None:
             self._transport.abort()
 
@@ -491,13 +491,13 @@ class Connection(asyncio.Protocol):
         self._transport = cast("asyncio.Transport", transport)  # uvloop does not subclass asyncio.Transport
         self.peername = format_address(self._transport.get_extra_info("peername"))
         self._transport.set_write_buffer_limits(high=self.bounds.write_buffer_pause_bytes)
-        keep_alive(self._transport.get_extra_info("socket"), self.bounds.silent_ms_max)
+        enable_keepalive(self._transport.get_extra_info("socket"), self.bounds.silent_ms_max)
         self.handler.on_open(self)
 
     def eof_received(self) -> None:
         """Report a protocol violation if the stream ended inside a frame."""
-        if self._reader.held_bytes and not self.intake.behind:
-            self.fault(f"cut off inside a frame, after {self._reader.held_bytes} bytes of it")
+        if self._reader.buffered_bytes and not self.intake.behind:
+            self.close_on_violation(f"cut off inside a frame, after {self._reader.buffered_bytes} bytes of it")
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Cancel the timers, fail the open calls and notify the handler."""
@@ -527,7 +527,7 @@ class Connection(asyncio.Protocol):
         self._finished = True
         self._out.clear()
         self._serving.clear()
-        self.intake.forget()
+        self.intake.clear_buffers()
         calls, self._calls = self._calls, {}
         error = RpcError(codes.CONNECTION_LOST, f"the connection to {self.peername} was lost: {self._reason}")
         for on_reply in calls.values():

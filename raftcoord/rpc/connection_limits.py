@@ -49,7 +49,7 @@ class ConnectionLimits:
         """Start tracking a newly accepted connection."""
         self._without_hello[conn] = None
 
-    def greeted(self, conn: Connection) -> None:
+    def on_hello_completed(self, conn: Connection) -> None:
         """Record that ``conn`` has completed its hello."""
         self._without_hello.pop(conn, None)
 
@@ -110,7 +110,9 @@ class ConnectionLimits:
         while self._incomplete_bytes > self._bounds.half_frames_bytes_max:
             slowest = next(iter(self._incomplete))
             self.track_partial_frame(slowest, 0)
-            slowest.fault(f"all incomplete frames together have more than {self._bounds.half_frames_bytes_max} bytes")
+            slowest.close_on_violation(
+                f"all incomplete frames together have more than {self._bounds.half_frames_bytes_max} bytes"
+            )
 
     def track_unsent_data(self, conn: Connection) -> None:
         """Record that ``conn`` has over ``write_buffer_pause_bytes`` of unsent data, and enforce the port's limit."""
@@ -153,7 +155,7 @@ class ConnectionLimits:
         if number != conn.intake.frames_read:
             self._since[conn] = (conn.intake.frames_read, now)
         elif since < late:
-            conn.fault(
+            conn.close_on_violation(
                 f"a frame has been incomplete for {self._bounds.frame_ms_max} ms, after "
                 f"{conn.intake.buffered_bytes} bytes of it"
             )

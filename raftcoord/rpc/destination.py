@@ -74,7 +74,7 @@ class Destination:
             lookup.result(wait_s)
         return self._select_addresses(lookup)
 
-    async def find_async(self) -> list[Address]:
+    async def resolve_async(self) -> list[Address]:
         """Like ``find``, without blocking the event loop."""
         lookup = await self.look_up()
         return self._parse_ip_literal() if lookup is None else self._select_addresses(lookup)
@@ -118,12 +118,12 @@ class Destination:
 
 
 @lru_cache(_DESTINATIONS_MAX)
-def destination(host: str, port: int) -> Destination:
+def get_destination(host: str, port: int) -> Destination:
     """Return the process-wide Destination, so that new clients reuse the working address."""
     return Destination(host, port)
 
 
-portable.at_fork(after_in_child=destination.cache_clear)  # lookup threads do not survive a fork
+portable.at_fork(after_in_child=get_destination.cache_clear)  # lookup threads do not survive a fork
 
 
 def _resolve(host: str, port: int, flags: int = 0) -> list[Address]:

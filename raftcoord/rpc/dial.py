@@ -22,7 +22,7 @@ from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection, Handler, log
-from raftcoord.rpc.destination import destination, open_connection
+from raftcoord.rpc.destination import get_destination, open_connection
 from raftcoord.rpc.hello import HelloSender
 from raftcoord.rpc.tls_transport import TlsTransport
 from raftcoord.tls.session import TlsSessionFactory
@@ -81,10 +81,10 @@ async def connect(
         label=label,
     )
     secured = None if tls is None else TlsTransport(conn, tls(), accepts=False)
-    there = destination(host, port)
+    there = get_destination(host, port)
     is_open = is_up = False
     try:
-        opened = await open_connection(await there.find_async(), timeout)
+        opened = await open_connection(await there.resolve_async(), timeout)
         timeout = opened.handshake_timeout_s(timeout)
         opened.connection.hand_over(secured or conn)
         is_open = True

@@ -72,12 +72,12 @@ class FrameReader:
         self._at = 0  # the position of the next frame in ``_held``
 
     @property
-    def held_bytes(self) -> int:
+    def buffered_bytes(self) -> int:
         """The number of buffered bytes that have not been parsed into messages yet."""
         return len(self._held) - self._at
 
     @property
-    def rest(self) -> bytes:
+    def unparsed_data(self) -> bytes:
         """The bytes that were not returned as messages."""
         return bytes(self._held[self._at :])
 
@@ -134,14 +134,14 @@ class FrameReader:
         self.given += len(messages)
         return messages, costs
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Discard the buffered bytes."""
         self._held.clear()
         self._at = 0
 
     def _set_parse_error(self, why: str) -> None:
         self.fault = why
-        self.forget()
+        self.clear()
 
 
 def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> Message:
@@ -178,7 +178,7 @@ def decode(body: bytes | bytearray, items_max: int = limits.FRAME_ITEMS_MAX) -> 
 def encode(message: tuple[Any, ...], pack: Callable[[Any], bytes], max_bytes: int) -> bytes:
     """Return the frame for ``message``.
 
-    ``pack`` comes from ``packer()``. Raises LocalProtocolError if it cannot be packed or is too long.
+    ``pack`` comes from ``get_packer()``. Raises LocalProtocolError if it cannot be packed or is too long.
     """
     try:
         body = pack(message)
@@ -210,7 +210,7 @@ class _ThreadPacker(threading.local):
 _packer: Final = _ThreadPacker()
 
 
-def packer() -> Callable[[Any], bytes]:
+def get_packer() -> Callable[[Any], bytes]:
     """Return the MessagePack packer of this thread."""
     return _packer.pack
 

@@ -158,7 +158,7 @@ class Service:
             advice = _WEBHOOK_ADVICE_BY_STATUS.get(_STATUS_ALIASES.get(status, status), _DEFAULT_WEBHOOK_ADVICE)
             raise _status_error(what, status, response_headers, b"" if _HTML.match(answer) else answer, advice, hidden)
 
-    def ask(
+    def request_json(
         self, method: str, verb: str, question: Mapping[str, Any] | None = None, timeout_s: float = CALL_S
     ) -> dict[str, Any]:
         """Send a request to ``url``/``verb``, and return the JSON object in the response. Raises ServiceFailed."""

@@ -49,20 +49,20 @@ class MessageDispatcher:
     @property
     def buffered_bytes(self) -> int:
         """The number of bytes that were received and not processed."""
-        return self._reader.held_bytes
+        return self._reader.buffered_bytes
 
     @property
     def frames_read(self) -> int:
         """The number of complete frames so far."""
         return self._reader.given
 
-    def take(self, data: bytes, transport: asyncio.Transport | None) -> None:
+    def feed(self, data: bytes, transport: asyncio.Transport | None) -> None:
         """Dispatch the messages in ``data``, or add it to the backlog. A large backlog pauses reading."""
         self._transport = transport
         self._reader.feed(data)
         if not self.behind:
             self._process_buffered_frames()
-        elif self._reader.held_bytes > _UNREAD_BYTES_MAX:
+        elif self._reader.buffered_bytes > _UNREAD_BYTES_MAX:
             self._set_reading(False)
 
     def resume(self) -> None:
@@ -70,9 +70,9 @@ class MessageDispatcher:
         if self.behind and self._port is not None:
             self._loop.call_soon(self._process_buffered_frames)
 
-    def forget(self) -> None:
+    def clear_buffers(self) -> None:
         """Free the buffers of a closed connection without waiting for garbage collection."""
-        self._reader.forget()
+        self._reader.clear()
         self._transport = None
 
     def _process_buffered_frames(self) -> None:
@@ -95,7 +95,7 @@ class MessageDispatcher:
             try:
                 self._dispatch(messages, costs)
             except RemoteProtocolError as error:
-                conn.fault(str(error))
+                conn.close_on_violation(str(error))
 
     def _dispatch(self, messages: list[Message], costs: list[int]) -> None:
         """Dispatch the messages in order, grouping consecutive requests for the batch handler."""
@@ -120,10 +120,10 @@ class MessageDispatcher:
 
     def _on_drained(self) -> None:
         if self._reader.fault:
-            self._conn.fault(self._reader.fault)
+            self._conn.close_on_violation(self._reader.fault)
             return
         self._set_reading(True)
-        half = self._reader.held_bytes
+        half = self._reader.buffered_bytes
         if self._port is not None and (half > PARTIAL_FRAME_FREE_BYTES or self._is_counted):
             self._is_counted = half > PARTIAL_FRAME_FREE_BYTES
             self._port.track_partial_frame(self._conn, half if self._is_counted else 0)

@@ -36,7 +36,7 @@ class Keepalive:
     def __init__(self) -> None:
         self.asked_at = -math.inf
 
-    def is_quiet(self, now: float, began: float, heard_at: float) -> bool:
+    def is_ping_due(self, now: float, began: float, heard_at: float) -> bool:
         """Return whether a ping is due. Each silent period gets one ping; long-running requests ping less often."""
         quiet_s = max(QUIET_S, (now - began) / _PING_INTERVAL_DIVISOR)
         return now - max(began, heard_at) >= quiet_s and self.asked_at <= heard_at

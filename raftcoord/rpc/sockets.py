@@ -16,7 +16,7 @@ def format_address(peer: Any) -> str:
     return str(peer or "?")
 
 
-def keep_alive(sock: Any, silent_ms: int) -> None:
+def enable_keepalive(sock: Any, silent_ms: int) -> None:
     """Configure TCP keepalive to drop the connection after about ``silent_ms`` without an acknowledgement.
 
     This covers both unacknowledged data and idle connections, which the kernel probes. The kernel also drops the

@@ -49,7 +49,7 @@ class TlsSocket:
         """Whether bytes may have been lost, so that the tail of a response could be misread as a new one."""
         self._sealed = b""  # records that the kernel has not accepted
         self._counted = 0  # plaintext bytes in those records that ``send`` has not reported yet
-        session.begin()
+        session.start_handshake()
         try:
             while not session.is_open:
                 sock.settimeout(max(0.001, until - monotonic()))
@@ -59,14 +59,14 @@ class TlsSocket:
 
     def _advance_handshake(self) -> None:
         """Send the next part of the handshake, and process the response."""
-        self._sock.sendall(self._session.take())
+        self._sock.sendall(self._session.take_output())
         received = self._sock.recv(_CHUNK_BYTES)
         if not received:
             raise NotTrusted(CLOSED_IN_HANDSHAKE)
         try:
             self._session.receive(received)
         finally:
-            self._sock.sendall(self._session.take())
+            self._sock.sendall(self._session.take_output())
 
     def send(self, data: bytes) -> int:
         """Encrypt and send ``data``. The module docstring describes partial sends."""
@@ -98,7 +98,7 @@ class TlsSocket:
         if not self._counted:
             self.begun_bytes = 0
             portion = data[:_CHUNK_BYTES]
-            self._sealed += self._session.seal(portion)
+            self._sealed += self._session.encrypt(portion)
             self._counted = len(portion)
         self._flush_records()
         counted, self._counted = self._counted, 0
@@ -112,8 +112,8 @@ class TlsSocket:
         if not received:
             return b""
         plain = self._session.receive(received)
-        if self._session.has_more:
-            self._sealed += self._session.take()
+        if self._session.has_pending_output:
+            self._sealed += self._session.take_output()
             with suppress(BlockingIOError):  # the next ``send`` flushes the rest
                 self._flush_records()
         if not plain and not self._session.is_over:
@@ -159,7 +159,7 @@ def get_tls_error(sock: AnySocket | None) -> NotTrusted | None:
     return sock.fault
 
 
-def secured(sock: socket.socket, session: TlsSession, until: float) -> TlsSocket:
+def wrap_socket(sock: socket.socket, session: TlsSession, until: float) -> TlsSocket:
     """Wrap ``sock`` in a TlsSocket. If the handshake fails, close the socket and re-raise."""
     try:
         return TlsSocket(sock, session, until)

@@ -37,7 +37,7 @@ class SecuredProtocol(Protocol):
 
     def resume_writing(self) -> None: ...
 
-    def fault(self, reason: str) -> None:
+    def close_on_violation(self, reason: str) -> None:
         """Log the reason, and close."""
 
     def close(self, reason: str) -> None: ...
@@ -47,7 +47,7 @@ def build_tls_required_response(error: NotTrusted) -> bytes:
     """Return a plaintext error response to the hello of a peer that does not use TLS."""
     known = codes.to_rpc(ConfigError(str(error)))
     response = (frames.RESPONSE, 1, [known.code, known.message, known.detail], None)
-    return frames.encode(response, frames.packer(), frames.ID_MAX)
+    return frames.encode(response, frames.get_packer(), frames.ID_MAX)
 
 
 class TlsTransport(asyncio.Protocol):
@@ -80,8 +80,8 @@ class TlsTransport(asyncio.Protocol):
         self._raw_transport = cast("asyncio.Transport", transport)
         self._conn.connection_made(cast("asyncio.Transport", self))
         if not self._accepts and not self._raw_transport.is_closing():
-            self._session.begin()
-            self._raw_transport.write(self._session.take())
+            self._session.start_handshake()
+            self._raw_transport.write(self._session.take_output())
 
     def data_received(self, data: bytes) -> None:
         """Advance the handshake or decrypt ``data``, and pass any plaintext to the wrapped protocol."""
@@ -93,11 +93,11 @@ class TlsTransport(asyncio.Protocol):
         except NotTrusted as error:
             self._close_with_error(error)
             return
-        if session.has_more:
-            self._raw_transport.write(session.take())
+        if session.has_pending_output:
+            self._raw_transport.write(session.take_output())
         if session.is_open and not was_open and self._waiting:
             waiting, self._waiting = self._waiting, []
-            self._raw_transport.write(session.seal(b"".join(waiting)))
+            self._raw_transport.write(session.encrypt(b"".join(waiting)))
         if plain:
             self._conn.data_received(plain)
         if session.is_over and not self._raw_transport.is_closing():
@@ -121,7 +121,7 @@ class TlsTransport(asyncio.Protocol):
             self.fault = NotTrusted(CLOSED_IN_HANDSHAKE)
         self._is_over = True
         self._conn.connection_lost(exc)
-        self._session.forget()
+        self._session.free_buffers()
 
     def pause_writing(self) -> None:
         """Tell the wrapped protocol that the write buffer is full."""
@@ -133,9 +133,11 @@ class TlsTransport(asyncio.Protocol):
 
     def _close_with_error(self, error: NotTrusted) -> None:
         self.fault = error
-        self._raw_transport.write(self._in_plain(error) if isinstance(error, PlainText) else self._session.take())
+        self._raw_transport.write(
+            self._in_plain(error) if isinstance(error, PlainText) else self._session.take_output()
+        )
         if self._accepts:
-            self._conn.fault(str(error))
+            self._conn.close_on_violation(str(error))
         else:  # the dialer logs each reason once
             self._conn.close(str(error))
 
@@ -146,7 +148,7 @@ class TlsTransport(asyncio.Protocol):
         if self._is_over:  # the peer has closed, and the connection was not notified yet
             return
         if self._session.is_open:
-            self._raw_transport.write(self._session.seal(data))
+            self._raw_transport.write(self._session.encrypt(data))
         else:
             self._waiting.append(data)
 
@@ -154,7 +156,7 @@ class TlsTransport(asyncio.Protocol):
         """End the TLS session if it is open, and close the TCP transport."""
         if self._session.is_open and not self._is_over:
             self._is_over = True
-            self._raw_transport.write(self._session.end())
+            self._raw_transport.write(self._session.shutdown())
         self._raw_transport.close()
 
     def abort(self) -> None:

@@ -78,7 +78,7 @@ class Backlog:
             self.jobs.table.build_due_probe(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states
         ]
 
-    def survey(self, now_ms: int) -> None:
+    def scan_newest(self, now_ms: int) -> None:
         """Update the spans from the newest page of due rows, and start a sweep if the page is full."""
         for state in self._states:
             found = self.jobs.count_due(state, 0, now_ms, limits.JOB_PAGE_ROWS, newest=True)
@@ -129,7 +129,7 @@ class Backlog:
             self._restore_span(span, following[0].due_ms)
         return bool(leased)
 
-    def choose(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
+    def sample_oldest(self, span: Span, count: int, is_known: Callable[[Job], bool]) -> list[Job]:
         """Return a random sample of the oldest rows in ``span``, without loading their values or leasing them."""
         rows = self.jobs.select_oldest(self._pop_span_condition(span), count + _EXTRA_CANDIDATE_ROWS)
         new = [job for job in rows if not is_known(job)]

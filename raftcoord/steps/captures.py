@@ -172,7 +172,7 @@ def _get_standard_flask_attributes() -> set[str]:
 def check_schedulable(function: _Registered) -> None:
     """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
     function._captures.read_late_bound_variables()
-    update(function)  # even if another thread has just read the variables
+    refresh_identity(function)  # even if another thread has just read the variables
     read_late_bound_variables(function)
     kept = function._definitions.get((function._identity.module, function._identity.captured))
     if kept is None:  # newer definitions have displaced it
@@ -188,7 +188,7 @@ def check_schedulable(function: _Registered) -> None:
     _warn_if_unnamed(function)
 
 
-def update(function: _Registered) -> None:
+def refresh_identity(function: _Registered) -> None:
     """Refresh the identity of ``function`` from its captured values, and re-register it if their hash has changed."""
     definitions, earlier = function._definitions, (function._identity.module, function._identity.captured)
     function._identity = function._captures.extend_source(function._identity)
@@ -215,7 +215,7 @@ def build_source(function: _Registered) -> Source:
 def read_late_bound_variables(function: _Registered) -> None:
     for each in function._definitions.copy().values():
         if each._captures.read_late_bound_variables():
-            update(each)
+            refresh_identity(each)
 
 
 def register_definition(new: _Registered) -> None:
@@ -407,7 +407,7 @@ def _get_symbols_with_helpers(function: Any) -> set[object]:
             names = [word for word in own if type(word) is str]
             near = [*map(getattr(each, "__globals__", {}).get, names), *_get_referents(each).values()]
             found += near
-            found += [modules.namespace(one).get(name) for one in near if type(one) is ModuleType for name in names]
+            found += [modules.get_namespace(one).get(name) for one in near if type(one) is ModuleType for name in names]
         helpers = {each for each in found if type(each) is FunctionType}
         level = {
             inspect.unwrap(each) for each in helpers if modules.is_application_module(str(each.__module__), package)
@@ -544,7 +544,7 @@ def _format_plain_value(value: Any, *, is_item: bool = False) -> str | None:
     if issubclass(kind, type):
         return str(value.__qualname__)
     if issubclass(kind, ModuleType):
-        return str(modules.namespace(value).get("__name__"))
+        return str(modules.get_namespace(value).get("__name__"))
     if kind in (tuple, frozenset) and not is_item:
         texts = [_format_plain_value(each, is_item=True) for each in value]
         return None if None in texts else repr(texts if kind is tuple else sorted(map(str, texts)))

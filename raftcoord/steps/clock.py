@@ -18,7 +18,7 @@ class DatabaseClock:
         """Return the database's Unix time in milliseconds."""
         return int(_steady_ms() + self._offset_ms)
 
-    def measure(self, session: DriverSession) -> None:
+    def synchronize(self, session: DriverSession) -> None:
         """Query the database's time, and adjust the offset just enough to be consistent with it.
 
         A slow response therefore does not shift an offset that is already correct.

@@ -56,7 +56,7 @@ def has_required_hook() -> bool:
     return any(hook.is_required for hook in HOOKS.values())
 
 
-def saved() -> str | None:
+def serialize_current() -> str | None:
     """Serialize the current context values. Return None if there are none."""
     found = [
         (name, hook.is_required, call_blocking(hook.save, advice=_SYNC_ONLY_ADVICE)) for name, hook in HOOKS.items()

@@ -56,8 +56,8 @@ _WORKER_STOPPED_MESSAGE: Final = "its worker was stopped during a try"
 class Dispatcher(JobRunner):
     """Leases jobs and passes them to the scheduler.
 
-    ``fetch``, ``record``, ``renew`` and ``release_leases`` must run in one thread. They raise SqlError or
-    ConnectionLost.
+    ``fetch``, ``record_progress``, ``renew_leases`` and ``release_leases`` must run in one thread. They raise SqlError
+    or ConnectionLost.
     """
 
     def __init__(
@@ -119,7 +119,7 @@ class Dispatcher(JobRunner):
         if (surveys or backlog.spans) and store.missing_columns and context.has_required_hook():
             store.refresh()  # another process may have migrated the tables
         if surveys:
-            backlog.survey(store.now_ms())
+            backlog.scan_newest(store.now_ms())
         backlog.sweep(store.now_ms())
         for span in backlog.spans:
             lane = self._scheduler.lane(kind, span.name)
@@ -132,13 +132,13 @@ class Dispatcher(JobRunner):
             else:
                 chosen = {
                     _get_work_unit(job): job
-                    for job in backlog.choose(span, count, partial(self._is_already_dispatched, kind))
+                    for job in backlog.sample_oldest(span, count, partial(self._is_already_dispatched, kind))
                 }
                 self._chosen.update(dict.fromkeys(chosen, math.inf))
                 self._scheduler.add(lane, list(chosen.values()))
                 has_more |= bool(chosen)
         if has_more and backlog.needs_sweep and not backlog.spans:
-            backlog.survey(store.now_ms())
+            backlog.scan_newest(store.now_ms())
         return has_more
 
     def _queue_leased_tasks(self, lane: Lane, jobs: list[Job]) -> None:
@@ -148,7 +148,7 @@ class Dispatcher(JobRunner):
     def _is_already_dispatched(self, kind: Kind, job: Job) -> bool:
         return job.id in self._leased[kind] or _get_work_unit(job) in self._chosen
 
-    def record(self, *, is_last: bool = False) -> None:
+    def record_progress(self, *, is_last: bool = False) -> None:
         """Record the completed tasks, and release the jobs that no thread has started in time."""
         now, leased = monotonic(), self._leased["task"]
         for job in self._scheduler.pop_stale_jobs():
@@ -165,11 +165,11 @@ class Dispatcher(JobRunner):
                 leased.pop(self._done.popleft(), None)
             self._record_at = now + _RECORD_INTERVAL_S
         if self._unstarted:
-            self._store.tasks.give_back(self._unstarted)
+            self._store.tasks.requeue(self._unstarted)
             while self._unstarted:
                 self._stop_tracking_lease("task", self._unstarted.pop())
 
-    def renew(self, kind: Kind) -> None:
+    def renew_leases(self, kind: Kind) -> None:
         if jobs := list(self._leased[kind].copy().values()):
             self.backlogs[kind].jobs.renew(jobs)
 

@@ -15,7 +15,7 @@ from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
-from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, update
+from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, refresh_identity
 from raftcoord.steps.identity import Source
 from raftcoord.steps.registry import Registry
 
@@ -89,7 +89,7 @@ class _Registered(DecoratedFunction):
         self._captures = Captures()
         self._captures.add(function)
         self._identity = self._captures.extend_source(
-            Source.of(function, is_named=name is not None, is_strict=is_strict)
+            Source.from_function(function, is_named=name is not None, is_strict=is_strict)
         )
         self._replaced: Self | None = None
         """The earlier definition that this one replaced because both captured the same values.
@@ -208,7 +208,7 @@ class Step(_Registered, Generic[_P, _R]):
         check_signature(function, ["key", "result"])
         self._undo = function
         self._captures.add(function, "undo")
-        update(self)
+        refresh_identity(self)
         return function
 
     def lookup(
@@ -225,7 +225,7 @@ class Step(_Registered, Generic[_P, _R]):
         check_signature(function, by_position, [each.name for each in parameters if each.kind is each.KEYWORD_ONLY])
         self._lookup = _wrap_with_step_defaults(function, self._signature)
         self._captures.add(function, "lookup")
-        update(self)
+        refresh_identity(self)
         return function
 
     def _get_user_functions(self) -> tuple[object, ...]:

@@ -10,7 +10,7 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import error_for_observers, is_printable
+from raftcoord._internal.sanitize import is_printable, sanitize_error
 from raftcoord.api.lookups import ROWS_MAX, HomeRow, RowKind
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.jobs import Jobs
@@ -110,17 +110,17 @@ def look_up(store: Store, text: str) -> list[HomeRow]:
                 history.infer_failure(each) if key else each for each in history.attempts
             ):
                 rows.append(
-                    HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, error_for_observers(reason))
+                    HomeRow(RowKind.ATTEMPT, TxId.parse(txid), key, scope, state, at_ms, sanitize_error(reason))
                 )
             for job in history.jobs:
-                details = error_for_observers(job.last_error or ""), job.name, job.id, job.failures, job.changed_ms
+                details = sanitize_error(job.last_error or ""), job.name, job.id, job.failures, job.changed_ms
                 rows.append(HomeRow(job.kind, TxId.parse(job.txid), key, scope, job.state, job.at_ms, *details))
     return sorted(rows, key=lambda row: (str(row.txid) != text, -row.txid.ms))[:ROWS_MAX]
 
 
 def _apply_committed_claims(store: Store, jobs: list[Job]) -> list[Job]:
     """Return a copy of ``jobs`` in which each open step with a committed claim has the state COMMITTED."""
-    committed = store.committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
+    committed = store.find_committed_steps([job.id for job in jobs if job.state is JobState.OPEN])
     return [job._replace(state=JobState.COMMITTED) if job.id in committed else job for job in jobs]
 
 
@@ -134,10 +134,10 @@ def read_histories(store: Store, columns: dict[str, Value]) -> Iterator[RequestH
         if jobs is store.steps or job.state is not JobState.NOT_CALLED  # skip rolled-back tasks
     ]
     states = {(row.scope, row.txid): ("unknown", "") for row in rows}
-    states |= {(each.scope, each.txid): ("failed", each.reason) for each in store.attempts(**columns)}
+    states |= {(each.scope, each.txid): ("failed", each.reason) for each in store.select_attempts(**columns)}
     proofs = [row for row in rows if row.kind == "task" or row.state == JobState.COMMITTED]  # the key may have expired
     states |= {(row.scope, row.txid): ("committed", "") for row in proofs}
-    states |= {(each.scope, each.txid): ("committed", "") for each in store.keys(**columns)}
+    states |= {(each.scope, each.txid): ("committed", "") for each in store.select_keys(**columns)}
     for scope in sorted({scope for scope, _ in states}):
         txids = sorted(txid for its, txid in states if its == scope)
         attempts = [AttemptRow(txid, TxId.parse(txid).ms, *states[scope, txid]) for txid in txids]

@@ -36,7 +36,7 @@ class Source(NamedTuple):
     """The entries in ``used`` whose values are floats, times or durations."""
 
     @classmethod
-    def of(cls, function: Callable[..., Any], *, is_named: bool, is_strict: bool) -> Self:
+    def from_function(cls, function: Callable[..., Any], *, is_named: bool, is_strict: bool) -> Self:
         """Build a Source without captured values. ``Captures`` adds those later."""
         inner = unwrap_callable(function)
         module = str(getattr(inner, "__module__", ""))

@@ -35,8 +35,8 @@ from raftcoord.steps.states import (
     Stage,
     Transition,
     Value,
-    has_state,
     new_lease,
+    where_state,
 )
 from raftcoord.steps.tables import Table
 
@@ -78,7 +78,7 @@ class Jobs:
         self._kept_ms = kept_ms
         self._now_ms = now_ms
         self._is_step = is_step
-        self._unfinished = has_state(*UNFINISHED)
+        self._unfinished = where_state(*UNFINISHED)
         self._origin = origin
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
         self.may_have_copies = True
@@ -91,7 +91,7 @@ class Jobs:
     def select(self, condition: str, *, has_values: bool = True) -> list[Job]:
         """Return the matching jobs. If ``has_values`` is false, omit the arguments and the step-only fields."""
         columns = STEP_COLUMNS if self._is_step else TASK_COLUMNS
-        columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.is_dumped} THEN 1 ELSE 0 END")
+        columns = columns.replace(IS_DUMPED, f"CASE WHEN {self.table.where_dumped} THEN 1 ELSE 0 END")
         return _rows_to_jobs(
             self._run_sql_program(self.table.select, columns if has_values else WITHOUT_VALUES, condition)
         )
@@ -121,7 +121,7 @@ class Jobs:
         return self.update(condition, *assignments, **columns)
 
     def insert(self, job: Job) -> None:
-        self._run_sql_program(self.table.insert_new, job.row(is_step=self._is_step))
+        self._run_sql_program(self.table.insert_new, job.to_row(is_step=self._is_step))
 
     def get(self, job_id: str) -> Job | None:
         return next(iter(self.select(self.table.where(id=job_id))), None)
@@ -172,9 +172,11 @@ class Jobs:
     def where_function(self, name: str, *sources: str | None) -> str:
         """Return a SQL condition that matches this function name and any of ``sources``."""
         listed = ", ".join(self.table.literal(each or "-") for each in sources)
-        return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has("source")
+        return self.table.where(name=name) + f" AND COALESCE(source, '-') IN ({listed})" * self.table.has_column(
+            "source"
+        )
 
-    def functions(self, condition: str) -> list[Function]:
+    def list_functions(self, condition: str) -> list[Function]:
         """Return the distinct (name, source) pairs of the rows that meet ``condition``."""
         return self.columns("DISTINCT name, source", condition)
 
@@ -208,7 +210,7 @@ class Jobs:
 
     def count_expired_leases(self, job: Job) -> int:
         """Return how many of the job's leases have expired in a row, or 0 if it has no expired lease."""
-        return job.deaths + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
+        return job.expired_lease_count + 1 if job.has_lease and job.due_ms <= self._now_ms() else 0
 
     def lease(self, job: Job) -> Job | None:
         """Lease the job, and return its updated row.
@@ -233,7 +235,7 @@ class Jobs:
         """Extend the leases of ``jobs`` to JOB_LEASE_MS from now, unless their owner has changed."""
         self.apply(Transition.RENEW, self._where_still_leased(jobs), due_ms=self._now_ms() + limits.JOB_LEASE_MS)
 
-    def give_back(self, jobs: Collection[Job]) -> None:
+    def requeue(self, jobs: Collection[Job]) -> None:
         """Release the leases of unstarted tasks, returning them to the front of the queue."""
         self.apply(Transition.GIVE_BACK, self._where_still_leased(jobs))
 
@@ -249,7 +251,7 @@ class Jobs:
 
         Call this only if the attempt has not sent the undo.
         """
-        self.apply(Transition.END_TRY, f"{self._where_still_leased([job])} AND {has_state(JobState.HELD)}")
+        self.apply(Transition.END_TRY, f"{self._where_still_leased([job])} AND {where_state(JobState.HELD)}")
 
     def _where_still_leased(self, jobs: Collection[Job]) -> str:
         return self.table.where(id=[job.id for job in jobs], owner={job.owner for job in jobs})

@@ -44,7 +44,7 @@ def _open_session(database: Database, path: Path) -> DriverSession:
 
 def _ensure_tables(session: DriverSession) -> DriverSession:
     try:
-        schema.create(session, "", tables.journal_tables(session.database, ""))
+        schema.create(session, "", tables.journal_tables_sql(session.database, ""))
     except BaseException:
         session.close()
         raise

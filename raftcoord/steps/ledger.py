@@ -33,7 +33,7 @@ class Ledger:
         self._ask_at = -math.inf
         self._log = RateLimitedLogger(logging.getLogger("raftcoord.steps"), monotonic)
 
-    def state(self, txid: str) -> State | None:
+    def fetch_state(self, txid: str) -> State | None:
         """Fetch a transaction's state from the cluster. This method blocks.
 
         Return None if the request fails, or if an earlier request failed within the last ``_BACKOFF_S``.

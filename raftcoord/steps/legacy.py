@@ -57,12 +57,14 @@ def was_rolled_back(store: Store, step: Job) -> bool:
     Such a rollback leaves no claim, so it looks like a lost commit. The transaction's key row proves that the commit
     was not lost. SQLite always gives False, because its journal file may be older than the file with the keys.
     """
-    return step.source is None and store.file is None and bool(store.keys(**step.request.columns(), txid=step.txid))
+    return (
+        step.source is None and store.file is None and bool(store.select_keys(**step.request.columns(), txid=step.txid))
+    )
 
 
 def add_origins(store: Store, jobs: Jobs) -> None:
     """Set the origin of pending jobs from release 0.3.0, so that they are held if the database is later copied."""
-    if jobs.table.has("origin"):
+    if jobs.table.has_column("origin"):
         for page in jobs.select_id_pages(jobs.table.where(state=PENDING, origin=None)):
             jobs.update(jobs.table.where(id=page, origin=None), origin=store.origin.without_label)
 
@@ -93,7 +95,7 @@ def _merge_journal(connect: Callable[[Path], DriverSession], home: Path, former:
             closing(connect(former)) as source,
             closing(connect(path)) as target,
         ):
-            schema.create(target, "", tables.journal_tables(target.database, ""))
+            schema.create(target, "", tables.journal_tables_sql(target.database, ""))
             try:
                 execute(session, "BEGIN IMMEDIATE")  # a step of release 0.3 would fail if it wrote its intent now
             except SqlError:  # the caller may have that lock itself

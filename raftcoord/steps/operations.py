@@ -37,6 +37,6 @@ def are_different(qualname: str, one: str, other: str) -> bool:
     return {one, other} <= {
         compute_variant(each)
         for module in list(sys.modules.values())
-        for each in list(modules.namespace(module).values())
+        for each in list(modules.get_namespace(module).values())
         if type(each) is FunctionType and each.__qualname__ == qualname
     }

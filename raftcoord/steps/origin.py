@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Final
 from urllib.parse import quote, unquote
 
-from raftcoord.databases.programs import text_of
+from raftcoord.databases.programs import to_text
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps.pool import SessionPool
 
@@ -76,7 +76,7 @@ def _get_file_id(file: Path) -> str:
 
 
 def _database_id(session: DriverSession) -> str:
-    return text_of(execute(session, session.database.statements.steps.own_id, reads=True).rows[0][0])
+    return to_text(execute(session, session.database.statements.steps.own_id, reads=True).rows[0][0])
 
 
 def _is_another_database(session: DriverSession, place: str) -> bool:

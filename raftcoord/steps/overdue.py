@@ -30,7 +30,7 @@ class JobCounts(NamedTuple):
     txid: str
 
 
-def is_overdue(now_ms: int) -> str:
+def where_overdue(now_ms: int) -> str:
     """Return a SQL condition that matches the overdue jobs among unfinished rows.
 
     A job is overdue if it is held, is well past its due time, keeps reporting an error, or has been active too long.
@@ -42,9 +42,9 @@ def is_overdue(now_ms: int) -> str:
     )
 
 
-def tallies(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
+def count_by_function(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts]:
     """Return per-function counts of the rows that meet ``condition``, which must exclude finished rows."""
-    late_ms, overdue, held = now_ms - limits.OVERDUE_MS, is_overdue(now_ms), f"state = '{JobState.HELD}'"
+    late_ms, overdue, held = now_ms - limits.OVERDUE_MS, where_overdue(now_ms), f"state = '{JobState.HELD}'"
     # An application attempts its own undos once, so only attempts on older rows indicate a running worker.
     tried = (
         f"({HAS_LEASE} AND due_ms > {now_ms} AND at_ms < {late_ms}) "
@@ -65,21 +65,21 @@ def count_pending_jobs(store: Store, jobs: Jobs, committed_max: int) -> tuple[li
     it has such a claim, it goes into the list instead. The scan stops once the list has reached ``committed_max``.
     """
     where, now_ms, after = jobs.table.where, store.now_ms(), ""
-    found = tallies(jobs, where(state=_NON_OPEN_STATES), now_ms)
+    found = count_by_function(jobs, where(state=_NON_OPEN_STATES), now_ms)
     committed: list[Job] = []
     while jobs is store.steps and len(committed) < committed_max:
-        is_open = f"{where(state=JobState.OPEN)} AND {is_overdue(now_ms)}{after}"
+        is_open = f"{where(state=JobState.OPEN)} AND {where_overdue(now_ms)}{after}"
         if not (page := jobs.select(f"{is_open} ORDER BY due_ms, id LIMIT {limits.JOB_PAGE_ROWS}", has_values=False)):
             break
         ids, last = {job.id for job in page}, page[-1]
-        claimed = store.committed_steps(ids)
+        claimed = store.find_committed_steps(ids)
         committed += [job for job in page if job.id in claimed]
-        found += tallies(jobs, where(id=ids - claimed, state=JobState.OPEN), now_ms)
+        found += count_by_function(jobs, where(id=ids - claimed, state=JobState.OPEN), now_ms)
         after = f" AND due_ms >= {last.due_ms} AND (due_ms > {last.due_ms} OR id > {jobs.table.literal(last.id)})"
     return found, committed
 
 
-def last_error(jobs: Jobs, name: str) -> str:
+def read_last_error(jobs: Jobs, name: str) -> str:
     """Return the latest error among the unfinished rows of a function, or ""."""
     failed = f"{jobs.table.where(state=(JobState.OPEN, *_NON_OPEN_STATES), name=name)} AND last_error IS NOT NULL"
     return "".join(error for (error,) in jobs.columns("last_error", f"{failed} ORDER BY changed_ms DESC LIMIT 1"))

@@ -21,9 +21,9 @@ def describe_unrunnable_jobs(store: Store) -> Iterator[str]:
     """
     for jobs, registry, kind in ((store.steps, STEPS, "undo of step"), (store.tasks, TASKS, "task")):
         pending, seen = jobs.table.where(state=PENDING), set()
-        for function in jobs.functions(pending):
+        for function in jobs.list_functions(pending):
             rows = jobs.select(f"{pending} AND {jobs.where_function(*function)} ORDER BY at_ms LIMIT {_SAMPLE_ROWS}")
-            committed = store.committed_steps([job.id for job in rows if job.state is JobState.OPEN])
+            committed = store.find_committed_steps([job.id for job in rows if job.state is JobState.OPEN])
             for job in rows:
                 reason = (
                     "" if job.id in committed else registry.explain_unrunnable(*function, job.arguments, job.result)

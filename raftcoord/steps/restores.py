@@ -29,16 +29,16 @@ def may_undo_or_reuse(store: Store, step: Job, *, is_own: bool, has_key: bool = 
     A step that a restore has put in doubt is held, or left for a later check. ``is_own`` means that the caller ran the
     step. ``has_key`` means that the caller holds the request's key, so no other branch can hold the claim.
     """
-    if step.state is JobState.OPEN and store.steps.get_copy_reason(step) and store.committed_steps([step.id]):
+    if step.state is JobState.OPEN and store.steps.get_copy_reason(step) and store.find_committed_steps([step.id]):
         return False  # clean-up finishes it
     if not store.steps.admit_or_hold(step):
         return False
     if is_own or step.state is not JobState.OPEN:
         return True
-    state = store.ledger.state(step.txid)
+    state = store.ledger.fetch_state(step.txid)
     is_awaited = store.ledger.is_awaited or not store.database.dialect.commits_alone
     is_in_doubt = state is State.COMMITTED or (state is None and is_awaited)
-    if not is_in_doubt or store.claim_owner(step.id) is not None:
+    if not is_in_doubt or store.read_claim_owner(step.id) is not None:
         return True
     # Clean-up changes the state before it deletes a claim.
     unchanged = store.steps.table.where(id=step.id, state=JobState.OPEN, txid=step.txid)
@@ -61,7 +61,7 @@ def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple
         if each.state in UNFINISHED and not may_undo_or_reuse(store, each, is_own=each.id in own, has_key=True)
     }
     if stopped:
-        stopped -= store.committed_steps(stopped)
+        stopped -= store.find_committed_steps(stopped)
         found = store.steps.list_unfinished(request)
     in_doubt = (each for each in found if each.was_held_open or (each.id in stopped and each.state is JobState.OPEN))
     return found, next(in_doubt, None)
@@ -74,7 +74,7 @@ def hold_copied(store: Store) -> None:
     """
     for jobs in (store.steps, store.tasks):
         if jobs.may_have_copies:
-            _hold_all(store, jobs, jobs.table.is_dumped, DUMPED_MESSAGE)
+            _hold_all(store, jobs, jobs.table.where_dumped, DUMPED_MESSAGE)
             for _, origin in jobs.columns("DISTINCT 1, origin", jobs.table.where(state=UNFINISHED)):
                 if reason := store.origin.get_hold_reason(origin):
                     _hold_all(store, jobs, jobs.table.where(origin=origin), reason)
@@ -86,10 +86,10 @@ def hold_copied(store: Store) -> None:
 def hold_dumped(store: Store) -> None:
     """Hold the jobs restored from a dump. Unlike ``hold_copied``, this does not need the workers' environment."""
     for jobs in (store.steps, store.tasks):
-        _hold_all(store, jobs, jobs.table.is_dumped, DUMPED_MESSAGE)
+        _hold_all(store, jobs, jobs.table.where_dumped, DUMPED_MESSAGE)
 
 
 def _hold_all(store: Store, jobs: Jobs, condition: str, reason: str) -> None:
     for page in jobs.select_id_pages(f"{jobs.table.where(state=UNFINISHED)} AND {condition}"):
-        ids = page - store.committed_steps(page if jobs is store.steps else ())
+        ids = page - store.find_committed_steps(page if jobs is store.steps else ())
         jobs.hold(f"{jobs.table.where(id=ids)} AND {condition}", reason, origin=ANY_ORIGIN)

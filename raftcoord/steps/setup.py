@@ -37,7 +37,7 @@ def find_tables(session: DriverSession) -> str | None:
 def find_schema_prefix(session: DriverSession, table: str) -> str | None:
     """Return the table's schema prefix ("schema." or ""), or None if the table does not exist."""
     if session.dialect.home:  # ask the catalog, because PostgreSQL would log each query of a missing table
-        return next(iter(session.run(session.dialect.places(table, found_by_name=True))), None)
+        return next(iter(session.run(session.dialect.find_table_prefixes(table, found_by_name=True))), None)
     try:
         execute(session, f"SELECT 1 FROM {table} WHERE 1 = 0", reads=True)
     except SqlError as error:
@@ -56,7 +56,7 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
             return prefix
         try:
             prefix = session.run(session.dialect.ensure_schema())
-            statements = tables.home_tables(database, prefix)
+            statements = tables.home_tables_sql(database, prefix)
             outbox = [] if find_schema_prefix(session, messages.TABLE) else messages.table_statements(database, prefix)
             schema.check_unpublished(session, prefix, [*outbox, *statements])  # one error with all of the SQL
             messages.ensure_tables(session)
@@ -65,14 +65,14 @@ def create_tables(session: DriverSession, resource: ResourceConfig) -> str:
         except SqlError as error:
             if error.code in database.statements.steps.denied:
                 raise _make_permission_error(session, resource, error, home_sql(database)) from None
-            if is_last or tables.is_locked(database, error):
+            if is_last or tables.is_lock_conflict(database, error):
                 raise
     prefix = find_tables(session)
     assert prefix is not None
     return prefix
 
 
-def create_missing_marks(resources: Iterable[ResourceConfig]) -> None:
+def create_missing_marker_tables(resources: Iterable[ResourceConfig]) -> None:
     """Create the missing marker tables on reachable database servers. Raise ConfigError if privileges are missing.
 
     Databases without a synchronous driver are skipped. So is SQLite, where the first branch creates the table.
@@ -92,7 +92,7 @@ def _create_marker_table(session: DriverSession, resource: ResourceConfig) -> No
             execute(session, f"SELECT 1 FROM {dialect.marks} WHERE 1 = 0", reads=True)
             return
         try:
-            schema.create_marks(session, home_sql(session.database))
+            schema.create_marker_table(session, home_sql(session.database))
         except SqlError as error:
             if error.code in session.database.statements.steps.denied:
                 database = session.database
@@ -106,7 +106,7 @@ def _create_marker_table(session: DriverSession, resource: ResourceConfig) -> No
 def home_sql(database: Database) -> list[str]:
     """Return the statements that create a home database's tables. In PostgreSQL, the marker schema must exist."""
     prefix = database.dialect.home
-    return [*messages.table_statements(database, prefix), *tables.home_tables(database, prefix)]
+    return [*messages.table_statements(database, prefix), *tables.home_tables_sql(database, prefix)]
 
 
 def _make_permission_error(

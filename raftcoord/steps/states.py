@@ -73,7 +73,7 @@ PENDING: Final = (*UNFINISHED, JobState.HELD)
 FINISHED: Final = tuple(state for state in JobState if state not in PENDING)
 
 
-def has_state(*states: JobState) -> str:
+def where_state(*states: JobState) -> str:
     """Return a SQL condition that matches ``states`` without using the state index, for lookups by id."""
     listed = ", ".join(f"'{each}'" for each in states)
     return f"{UNINDEXED_STATE} IN ({listed})"
@@ -263,7 +263,7 @@ class Transition(enum.Enum):
                 f"state = CASE WHEN {rule.when} THEN '{after}' ELSE state END" if rule.when else f"state = '{after}'"
             )
         only, *sets = (each.format(now=now_ms) for each in (rule.only, *sets))
-        return [f"{rows} AND {has_state(*rule.before)} AND ({only})", *sets]
+        return [f"{rows} AND {where_state(*rule.before)} AND ({only})", *sets]
 
 
 def release_transitions(*, is_forced: bool) -> tuple[Transition, ...]:
@@ -355,10 +355,10 @@ class Job(NamedTuple):
     @property
     def has_only_failed(self) -> bool:
         """Whether every call of the step has failed without returning a result."""
-        return self.result is None and self.undo_ms is None and self.failures > self.deaths
+        return self.result is None and self.undo_ms is None and self.failures > self.expired_lease_count
 
     @property
-    def deaths(self) -> int:
+    def expired_lease_count(self) -> int:
         """The number of consecutive expired leases before the current one."""
         return self.owner.count("!")
 
@@ -417,7 +417,7 @@ class Job(NamedTuple):
         """Return whether this step may depend on ``other``."""
         return other.number < self.number if self.follows is None else other.number <= self.follows
 
-    def row(self, *, is_step: bool) -> dict[str, Value]:
+    def to_row(self, *, is_step: bool) -> dict[str, Value]:
         """Return the values to insert for this job, keyed by column name."""
         names = (STEP_COLUMNS if is_step else TASK_COLUMNS).split(", ")
         return {name: getattr(self, name) for name in names if name not in ("NULL", IS_DUMPED)}

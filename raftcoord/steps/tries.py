@@ -52,7 +52,7 @@ class JobRunner:
         if jobs.count_expired_leases(job) >= limits.JOB_DEATHS_MAX:
             self.hold(jobs, job, _CRASH_LOOP_MESSAGE)
         elif (leased := jobs.lease(job)) is not None:
-            if leased.deaths:
+            if leased.expired_lease_count:
                 self._log_failure(jobs, job, leased.last_error, None)
             call(leased)
 
@@ -80,7 +80,7 @@ class JobRunner:
         if not jobs.admit_or_hold(job):
             return JobState.HELD
         if hook := failure_points.hook:
-            hook.in_job(Point("before", "task", job.name, job.id))
+            hook.on_job_point(Point("before", "task", job.name, job.id))
         try:
             if (task := TASKS.find(job.name, job.source)) is None:
                 raise RaftcoordError(TASKS.explain_unrunnable(job.name, job.source, None, None))
@@ -98,7 +98,7 @@ class JobRunner:
             self.fail(jobs, job, error)
             return JobState.WAITING
         if hook := failure_points.hook:
-            hook.in_job(Point("after", "task", job.name, job.id))
+            hook.on_job_point(Point("after", "task", job.name, job.id))
         return JobState.DONE
 
     def _log_failure(self, jobs: Jobs, job: Job, text: str | None, error: BaseException | None) -> None:

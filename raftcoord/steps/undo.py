@@ -255,14 +255,14 @@ class Undoer:
             self._steps.end_held_lease(job)
             return  # an operator held or gave up the job during the provider call
         if hook := failure_points.hook:
-            hook.in_job(Point("before", "undo", _short_name(step._undo), key))
+            hook.on_job_point(Point("before", "undo", _short_name(step._undo), key))
         try:
             with context.activate(job.context):
                 user_code.call(step._undo, key, result)
         except Refused as refusal:
             raise _NeedsOperator(f"the undo was refused: {format_error(refusal)}") from None
         if hook := failure_points.hook:
-            hook.in_job(Point("after", "undo", _short_name(step._undo), key))
+            hook.on_job_point(Point("after", "undo", _short_name(step._undo), key))
         if current.was_called_twice:
             raise _NeedsOperator(
                 "the step was called a second time after its key had expired. The second call was undone, but the "
@@ -297,10 +297,10 @@ class Undoer:
                 )
             self._steps.apply(Transition.REPEAT_EXPIRED_KEY, self._steps.table.where(id=job.id))
         if hook := failure_points.hook:
-            hook.in_job(_make_failure_point("before", step, job))
+            hook.on_job_point(_make_failure_point("before", step, job))
         result = _query_provider(step, job, job.id)
         if hook := failure_points.hook:
-            hook.in_job(_make_failure_point("after", step, job))
+            hook.on_job_point(_make_failure_point("after", step, job))
         if result is UNKNOWN:
             self._handle_empty_lookup(job, now_ms, max(job.settled_ms, job.at_ms + step._key_lifetime_ms))
         elif step._lookup is not None and not is_forced:
@@ -382,11 +382,11 @@ def _hash_result(result: Any) -> str | None:
 
 
 def _query_provider(step: Step[..., Any], job: Job, key: str) -> Any:
-    """Call ``ask_provider`` with the job's arguments and context. Raises UnknownResult."""
+    """Call ``fetch_provider_result`` with the job's arguments and context. Raises UnknownResult."""
     assert job.arguments is not None
     try:
         with context.activate(job.context):
-            return ask_provider(step, key, job.arguments)
+            return fetch_provider_result(step, key, job.arguments)
     except Exception as error:
         asked = "repeat" if step._lookup is None else "lookup"
         raise UnknownResult(
@@ -405,7 +405,7 @@ def _short_name(function: object) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def ask_provider(step: Step[..., Any], key: str, arguments: str) -> Any:
+def fetch_provider_result(step: Step[..., Any], key: str, arguments: str) -> Any:
     """Fetch the result of an earlier call from the provider.
 
     This calls the step's lookup if it has one, and otherwise repeats the step. Return UNKNOWN if the lookup finds

@@ -9,7 +9,7 @@ from typing import Any, Final
 import msgpack
 
 from raftcoord.api import modules
-from raftcoord.api.object_snapshots import Detail, DoesNotFit, Restorer, SnapshotEncoder, TooLarge, warn_once
+from raftcoord.api.object_snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge, warn_once
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
@@ -21,9 +21,9 @@ _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 def dump(value: object, what: str, bytes_max: int) -> str:
     """Serialize ``value`` as hex. If it cannot be stored, raise a LocalProtocolError that names ``what``."""
     try:
-        return _pack(value, what, bytes_max, Detail.TYPES)[0].hex()
+        return _pack(value, what, bytes_max, DetailLevel.TYPES)[0].hex()
     except TooLarge:  # it may fit without the names of its classes
-        packed, has_more_data = _pack(value, what, bytes_max, Detail.DATA)
+        packed, has_more_data = _pack(value, what, bytes_max, DetailLevel.DATA)
         if has_more_data:
             raise
     warn_once(
@@ -39,7 +39,7 @@ def load(text: str, *, near: str = "") -> Any:
     The module ``near`` is searched first for classes that have moved.
     """
     try:
-        return Restorer(near).value(_unpack(text), None)
+        return Restorer(near).restore(_unpack(text), None)
     except DoesNotFit:
         raise
     except Exception as error:  # its message can contain the stored value
@@ -57,13 +57,13 @@ def digest(text: str) -> str:
 def fingerprints(value: object) -> tuple[str, ...]:
     """Return the value's digest, followed by the release 0.3.0 digest if it differs. Raises LocalProtocolError."""
     pack = partial(_pack, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
-    packed, has_more_data = pack(Detail.DATA)
-    return (_digest(packed), _digest(pack(Detail.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
+    packed, has_more_data = pack(DetailLevel.DATA)
+    return (_digest(packed), _digest(pack(DetailLevel.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
 def typed_digest(value: object) -> str:
     """Return a hash of ``value`` that also covers its storable types. Raises LocalProtocolError."""
-    return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, Detail.TYPES)[0])
+    return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, DetailLevel.TYPES)[0])
 
 
 def copy_value(value: object, stored: str) -> Any:
@@ -72,7 +72,7 @@ def copy_value(value: object, stored: str) -> Any:
     If copying fails, deserialize ``stored``, which is the result of ``dump`` for the same value.
     """
     try:
-        return Restorer().value(SnapshotEncoder(is_payload=False, detail=Detail.COPY).of(value), None)
+        return Restorer().restore(SnapshotEncoder(is_payload=False, detail=DetailLevel.COPY).encode(value), None)
     except Exception:  # a subclass can hold items that it hides from ``dump``
         return load(stored)
 
@@ -83,11 +83,11 @@ def importable_name(function: object) -> str:
     return f"{modules.get_import_name(str(getattr(named, '__module__', '')))}.{named.__qualname__}"
 
 
-def _pack(value: object, what: str, bytes_max: int, detail: Detail) -> tuple[bytes, bool]:
+def _pack(value: object, what: str, bytes_max: int, detail: DetailLevel) -> tuple[bytes, bool]:
     """Return the packed snapshot, and whether it has data that release 0.3.0 left out."""
     snapshots = SnapshotEncoder(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:
-        packed = bytes(msgpack.packb(snapshots.of(value)))
+        packed = bytes(msgpack.packb(snapshots.encode(value)))
     except TooLarge as error:
         raise TooLarge(f"{what}: {error}") from None
     except (LocalProtocolError, RecursionError, ValueError) as error:

@@ -99,7 +99,7 @@ class Wakeups:
                 return False
             subscribed = session
             execute(session, self._sql.listen)  # repeating LISTEN makes the driver read pending notifications
-            session.forget_notifications()
+            session.discard_notifications()
             wake()
             return True
 

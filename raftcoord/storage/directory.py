@@ -75,13 +75,13 @@ class DirectoryLock:
 def has_spare_space(directory: Path) -> bool:
     """Return whether the disk of ``directory`` has more free space than the reserve for the log."""
     try:
-        check_room(directory, 0, "more than the log")
+        check_free_space(directory, 0, "more than the log")
     except StorageError:
         return False
     return True
 
 
-def check_room(directory: Path, bytes_needed: int, what: str) -> None:
+def check_free_space(directory: Path, bytes_needed: int, what: str) -> None:
     """Raise StorageError unless the disk of ``directory`` has room for ``bytes_needed``.
 
     COPY_SPARE_BYTES are reserved for the log, because a node stops when it cannot write its log. ``what`` names the
@@ -100,7 +100,7 @@ def check_room(directory: Path, bytes_needed: int, what: str) -> None:
         )
 
 
-def kind_of(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
+def file_system_type(directory: Path, mounts: Path = Path("/proc/self/mountinfo")) -> str:
     """Return the file system type of ``directory``, as mount(8) names it.
 
     Returns "" if the type is unknown. It is available only on Linux.

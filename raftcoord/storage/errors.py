@@ -76,7 +76,7 @@ def convert_read_error(error: sqlite3.Error | UnicodeDecodeError, path: Path) ->
     )
 
 
-def convert_copy_error(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
+def convert_snapshot_error(error: sqlite3.Error | OSError, node_db: Path, target: Path) -> RaftcoordError:
     """Return the error for a failed snapshot: CorruptionError if node.db is damaged, otherwise StorageError."""
     if isinstance(error, sqlite3.Error) and primary_code(error) in {sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB}:
         return corruption_error(node_db, f"SQLite found it malformed while copying it ({error})")

@@ -75,8 +75,8 @@ from raftcoord.storage.watermark import (
     UNFINISHED_MARK,
     SyncPosition,
     Watermark,
-    create_mark,
-    read_mark,
+    create_watermark,
+    read_watermark,
 )
 from raftcoord.storage.write import Extent
 
@@ -94,7 +94,7 @@ _TEMP_DB_FILE: Final = "node.db.new"
 _SIDE_FILES: Final = ("", "-wal", "-shm", "-journal")
 
 
-def has_node(directory: Path) -> bool:
+def has_node_data(directory: Path) -> bool:
     """Return whether ``directory`` has the data of a node. Raises ConfigError if this user may not read it."""
     try:
         return (directory / DB_FILE).exists()
@@ -126,7 +126,7 @@ def is_new(directory: Path) -> bool:
 
 def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
     """Create the files of a new node. After a crash at any point, call it again."""
-    create_mark(directory)
+    create_watermark(directory)
     sync_file(directory)  # a journal without a watermark would look like a node whose other files were deleted
     create_journal(directory, identity.uuid, (0, None), (), disk)
     unfinished = directory / _TEMP_DB_FILE
@@ -148,7 +148,7 @@ def create(directory: Path, identity: Identity, disk: JournalDisk) -> None:
     sync_file(directory)
 
 
-def owner(directory: Path, *, read_only: bool = False) -> Identity:
+def read_owner(directory: Path, *, read_only: bool = False) -> Identity:
     """Return the identity stored in node.db. For ``read_only``, see ``check_data``.
 
     Raises CorruptionError, or ConfigError for a newer format.
@@ -160,13 +160,13 @@ def owner(directory: Path, *, read_only: bool = False) -> Identity:
 
 
 def predates_journal(directory: Path) -> bool:
-    """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``owner``."""
+    """Return whether node.db predates the journal. The node converts it when it starts. Raises like ``read_owner``."""
     with closing(_open_checked(directory)) as checker:
         return checker.check_schema() < FIRST_JOURNAL_FORMAT
 
 
 def read_applied_position(directory: Path) -> tuple[int, int]:
-    """Return the term and index of the last applied entry. The node may be running. Raises like ``owner``."""
+    """Return the term and index of the last applied entry. The node may be running. Raises like ``read_owner``."""
     with closing(_open_checked(directory)) as checker:
         checker.check_schema()
         state = checker.read_meta("state", read_state)
@@ -183,7 +183,7 @@ def check_owner(directory: Path, found: Identity, *, cluster_name: str, node: st
         )
 
 
-class EarlierFormat(NamedTuple):
+class LegacyRaftState(NamedTuple):
     """The log, term and vote read from a node.db that predates the journal."""
 
     form: int
@@ -201,7 +201,7 @@ class CheckedData(NamedTuple):
     extent: Extent
     fields: Mapping[str, Any]
     joined: Members | None
-    journal: RecoveredJournal | EarlierFormat
+    journal: RecoveredJournal | LegacyRaftState
 
 
 def check_data(
@@ -231,13 +231,13 @@ def check_data(
             checker.check_structure()
         reading.begin("log")
         form = checker.check_schema()
-        journal: RecoveredJournal | EarlierFormat
+        journal: RecoveredJournal | LegacyRaftState
         version = state.fields[ClusterVersion.name]
         if form >= FIRST_JOURNAL_FORMAT and form != version:
             raise corruption_error(db, f"it has format {form}, but its content was written in format {version}")
         if form < FIRST_JOURNAL_FORMAT:
             log = checker.read_legacy_log()
-            journal = EarlierFormat(form, checker.read_meta("state", read_hard_state), log)
+            journal = LegacyRaftState(form, checker.read_meta("state", read_hard_state), log)
             reach, ends = SyncPosition(state.writes, log[-1].index), "its log at entry"
             is_short = mark > reach
         else:
@@ -258,7 +258,7 @@ def check_data(
                 db, f"log entry {state.applied_index} was applied, but its log has entries {first} to {last}"
             )
         if not is_as_written:
-            checker.tables(form, reading)
+            checker.check_tables(form, reading)
         found = {name: checker.read_versioned_field(name, epoch) for name, epoch in state.epochs.items()}
     fields = {name: field.default if found[name] is None else found[name] for name, field in OWN_ROWS.items()}
     epochs = {name: 0 if value is None else get_epoch(name, value) for name, value in found.items()}
@@ -312,7 +312,7 @@ def upgrade(
     format to the header of the file, where older releases look first.
     """
     earlier = checked.journal
-    if not isinstance(earlier, EarlierFormat):
+    if not isinstance(earlier, LegacyRaftState):
         return checked, earlier
     anchor, *log = earlier.log
     create_journal(directory, identity.uuid, earlier.hard_state, log, disk)
@@ -359,7 +359,7 @@ def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = Fal
 
 def _read_watermark(directory: Path) -> SyncPosition | None:
     try:
-        return read_mark(directory)
+        return read_watermark(directory)
     except ValueError as error:
         raise corruption_error(directory / MARK_FILE, str(error)) from None
 
@@ -377,7 +377,7 @@ def find_founded_cluster(directories: Iterable[Path]) -> tuple[str, Path]:
     return "", Path()
 
 
-def stored_members(directories: Iterable[Path]) -> Members | None:
+def read_stored_members(directories: Iterable[Path]) -> Members | None:
     """Return the newest membership in these data directories, reading without locks like ``find_founded_cluster``."""
     found = (_peek_meta(each / DB_FILE, "members", partial(read_field, "members")) for each in directories)
     return max(filter(None, found), key=lambda members: members.epoch, default=None)

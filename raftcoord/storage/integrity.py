@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from raftcoord.core.tables.table import Rows
+from raftcoord.core.tables.table import RowFormat
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, meta_crc, read_field
@@ -139,7 +139,7 @@ class IntegrityChecker:
             raise self._refuse("its log is empty")
         return log
 
-    def tables(self, form: int, reading: ReadProgress) -> None:
+    def check_tables(self, form: int, reading: ReadProgress) -> None:
         """Check every row of the ledger's tables in a file of format ``form``."""
         for name, rows in stored_tables(form).items():
             self._check_key_type(name, rows.columns[0])
@@ -159,7 +159,7 @@ class IntegrityChecker:
         if first and first[0][0] != b"blob":
             raise self._refuse(f"a key in its table {table} is not what was written: {first[0][1]!r}")
 
-    def _check_large_table(self, name: str, rows: Rows, reading: ReadProgress) -> None:
+    def _check_large_table(self, name: str, rows: RowFormat, reading: ReadProgress) -> None:
         """Check the checksums of a large table. Its rows are decoded later, when they are needed."""
         [(total,)] = self._connection.execute(f"SELECT count(*) FROM {name}").fetchall()
         reading.begin(name, total)

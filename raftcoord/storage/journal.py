@@ -58,7 +58,7 @@ class JournalDisk:
 
     def sync(self, descriptor: int) -> None:
         """Sync the file. Everything written before is on disk when this returns."""
-        portable.sync(descriptor, data_only=True)
+        portable.sync_file(descriptor, data_only=True)
 
 
 JOURNAL_DISK: Final = JournalDisk()
@@ -273,14 +273,14 @@ class RaftJournal:
         return self._hard_state
 
     @property
-    def last(self) -> int:
+    def last_batch_number(self) -> int:
         """The number of the last batch."""
         return self._link.number
 
     def append(self, truncate_from: int | None, hard_state: HardState | None, rows: Sequence[Entry]) -> None:
         """Write and sync one batch: an optional truncation, an optional term and vote, and the new entries ``rows``."""
         if self._end >= self._length:
-            self._begin_next()
+            self._start_next_segment()
         body = self._pack(_make_batch(truncate_from, hard_state, rows))
         self._store(*self._segment.encode_batch(self._link, body))
         self._hard_state = hard_state or self._hard_state
@@ -293,7 +293,7 @@ class RaftJournal:
         self._end += len(data)
         self._link = link
 
-    def _begin_next(self) -> None:
+    def _start_next_segment(self) -> None:
         number, unfinished = self._segment.number + 1, self._directory / UNFINISHED_JOURNAL
         unfinished.unlink(missing_ok=True)
         permissions.make_file(unfinished)
@@ -328,7 +328,7 @@ class RaftJournal:
 
     # -- deleting old segments ------------------------------------------------------------------------------------
 
-    def oldest(self, first: int, since: int) -> int:
+    def oldest_needed_segment(self, first: int, since: int) -> int:
         """Return the number of the oldest segment that is still needed.
 
         The current segment is always needed. An older one is needed if it reaches log index ``first`` and has batches
@@ -337,7 +337,7 @@ class RaftJournal:
         needed = (held.number for held in self._before if held.top >= first and held.last > since)
         return next(needed, self._segment.number)
 
-    def forget(self, before: int) -> None:
+    def delete_segments(self, before: int) -> None:
         """Delete the segments below ``before``. A synced node.db commit must already have marked them as obsolete."""
         while self._before and self._before[0].number < before:
             self._delete_segment(self._before.pop(0).number)

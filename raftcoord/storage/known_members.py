@@ -18,10 +18,10 @@ from raftcoord._internal import permissions
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.members import Members
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.storage.files import stored_members
+from raftcoord.storage.files import read_stored_members
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Role
-from raftcoord.types import NodeName, checked_name
+from raftcoord.types import NodeName, validate_name
 
 JOINED: Final = "joined"
 """The file that ``node join`` writes next to cluster.yaml. Its first line is the node's name."""
@@ -41,11 +41,11 @@ class MemberRecord(NamedTuple):
     members: list[MemberRow]
 
 
-def members_of(config: Config) -> tuple[NodeConfig, ...]:
+def load_members(config: Config) -> tuple[NodeConfig, ...]:
     """Return the members of the cluster, or the nodes in cluster.yaml if this machine has no record of them."""
     record = read_record(config)
-    rows = record.members if record else to_rows(stored_members(node.data_dir for node in config.nodes))
-    return as_nodes(config, rows) or config.nodes
+    rows = record.members if record else to_rows(read_stored_members(node.data_dir for node in config.nodes))
+    return to_node_configs(config, rows) or config.nodes
 
 
 def local_nodes(config: Config) -> tuple[NodeConfig, ...]:
@@ -53,17 +53,17 @@ def local_nodes(config: Config) -> tuple[NodeConfig, ...]:
 
     After ``node join``, this is only the joined node. The other nodes in its cluster.yaml run elsewhere.
     """
-    name = joined_name(config)
+    name = read_joined_node_name(config)
     return tuple(node for node in config.nodes if node.name == name) or config.nodes
 
 
 def other_members(config: Config) -> list[NodeConfig]:
     """Return the members that do not run from this directory."""
     local = local_nodes(config)
-    return [node for node in members_of(config) if node not in local]
+    return [node for node in load_members(config) if node not in local]
 
 
-def joined_name(config: Config) -> str:
+def read_joined_node_name(config: Config) -> str:
     """Return the name of the node that ``node join`` has set up in this directory, or ""."""
     if config.path is not None and config.tls is not None:
         with suppress(OSError, ValueError, IndexError):
@@ -71,17 +71,23 @@ def joined_name(config: Config) -> str:
     return ""
 
 
-def is_grown(config: Config) -> bool:
+def uses_invitations(config: Config) -> bool:
     """Return whether this directory belongs to a cluster that adds nodes by invitation."""
     if config.path is None or config.tls is None:
         return False
     listed = [node.name for node in config.nodes]
-    return bool(joined_name(config)) or _exists(record_path(config.path)) or _has_issued_invitations(config.tls, listed)
+    return (
+        bool(read_joined_node_name(config))
+        or _exists(record_path(config.path))
+        or _has_issued_invitations(config.tls, listed)
+    )
 
 
-def has_grown_files(config: Config) -> bool:
+def has_invitation_files(config: Config) -> bool:
     """Return whether this directory belongs to a cluster grown by invitations, or has files left over from one."""
-    return is_grown(config) or (config.path is not None and config.tls is None and bool(find_leftovers(config.path)))
+    return uses_invitations(config) or (
+        config.path is not None and config.tls is None and bool(find_leftovers(config.path))
+    )
 
 
 def find_leftovers(config_path: Path) -> list[Path]:
@@ -117,7 +123,7 @@ def to_rows(members: Members | None) -> list[MemberRow]:
     return [] if members is None else [(each.name, each.peer, each.client) for each in members.members]
 
 
-def as_nodes(config: Config, rows: Iterable[MemberRow]) -> tuple[NodeConfig, ...]:
+def to_node_configs(config: Config, rows: Iterable[MemberRow]) -> tuple[NodeConfig, ...]:
     """Convert ``rows`` to node configurations. Addresses in cluster.yaml take precedence; invalid rows are skipped."""
     listed = {str(node.name): node for node in config.nodes}
     nodes = []
@@ -140,7 +146,7 @@ def read_record(config: Config) -> MemberRecord | None:
     if config.path is not None:
         with suppress(OSError, ValueError, KeyError, TypeError, LocalProtocolError):
             found = json.loads(record_path(config.path).read_bytes())
-            rows = [(checked_name(name, "node"), str(peer), str(client)) for name, peer, client in found["members"]]
+            rows = [(validate_name(name, "node"), str(peer), str(client)) for name, peer, client in found["members"]]
             return MemberRecord(str(found["cluster"]), int(found["applied"]), rows)
     return None
 

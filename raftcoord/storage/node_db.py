@@ -42,18 +42,18 @@ from raftcoord.core.tables.decision import (
     GROUPED_ROWS_VERSION,
     ROWS,
     Decision,
-    decision_rows,
     decode_decisions,
+    encode_decision_rows,
     group_lookup_sql,
 )
 from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.members import ClusterMembers, Members
-from raftcoord.core.tables.table import Part, Table, TableChange
+from raftcoord.core.tables.table import Table, TableChange, TableContent
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import StorageError, check
 from raftcoord.limits import NodeBounds
 from raftcoord.storage import files
-from raftcoord.storage.directory import DirectoryLock, ReadProgress, check_room
+from raftcoord.storage.directory import DirectoryLock, ReadProgress, check_free_space
 from raftcoord.storage.errors import convert_open_errors, convert_write_error, corruption_error
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk, RaftJournal, RecoveredJournal
 from raftcoord.storage.page_sums import WAL_FRAME_BYTES, PageSums
@@ -83,7 +83,7 @@ from raftcoord.storage.write import (
 )
 from raftcoord.types import TxId
 
-__all__ = ["Entry", "NodeDb", "SnapshotInfo", "Stored", "Write"]
+__all__ = ["Entry", "NodeDb", "SnapshotInfo", "StoredState", "Write"]
 
 log: Final = logging.getLogger("raftcoord.storage")
 
@@ -99,7 +99,7 @@ _WRITE_FAILED_REASON: Final = (
 )
 
 
-class Stored(NamedTuple):
+class StoredState(NamedTuple):
     """The persistent state that a node loads at startup.
 
     ``log`` is never empty: it starts with the anchor, of which only the index and term are known. ``tables`` holds the
@@ -112,7 +112,7 @@ class Stored(NamedTuple):
     log: list[Entry]
     applied_index: int
     applied_term: int
-    tables: Mapping[str, Part]
+    tables: Mapping[str, TableContent]
     node_uuid: bytes
     peers: Mapping[str, str]
     joined: Members | None = None
@@ -161,7 +161,7 @@ class NodeDb:
         journal = RaftJournal(directory, identity.uuid, found, bounds.segment_bytes, disk)
         self._journal = parts.enter_context(closing(journal))
         self._mark = parts.enter_context(closing(Watermark(directory)))
-        self._mark.set(SyncPosition(self._state.writes, self._journal.last))
+        self._mark.set(SyncPosition(self._state.writes, self._journal.last_batch_number))
         self._checkpoint_at = 0
         """The length of node.db-wal (bytes) at which the next checkpoint runs."""
         self._are_synced = True
@@ -206,13 +206,13 @@ class NodeDb:
             if files.is_new(directory):
                 files.create(directory, Identity(cluster_name, node, entropy(16)), disk)
             sums = held.enter_context(closing(PageSums(directory / files.DB_FILE)))
-            identity = files.owner(directory)
+            identity = files.read_owner(directory)
             files.check_owner(directory, identity, cluster_name=cluster_name, node=node)
             if taken := permissions.restrict_directory(directory):
                 log.info("removed the permissions of other users from: %s", ", ".join(map(str, taken)))
             lock.write_pid()
             reading = reading or ReadProgress()
-            checked = files.check_data(directory, identity, reading, sums.match(reading))
+            checked = files.check_data(directory, identity, reading, sums.verify(reading))
             checked, found = files.upgrade(directory, identity, checked, disk)
             files.delete_leftovers(directory)
             sync_file(directory)  # after a crash, file names may exist only in memory
@@ -220,7 +220,7 @@ class NodeDb:
 
     # -- reading --------------------------------------------------------------------------------------------------
 
-    def load(self) -> Stored:
+    def load(self) -> StoredState:
         """Return the data that a node needs to start, or to continue after ``install``.
 
         Do not call it during a write.
@@ -229,12 +229,12 @@ class NodeDb:
         term, vote = self._journal.hard_state
         with closing(Reader(self._path)) as reader:
             tables = {
-                table.name: reader.part(table, self._get_fields(table), partial(self._read_item, table), keep)
+                table.name: reader.load_table(table, self._get_fields(table), partial(self._read_item, table), keep)
                 if self._has_table(table)
-                else Part(self._get_fields(table), older=partial(self._read_item, table))
+                else TableContent(self._get_fields(table), older=partial(self._read_item, table))
                 for table in TABLES
             }
-            return Stored(
+            return StoredState(
                 term=term,
                 vote=vote,
                 log=self._load_log(),
@@ -262,11 +262,11 @@ class NodeDb:
         return table.rows is None or table.rows.since <= self._version
 
     def _read_item(self, table: type[Table], key: Any) -> Any:
-        return self._reader.item(table, key) if self._has_table(table) else None
+        return self._reader.read_item(table, key) if self._has_table(table) else None
 
     def decision(self, txid: TxId) -> Decision | None:
         """Return the stored decision, or None. Raises CorruptionError, or StorageError if the disk cannot be read."""
-        return self._reader.item(Decisions, txid)  # type: ignore[no-any-return]
+        return self._reader.read_item(Decisions, txid)  # type: ignore[no-any-return]
 
     def decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
         """Return the newest ``limit`` decisions whose txid is below ``before``, newest first.
@@ -275,7 +275,7 @@ class NodeDb:
         LocalProtocolError for another state or a limit below 1; other errors are those of ``decision``. Reads at most
         about twice ``limit`` rows.
         """
-        return self._reader.newest(state, limit, before)
+        return self._reader.read_newest_decisions(state, limit, before)
 
     def txid_after(self, above: bytes, count: int) -> bytes | None:
         """Skip ``count`` decision rows, starting at ``above``, and return the next txid, or None."""
@@ -288,13 +288,13 @@ class NodeDb:
         StorageError if the disk fails or lacks room; the node is not affected. ``close`` cancels the copy, because a
         process that ends waits for its threads.
         """
-        check_room(path.parent, self._path.stat().st_size, "a copy of the ledger")
+        check_free_space(path.parent, self._path.stat().st_size, "a copy of the ledger")
         return write_snapshot(self._path, path, self.identity.cluster_name, lambda: not self._is_ending)
 
     # -- writing --------------------------------------------------------------------------------------------------
 
     def write(self, w: Write) -> None:
-        """Store ``w``.
+        """Write the changes in ``w`` to the journal and node.db.
 
         The log, term and vote are durable on return. Changes to node.db are guaranteed to be durable only if
         ``w.synced`` is set.
@@ -309,7 +309,7 @@ class NodeDb:
         if w.changes_log:
             with self._stop_on_error():
                 self._journal.append(w.truncate_from, w.hard_state, w.append)
-                self._mark.set(SyncPosition(self._state.writes, self._journal.last))
+                self._mark.set(SyncPosition(self._state.writes, self._journal.last_batch_number))
         self._extent = extent
         if state is not None:
             state = self._with_oldest_segment(state)
@@ -317,16 +317,16 @@ class NodeDb:
                 self._store(w)
             self._own_rows = fields_after(w.changes, self._own_rows)
             self._joined = w.joined or self._joined
-            self._forget()
+            self._delete_obsolete_segments()
             self._checkpoint_if_due()
 
     def _with_oldest_segment(self, state: NodeState) -> NodeState:
-        return state._replace(segment=self._journal.oldest(state.first, state.base.since))
+        return state._replace(segment=self._journal.oldest_needed_segment(state.first, state.base.since))
 
-    def _forget(self) -> None:
+    def _delete_obsolete_segments(self) -> None:
         """Delete the journal segments that a synced node.db commit has made obsolete."""
         with self._stop_on_error():
-            self._journal.forget(self._state.segment)
+            self._journal.delete_segments(self._state.segment)
 
     def install(self, path: Path, info: SnapshotInfo) -> None:
         """Replace the ledger with the snapshot in ``path`` and reset the log to its position, in one commit.
@@ -344,7 +344,7 @@ class NodeDb:
             **there,
         }  # keep values that a snapshot from an older release lacks
         state = self._state._replace(
-            base=LogBase(self._journal.last, head.index, head.term),
+            base=LogBase(self._journal.last_batch_number, head.index, head.term),
             first=head.index,
             applied_index=head.index,
             applied_term=head.term,
@@ -362,7 +362,7 @@ class NodeDb:
                     execute(f"INSERT INTO main.{name} SELECT * FROM snapshot.{name}")
             self._store_meta_rows(there)
         self._own_rows, self._extent = own_rows, Extent(head.index, head.index)
-        self._forget()
+        self._delete_obsolete_segments()
         with self._stop_on_error():
             execute("DETACH snapshot")
             self._checkpoint("TRUNCATE")
@@ -399,7 +399,7 @@ class NodeDb:
             for gone in change.deletes:
                 self._writer.execute(f"DELETE FROM {table.name} WHERE {key}", table.rows.key(gone))
             if table is Decisions and self._version >= GROUPED_ROWS_VERSION and change.before is None:
-                packed = decision_rows(change.puts.values(), self._state.applied_index)
+                packed = encode_decision_rows(change.puts.values(), self._state.applied_index)
             else:
                 packed = list(map(table.rows.pack, change.puts.values()))
             _BULK_INSERTS[table.name].run(self._writer, packed)
@@ -416,7 +416,7 @@ class NodeDb:
                 raise corruption_error(self._path, f"{ROWS.called(*row)} has a wrong checksum")
             self._writer.execute("DELETE FROM decisions WHERE txid = ?", row[:1])
             left = [decision for decision in decode_decisions(*row) if decision.txid >= bound]
-            _BULK_INSERTS[Decisions.name].run(self._writer, decision_rows(left, 0))
+            _BULK_INSERTS[Decisions.name].run(self._writer, encode_decision_rows(left, 0))
 
     def _store_meta_rows(self, fields: Mapping[str, Any]) -> None:
         for name, value in fields.items():
@@ -432,12 +432,12 @@ class NodeDb:
             if state.fields[ClusterVersion.name] > self._version:
                 upgrade_tables(self._writer, self._version, state.fields[ClusterVersion.name])
             yield
-            state = state._replace(writes=self._state.writes + synced, batch=self._journal.last)
+            state = state._replace(writes=self._state.writes + synced, batch=self._journal.last_batch_number)
             key, value, crc = state_row(state)
             execute("UPDATE meta SET value = ?, crc = ? WHERE key = ?", (value, crc, key))
             execute("COMMIT")
             if synced:
-                self._mark.set(SyncPosition(state.writes, self._journal.last))
+                self._mark.set(SyncPosition(state.writes, self._journal.last_batch_number))
         self._state, self._is_counted = state, synced
 
     def _sync_commits(self, synced: bool) -> None:

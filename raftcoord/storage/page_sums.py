@@ -86,7 +86,7 @@ class PageSums:
     def close(self) -> None:
         os.close(self._db)
 
-    def match(self, reading: ReadProgress) -> PageCheckResult:
+    def verify(self, reading: ReadProgress) -> PageCheckResult:
         """Compare every page with its checksum, reporting progress to ``reading``. Nothing is modified."""
         count = self._count_pages()
         with contextlib.suppress(OSError, ValueError):  # missing or incomplete
@@ -153,7 +153,7 @@ class PageSums:
                 for first, run in _iter_runs(pages):
                     known[first - 1 : first - 1 + run] = found = self._compute_checksums(first, run)
                     os.pwrite(descriptor, found.tobytes(), (first - 1) * _SUM_BYTES)
-                portable.sync(descriptor)  # so that the next start is fast even after a power failure
+                portable.sync_file(descriptor)  # so that the next start is fast even after a power failure
             finally:
                 os.close(descriptor)
         except OSError as error:

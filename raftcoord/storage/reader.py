@@ -20,7 +20,7 @@ from raftcoord.core.tables.decision import (
     decode_decisions,
     group_lookup_sql,
 )
-from raftcoord.core.tables.table import Part, Rows, Table
+from raftcoord.core.tables.table import RowFormat, Table, TableContent
 from raftcoord.errors import LocalProtocolError
 from raftcoord.storage.errors import convert_read_error, corruption_error
 from raftcoord.storage.records import DECODE_ERRORS
@@ -52,7 +52,7 @@ class Reader:
     def close(self) -> None:
         self._connection.close()
 
-    def item(self, table: type[Table], key: Any) -> Any:
+    def read_item(self, table: type[Table], key: Any) -> Any:
         """Return the item of ``table`` with this key, or None."""
         rows, sql = _build_key_query(table.name)
         found = self._fetch_items(rows, sql, rows.key(key))
@@ -64,7 +64,7 @@ class Reader:
         found = self._fetch_items(rows, sql, rows.key(key))  # a write may have moved it out of its group meanwhile
         return found[0] if found else None
 
-    def newest(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
+    def read_newest_decisions(self, state: str | None, limit: int, before: bytes | None) -> list[Decision]:
         """Return the newest ``limit`` decisions in ``state`` with a txid below ``before``; see NodeDb.decisions."""
         if limit < 1 or (state is not None and state not in _FLAGS_BY_STATE):
             raise LocalProtocolError(
@@ -111,7 +111,9 @@ class Reader:
         found = self._fetch_rows(_SELECT_TXID_AT_OFFSET, (above, count))
         return bytes(found[0][0][:16]) if found else None
 
-    def part(self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int) -> Part:
+    def load_table(
+        self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int
+    ) -> TableContent:
         """Load the initial content of ``table``, with the given ``fields``.
 
         Of a large table (``rows.many``), only the newest ``keep`` items and the pinned ones are loaded. ``older``
@@ -119,13 +121,15 @@ class Reader:
         """
         rows = table.rows
         if rows is None:
-            return Part(fields)
+            return TableContent(fields)
         if rows.many is None:
-            return Part(fields, self._fetch_items(rows, f"SELECT {', '.join(rows.columns)} FROM {table.name}", ()))
-        newest = self.newest(None, keep, None)
+            return TableContent(
+                fields, self._fetch_items(rows, f"SELECT {', '.join(rows.columns)} FROM {table.name}", ())
+            )
+        newest = self.read_newest_decisions(None, keep, None)
         floor = b"" if len(newest) < keep else bytes(newest[-1].txid)
         pinned = self._fetch_items(rows, f"{_SELECT} {rows.many.pinned} AND txid < ? ORDER BY txid DESC", (floor,))
-        return Part(fields, newest + pinned, floor, older)
+        return TableContent(fields, newest + pinned, floor, older)
 
     def _read_groups_around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
         """Return the decisions from grouped rows that have one of ``flags`` and may contain ``txid``."""
@@ -142,10 +146,10 @@ class Reader:
         with self._convert_errors():
             return self._connection.execute(sql, parameters).fetchall()
 
-    def _fetch_items(self, rows: Rows, sql: str, parameters: tuple[Any, ...]) -> list[Any]:
+    def _fetch_items(self, rows: RowFormat, sql: str, parameters: tuple[Any, ...]) -> list[Any]:
         return [self._verify_and_unpack(rows, rows.unpack, row) for row in self._fetch_rows(sql, parameters)]
 
-    def _verify_and_unpack(self, rows: Rows, unpack: Callable[..., Any], row: tuple[Any, ...]) -> Any:
+    def _verify_and_unpack(self, rows: RowFormat, unpack: Callable[..., Any], row: tuple[Any, ...]) -> Any:
         """Decode ``row`` with ``unpack`` after checking its checksum."""
         with contextlib.suppress(*DECODE_ERRORS):
             if rows.is_right(*row):
@@ -161,7 +165,7 @@ class Reader:
 
 
 @cache
-def _build_key_query(table: str) -> tuple[Rows, str]:
+def _build_key_query(table: str) -> tuple[RowFormat, str]:
     rows = stored_tables()[table]
     key = " AND ".join(f"{column} = ?" for column in rows.columns[: rows.keys])
     return rows, f"SELECT {', '.join(rows.columns)} FROM {table} WHERE {key}"

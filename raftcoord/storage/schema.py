@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from raftcoord._internal import portable
 from raftcoord.core.ledger import TABLES
-from raftcoord.core.tables.table import Rows
+from raftcoord.core.tables.table import RowFormat
 from raftcoord.core.tables.version import NEWEST
 
 FIRST_JOURNAL_FORMAT: Final = 3
@@ -40,7 +40,7 @@ _CREATE_LOG: Final = (
 )
 
 
-def stored_tables(form: int = NEWEST) -> dict[str, Rows]:
+def stored_tables(form: int = NEWEST) -> dict[str, RowFormat]:
     """Return the ledger tables that have rows in a file of this format, keyed by name."""
     return {table.name: table.rows for table in TABLES if table.rows is not None and table.rows.since <= form}
 
@@ -116,7 +116,7 @@ def sync_file(path: Path) -> None:
     """Sync a file or a directory to disk. A new file name is durable only after its directory is synced."""
     descriptor = os.open(path, os.O_RDONLY)
     try:
-        portable.sync(descriptor)
+        portable.sync_file(descriptor)
     finally:
         os.close(descriptor)
 

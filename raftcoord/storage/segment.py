@@ -98,7 +98,7 @@ class Segment(NamedTuple):
             if last is not None and (head.number, head.before) != (last.number + 1, last.crc):
                 raise BrokenJournal(f"batch {head.number} is where batch {last.number + 1} belongs")
             sectors = _count_sectors(head.length)
-            body = self._body(raw[at : at + sectors * SECTOR], head)
+            body = self._read_body(raw[at : at + sectors * SECTOR], head)
             if body is None:
                 break
             bodies.append(body)
@@ -106,7 +106,7 @@ class Segment(NamedTuple):
         self._check_tail(raw, at)
         return SegmentContent(bodies, last or NO_BATCH, at)
 
-    def _body(self, written: bytes, head: _BatchHeader) -> bytes | None:
+    def _read_body(self, written: bytes, head: _BatchHeader) -> bytes | None:
         """Return the body of a batch, or None if it is torn or cut off. Raises BrokenJournal if it is damaged."""
         if len(written) < _count_sectors(head.length) * SECTOR:
             return None
@@ -140,7 +140,7 @@ class Segment(NamedTuple):
             at = markers.find(_MARKER, at + 1)
 
 
-def batch_starts(raw: bytes) -> list[int]:
+def batch_offsets(raw: bytes) -> list[int]:
     """Return the byte offset of each batch, without validation. Tests use this to damage a batch."""
     starts, at = list[int](), 0
     while at + SECTOR <= len(raw) and raw[at + _SECTOR_PAYLOAD_BYTES : at + SECTOR] == _MARKER:

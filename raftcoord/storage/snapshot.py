@@ -22,7 +22,7 @@ from zlib import crc32
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import CorruptionError, StorageError
 from raftcoord.storage.directory import ReadProgress
-from raftcoord.storage.errors import convert_copy_error, corruption_error, snapshot_error
+from raftcoord.storage.errors import convert_snapshot_error, corruption_error, snapshot_error
 from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.records import (
     DECODE_ERRORS,
@@ -65,15 +65,15 @@ def write_snapshot(
     try:
         with closing(connect(target, "mode=rwc")) as copy:
             copy.set_progress_handler(lambda: not is_wanted(), _CANCEL_CHECK_INSTRUCTIONS)
-            head = _fill(copy, node_db, cluster_name)
+            head = _copy_ledger(copy, node_db, cluster_name)
         size, checksum = _compute_size_and_crc(target)
     except (sqlite3.Error, OSError) as error:
         target.unlink(missing_ok=True)
-        raise convert_copy_error(error, node_db, target) from error
+        raise convert_snapshot_error(error, node_db, target) from error
     return SnapshotInfo(head.index, head.term, size, checksum)
 
 
-def _fill(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> SnapshotHead:
+def _copy_ledger(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> SnapshotHead:
     # An unfinished copy is deleted, so it needs neither a journal nor a sync.
     for pragma in (f"page_size={PAGE_BYTES}", "journal_mode=OFF", "synchronous=OFF"):
         copy.execute(f"PRAGMA {pragma}").fetchall()
@@ -167,7 +167,7 @@ def _check_integrity(checker: IntegrityChecker) -> SnapshotHead:
     checker.check_meta_keys(_META_KEYS)
     head = checker.read_meta("snapshot", read_snapshot_head)
     checker.check_structure()
-    checker.tables(form, ReadProgress())
+    checker.check_tables(form, ReadProgress())
     return head
 
 

@@ -49,9 +49,9 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
 
     ``starts_all`` means that all nodes start on this machine, so no other machine can have the data.
     """
-    if (path := config.path) is None or with_data(config):
+    if (path := config.path) is None or nodes_with_data(config):
         return
-    if known_members.is_grown(config):
+    if known_members.uses_invitations(config):
         _check_can_rejoin(config, starts_all)
         return
     if config.tls is None:
@@ -67,7 +67,7 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
             )
     has_any_run = any(line.startswith(f"{config.cluster} ") for line in listed)
     if has_any_run if starts_all else _format_lines(config, (node.name for node in config.nodes)) <= listed:
-        is_generated = generated_config.data_dir(path.read_text(encoding="utf-8", errors="replace")) is not None
+        is_generated = generated_config.parse_data_dir(path.read_text(encoding="utf-8", errors="replace")) is not None
         raise missing_data_error(config, list_path(path), *[path] * is_generated)
 
 
@@ -76,7 +76,7 @@ def _check_can_rejoin(config: Config, starts_all: bool) -> None:
 
     This applies to clusters grown by invitations. Their nodes never found a new cluster.
     """
-    members, others = known_members.members_of(config), known_members.other_members(config)
+    members, others = known_members.load_members(config), known_members.other_members(config)
     if len(members) == len(others) and starts_all:
         url = ",".join(str(node.client) for node in members)
         raise ConfigError(
@@ -102,14 +102,14 @@ def leftovers_error(found: Sequence[Path]) -> ConfigError:
     )
 
 
-def with_data(config: Config) -> list[str]:
+def nodes_with_data(config: Config) -> list[str]:
     """Return the names of the nodes whose data directory has node files or cannot be read."""
     return [node.name for node in config.nodes if not _is_empty(node.data_dir)]
 
 
 def missing_data_error(config: Config, *to_delete: Path) -> ConfigError:
     """Return the error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
-    if known_members.is_grown(config):
+    if known_members.uses_invitations(config):
         return ConfigError(
             f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "
             f"started. Mount the data or move it back. {_EXISTING_CLUSTER_ADVICE} If all nodes have lost their data, "

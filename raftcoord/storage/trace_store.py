@@ -29,7 +29,7 @@ import msgpack
 from raftcoord import limits
 from raftcoord._internal import permissions
 from raftcoord.errors import StorageError
-from raftcoord.storage.directory import check_room
+from raftcoord.storage.directory import check_free_space
 from raftcoord.storage.errors import primary_code
 from raftcoord.storage.schema import PAGE_BYTES, connect
 
@@ -176,7 +176,7 @@ class TraceStore:
 
     def _insert_row(self, connection: sqlite3.Connection, until_ms: int, *columns: object) -> None:
         if self._writes % _WRITES_PER_SPACE_CHECK == 0:
-            check_room(self._path.parent, 0, PAST_FILE)
+            check_free_space(self._path.parent, 0, PAST_FILE)
         self._writes += 1
         row = (self._before_ms, self._from_ms, until_ms, *columns)
         for _ in range(_EVICTION_ROUNDS_MAX):

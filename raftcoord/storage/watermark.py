@@ -42,7 +42,7 @@ INITIAL_POSITION: Final = SyncPosition(0, 0)
 """The watermark of a node that has acknowledged nothing."""
 
 
-def read_mark(directory: Path) -> SyncPosition | None:
+def read_watermark(directory: Path) -> SyncPosition | None:
     """Return the content of the watermark, or None if there is no watermark. Raises ValueError if it is malformed."""
     try:
         raw = (directory / MARK_FILE).read_bytes()
@@ -60,7 +60,7 @@ def _encode(position: SyncPosition) -> bytes:
     return _POSITION_WITH_CRC.pack(*position, crc32(_POSITION.pack(*position)))
 
 
-def create_mark(directory: Path) -> None:
+def create_watermark(directory: Path) -> None:
     """Atomically create the watermark file of a new node. The caller syncs the directory."""
     unfinished = directory / UNFINISHED_MARK
     permissions.make_file(unfinished)
@@ -86,7 +86,7 @@ class Watermark:
 
     def sync(self) -> None:
         """Sync the watermark, so that it survives a power failure."""
-        portable.sync(self._descriptor)
+        portable.sync_file(self._descriptor)
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -33,7 +33,7 @@ class BranchTally:
         self.left_alone = 0
         self._wall_ms = wall_ms
 
-    def failed(self, kind: str) -> None:
+    def record_failure(self, kind: str) -> None:
         """Store the current time as the latest failure of the given ``kind``."""
         self.failed_at[kind] = self._wall_ms()
 

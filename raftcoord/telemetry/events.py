@@ -259,15 +259,15 @@ class Observers:
         self.wanted = any(each.consensus for each in self._observed)
         self.decisions_wanted = any(each.decisions for each in self._observed)
 
-    def tell(self, event: object) -> None:
+    def emit(self, event: object) -> None:
         """Send ``event`` to each observer that is not throttled for being slow. Their exceptions do not propagate."""
         for each in self._observed:
             if each.holds:
-                each.tell(event)
+                each.notify(event)
                 continue
             before = self._clock()
             if before >= each.rests_until:
-                each.tell(event)
+                each.notify(event)
                 after = self._clock()
                 if (after - before) * 1000 >= limits.OBSERVER_SLOW_MS:
                     each.throttle(event, after, after - before)
@@ -287,7 +287,7 @@ class _Subscription:
         self._failed = False
         self._was_slow = False
 
-    def tell(self, event: object) -> None:
+    def notify(self, event: object) -> None:
         try:
             call_blocking(self.observer, event, advice=_ASYNC_OBSERVER_HINT)
         except Exception:

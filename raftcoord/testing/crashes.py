@@ -17,7 +17,7 @@ from typing import Any, Final
 from raftcoord._internal import failure_points, user_code
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.states import Job, JobState
-from raftcoord.testing.deaths import USER_FUNCTION_KINDS, Process, ProcessRunner, Visit
+from raftcoord.testing.deaths import USER_FUNCTION_KINDS, ProcessRunner, SimulatedProcess, Visit
 from raftcoord.testing.recovery import Recovery
 
 __tracebackhide__ = True
@@ -60,7 +60,7 @@ class CrashTest:
         user_code.check_signature(self._setup, [])
         self._processes = ProcessRunner()
         self._runs: list[str] = []
-        self._history: list[tuple[str, Process]] = []
+        self._history: list[tuple[str, SimulatedProcess]] = []
         """The current run's processes, each with its role: "program", "retry" or "worker"."""
         self._worker_faults: dict[str, str] = {}
         """Maps each worker fault to the first program fault after which it can occur."""
@@ -69,7 +69,7 @@ class CrashTest:
     def run(self, only: str | None) -> list[str]:
         if only is not None and not (isinstance(only, str) and _RUN_NAME_PATTERN.fullmatch(only)):
             raise LocalProtocolError(f"only must name a run, got {only!r:.80}; copy the name from a failure message")
-        with failure_points.installed(self._processes):
+        with failure_points.install_hook(self._processes):
             self._recovery.finish_earlier_jobs()  # before the setup, which deletes their effects
             if only is not None:
                 self._execute_run(only)
@@ -85,7 +85,7 @@ class CrashTest:
                     warnings.warn(_NEVER_COMMITTED_WARNING, RuntimeWarning, stacklevel=3)
         return self._runs
 
-    def _explore_fault(self, fault: str) -> Process:
+    def _explore_fault(self, fault: str) -> SimulatedProcess:
         """Test ``fault`` with and without a retry, and collect the worker faults that can follow it.
 
         Returns the simulated program process of the first run.
@@ -135,7 +135,7 @@ class CrashTest:
 
     def _run_process(self, role: str, function: Callable[[], Any], fault: str) -> None:
         """Run ``function`` as a simulated process with ``fault`` injected, and then recover its transactions."""
-        self._history.append((role, process := Process(fault, self._recovery.check_clients)))
+        self._history.append((role, process := SimulatedProcess(fault, self._recovery.check_clients)))
         try:
             self._processes.run(process, function)
         except TimeoutError as stuck:
@@ -201,7 +201,7 @@ def _describe_job(job: Job) -> str:
     return text
 
 
-def _iter_possible_faults(process: Process, *, is_program: bool) -> Iterator[str]:
+def _iter_possible_faults(process: SimulatedProcess, *, is_program: bool) -> Iterator[str]:
     """Yield the faults that can be injected at the points that ``process`` visited."""
     committing = None
     for point, place, can_die, txid in process.visits:
@@ -216,7 +216,7 @@ def _iter_possible_faults(process: Process, *, is_program: bool) -> Iterator[str
         committing = txid if point.kind in _COMMIT_PHASES else None
 
 
-def _describe_run(history: list[tuple[str, Process]]) -> Iterator[str]:
+def _describe_run(history: list[tuple[str, SimulatedProcess]]) -> Iterator[str]:
     """Yield the clauses of a sentence that describes a run. The program's events before its fault are omitted."""
     keys: dict[tuple[str, str], set[str]] = {}
     for role, process in history:

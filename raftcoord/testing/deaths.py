@@ -38,7 +38,7 @@ def _timeout_error(seconds: float) -> TimeoutError:
     )
 
 
-class _Died(asyncio.CancelledError):
+class _SimulatedCrash(asyncio.CancelledError):
     """Raised to unwind a simulated process after its crash.
 
     It derives from CancelledError, because any other BaseException would stop a test client's shared event loop.
@@ -54,14 +54,14 @@ class Visit(NamedTuple):
     txid: TxId | None
 
 
-class Process:
+class SimulatedProcess:
     """A simulated process, which runs one action or worker.
 
     ``fault`` is "death PLACE", "timeout PLACE" or "". ``check_clients`` raises if the process's transactions could not
     be recovered after a crash.
     """
 
-    def __init__(self, fault: str, check_clients: Callable[[Process], None]) -> None:
+    def __init__(self, fault: str, check_clients: Callable[[SimulatedProcess], None]) -> None:
         self._check_clients = check_clients
         self.fault = fault
         self.visits: list[Visit] = []
@@ -124,7 +124,7 @@ class Process:
         else:
             await self._simulate_death(_wait_blocking, is_first=not was_dead)
 
-    def times_out(self, point: Point) -> bool:
+    def should_time_out(self, point: Point) -> bool:
         """Record a provider call made by a step, lookup, undo or task, and return whether it must time out."""
         with self._lock:
             # A failed job has no "after" failure point. Only a transaction's steps run concurrently.
@@ -175,7 +175,7 @@ class Process:
         while not self._released.done():
             with suppress(asyncio.CancelledError):  # the timeouts of a dead program do not expire
                 await waiting(self._released)
-        raise _Died("crash_test has ended this program")
+        raise _SimulatedCrash("crash_test has ended this program")
 
 
 async def _wait_blocking(future: Future[None]) -> None:
@@ -199,7 +199,7 @@ def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
         session: Any = branch.session
         wrapper = getattr(session, "_outer", None)
         if wrapper is not None and not (branch.ended or wrapper.closed or wrapper.invalidated):
-            session._lend(session.connection)
+            session._set_dbapi_connection(session.connection)
             wrapper.connection.invalidate()
             branch.ended = True
             yield wrapper
@@ -240,12 +240,12 @@ class ProcessRunner(Hook):
     is_repeatable = True
 
     def __init__(self) -> None:
-        self._started: list[Process] = []
-        self._current: Process | None = None
-        self._owners: dict[TxId, Process] = {}
+        self._started: list[SimulatedProcess] = []
+        self._current: SimulatedProcess | None = None
+        self._owners: dict[TxId, SimulatedProcess] = {}
         self._blocked_loops: set[asyncio.AbstractEventLoop] = set()
 
-    def run(self, process: Process, function: Callable[[], Any]) -> None:
+    def run(self, process: SimulatedProcess, function: Callable[[], Any]) -> None:
         self._started.append(process)
         self._current = process
         try:
@@ -291,7 +291,7 @@ class ProcessRunner(Hook):
                 self.release()
             self._current, self._owners = None, {}
 
-    def begun(self, coordinator: ClientCoordinator) -> None:
+    def on_begin(self, coordinator: ClientCoordinator) -> None:
         if (process := self._current) is not None:
             loop, in_loop = asyncio._get_running_loop(), coordinator._services.in_loop
             process.transactions[coordinator] = loop if in_loop else None
@@ -299,7 +299,7 @@ class ProcessRunner(Hook):
                 process.blocked_loops.add(loop)
             self._owners[coordinator.internal_txid] = process
 
-    async def in_transaction(self, point: Point, coordinator: ClientCoordinator) -> None:
+    async def on_transaction_point(self, point: Point, coordinator: ClientCoordinator) -> None:
         try:
             txid = coordinator.internal_txid
         except ReferenceError:  # a step's thread has outlived a transaction that no process owns
@@ -307,7 +307,7 @@ class ProcessRunner(Hook):
         if (process := self._owners.get(txid)) is not None:
             await process.on_failure_point(point, coordinator)
 
-    async def awaiting(self, call: Coroutine[Any, Any, Any]) -> Any:
+    async def await_call(self, call: Coroutine[Any, Any, Any]) -> Any:
         process = self._current
         try:
             return await call
@@ -316,9 +316,9 @@ class ProcessRunner(Hook):
                 await process._simulate_death(asyncio.wrap_future, is_first=False)
             raise
 
-    def in_job(self, point: Point) -> None:
+    def on_job_point(self, point: Point) -> None:
         if (process := self._current) is not None:
             run_now(process.on_failure_point(point, None))
 
-    def times_out(self, point: Point) -> bool:
-        return (process := self._current) is not None and process.times_out(point)
+    def should_time_out(self, point: Point) -> bool:
+        return (process := self._current) is not None and process.should_time_out(point)

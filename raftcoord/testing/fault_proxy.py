@@ -161,7 +161,7 @@ def _intercept_response(body: bytes, lost: dict[int, bytes]) -> bytes | None:
 
 
 def _encode_frame(message: tuple[Any, ...]) -> bytes:
-    return frames.encode(message, frames.packer(), limits.CLIENT_FRAME_BYTES_MAX)
+    return frames.encode(message, frames.get_packer(), limits.CLIENT_FRAME_BYTES_MAX)
 
 
 async def _forward(

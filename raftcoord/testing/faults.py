@@ -82,7 +82,7 @@ class _TimeoutInjectingProxy:
 
     def _maybe_time_out(self, when: When) -> None:
         point, hook = Point(when, "provider", self._name), failure_points.hook
-        if hook is not None and not _is_in_call.get() and hook.times_out(point):
+        if hook is not None and not _is_in_call.get() and hook.should_time_out(point):
             raise self._error(f"crash_test simulates a timeout {point}")
 
 

@@ -28,7 +28,14 @@ from typing import Any, Final, Self, TypeVar, cast
 
 from raftcoord._internal import loops
 from raftcoord._internal.env import Env
-from raftcoord._internal.user_code import call, check_signature, run_in_loop, run_to_end, start_in_thread, use_runner
+from raftcoord._internal.user_code import (
+    call,
+    call_in_new_loop,
+    check_signature,
+    run_in_loop,
+    start_in_thread,
+    use_runner,
+)
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.settings import ClientSettings
@@ -42,7 +49,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Halt, LocalProtocolError, Unavailable
 from raftcoord.node.node import Node
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import OutboxMessage, all_messages, ensure_tables
+from raftcoord.outbox.messages import OutboxMessage, ensure_tables, read_unsent_messages
 from raftcoord.participants.http.participant import HttpParticipant
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.worker import Worker
@@ -137,7 +144,7 @@ class OneNodeCluster:
             participant = HttpParticipant(make_trusted_service(participant, b""))
             self._to_close.append(participant)
         elif not isinstance(participant, Participant | type) and callable(participant):
-            participant = run_to_end(participant)
+            participant = call_in_new_loop(participant)
             self._to_close.append(participant)
         elif self.closes_participants:
             self._to_close.append(participant)
@@ -185,7 +192,7 @@ class OneNodeCluster:
         found: dict[str, OutboxMessage] = {}  # two resources can be the same database
         for resource in self.config.resources:
             with setup.open_session(resource) as session:
-                found |= {message.id: message for message in all_messages(session)}
+                found |= {message.id: message for message in read_unsent_messages(session)}
         return list(found.values())
 
     def reset(self) -> None:
@@ -338,7 +345,7 @@ class OneNodeCluster:
             self._loop.call_soon_threadsafe(self._stop.set)
         self._thread.join()
         for participant in self._to_close:
-            run_to_end(participant.close)
+            call_in_new_loop(participant.close)
         if self._halted is not None:
             raise Halt(f"the node of the test cluster halted: {self._halted}") from self._halted
 

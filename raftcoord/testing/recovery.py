@@ -16,9 +16,9 @@ from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.resource import Resource
 from raftcoord.steps.home import Home, find_homes
-from raftcoord.steps.states import HAS_LEASE, UNFINISHED, Job, JobState, Transition, has_state
+from raftcoord.steps.states import HAS_LEASE, UNFINISHED, Job, JobState, Transition, where_state
 from raftcoord.steps.worker import StepWorker
-from raftcoord.testing.deaths import Process
+from raftcoord.testing.deaths import SimulatedProcess
 
 _TIMEOUT_S: Final = 20.0
 _NO_SETTLE_DIALECTS: Final = ("postgresql", "sqlite")
@@ -56,7 +56,7 @@ class Recovery:
         """Record the locks that are held now. They belong to the test, so a simulated crash does not release them."""
         self._earlier_tokens = {row.token for row in self._client.admin.held_locks().rows}
 
-    def check_clients(self, process: Process) -> None:
+    def check_clients(self, process: SimulatedProcess) -> None:
         """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
         for each in list(process.transactions):
             if each._cluster not in ("", self._cluster):
@@ -67,16 +67,16 @@ class Recovery:
                     "pass the databases to cluster(), or return them from the fixture raftcoord_resources"
                 )
 
-    def recover_after(self, process: Process) -> None:
+    def recover_after(self, process: SimulatedProcess) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
         for each in process.transactions:
             prepared = [branch.gid.branch for branch in each._branches if branch.touched]
             if process.is_dead and (prepared or each._must_record) and not each._is_local:
                 self._client.resolve(each._txid)
             if process.is_dead or not each.has_committed or each._left_to_resolver:
-                for name in (*prepared, *each.service_calls.taken.intersection(self._resources)):
+                for name in (*prepared, *each.service_calls.used_branches.intersection(self._resources)):
                     self._sweep(self._resources[name])
-            if (names := each._calls.unfinished()) and (process.is_dead or each.is_over):
+            if (names := each._calls.list_unfinished()) and (process.is_dead or each.is_over):
                 self._client.ask(operations.FINISH, each.internal_txid, names, timeout=_TIMEOUT_S)
         self._finish_participants()
         if process.is_dead:
@@ -96,7 +96,7 @@ class Recovery:
         for store in (home.open() for home in self._find_homes()):
             with store.convert_errors():
                 for jobs in (store.steps, store.tasks):
-                    jobs.apply(Transition.END_TRY, f"{has_state(*UNFINISHED)} AND {HAS_LEASE}", due_ms=0)
+                    jobs.apply(Transition.END_TRY, f"{where_state(*UNFINISHED)} AND {HAS_LEASE}", due_ms=0)
 
     def run_jobs(self) -> list[Job]:
         """Run the pending undos and tasks, and return those that remain unfinished."""
@@ -110,7 +110,7 @@ class Recovery:
         stores, until = [home.open() for home in self._find_homes()], monotonic() + _TIMEOUT_S
         for store in stores:
             with store.convert_errors():  # a lookup that has found nothing is repeated until its key expires
-                for job in store.steps.select(has_state(JobState.RECHECK)):
+                for job in store.steps.select(where_state(JobState.RECHECK)):
                     store.steps.finish([job.id], JobState.NOT_CALLED)
         while (left := self.run_jobs()) and monotonic() < until:
             if not any(job.is_leased(stores[0].now_ms()) for job in left):

@@ -41,7 +41,7 @@ from raftcoord._internal.text_files import normalize_lines
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import DEFAULT_VALIDITY_DAYS, MAX_VALIDITY_DAYS, IssuedCredential
-from raftcoord.tls.keyring import NEW_AUTHORITY, is_late
+from raftcoord.tls.keyring import NEW_AUTHORITY, is_renewal_due
 from raftcoord.tls.principals import Principal, Role, extract_principal
 
 INVITER_URI: Final = "urn:raftcoord:inviter"
@@ -215,7 +215,7 @@ class Authority:
         return [
             self.issue(_principal_of(each), days=days, hosts=_certificate_hosts(each))
             for each in list(self._iter_unrevoked_certificates())
-            if not only_due or is_late(each.not_valid_after_utc.timestamp())
+            if not only_due or is_renewal_due(each.not_valid_after_utc.timestamp())
         ]
 
     def _iter_unrevoked_certificates(self) -> Iterator[x509.Certificate]:
@@ -224,14 +224,14 @@ class Authority:
             if issued.serial_id(certificate.serial_number) not in revoked:
                 yield certificate
 
-    def is_due(self, principal: Principal) -> bool:
+    def needs_certificate(self, principal: Principal) -> bool:
         """Return whether the principal's certificate is missing, revoked, expired or about to expire."""
         try:
             held = _read_leaf_certificate(self._directory / (_file_stem(principal) + ".pem"))
         except FileNotFoundError:
             return True
         revoked = {each.id for each in issued.read(self._directory, issued.REVOKED)}
-        return issued.serial_id(held.serial_number) in revoked or is_late(held.not_valid_after_utc.timestamp())
+        return issued.serial_id(held.serial_number) in revoked or is_renewal_due(held.not_valid_after_utc.timestamp())
 
     def _list_issued(self) -> list[IssuedCredential]:
         """Return the ``issued`` list. If it is missing (earlier releases), scan the certificate files instead."""
@@ -292,7 +292,7 @@ class Authority:
             return 2 if next_issuer in self._trusted else 1
         return 1 if len(self._trusted) == 1 else 3
 
-    def is_ready(self, issuer: str, trusted: Collection[str]) -> bool:
+    def is_node_ready_to_rotate(self, issuer: str, trusted: Collection[str]) -> bool:
         """Return whether a node has loaded the files of the previous rotation step.
 
         ``issuer`` names the authority that signed the node's certificate. ``trusted`` names the authorities that the
@@ -355,7 +355,7 @@ class Authority:
 
     def _credential_files(self, *kinds: str) -> Iterator[Path]:
         """Yield the credentials files whose suffix is one of ``kinds``."""
-        for path in permissions.plain_files(self._directory):
+        for path in permissions.iter_regular_files(self._directory):
             if path.suffix in kinds and path.name.partition(".")[0] in {role.value for role in Role}:
                 yield path
 
@@ -376,7 +376,7 @@ def new_key() -> str:
     return _key_pem(ec.generate_private_key(ec.SECP256R1()))
 
 
-def certificate_request(key: str) -> str:
+def create_certificate_request(key: str) -> str:
     """Return a PKCS #10 certificate request for the PEM private ``key``. The authority ignores its subject name."""
     private = serialization.load_pem_private_key(key.encode(), password=None)
     assert isinstance(private, ec.EllipticCurvePrivateKey)

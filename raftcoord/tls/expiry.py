@@ -9,7 +9,14 @@ from typing import NamedTuple
 
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
-from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, ROTATE_ADVICE, Keyring, expiry_text, is_late, renewal_advice
+from raftcoord.tls.keyring import (
+    CREDENTIALS_ENV_VAR,
+    ROTATE_ADVICE,
+    Keyring,
+    expiry_text,
+    is_renewal_due,
+    renewal_advice,
+)
 from raftcoord.tls.listing import certificate_files
 from raftcoord.tls.session import is_expiry_error
 
@@ -22,7 +29,7 @@ class ExpiryWarning(NamedTuple):
     fix: str
 
 
-def expiring(directory: Path | None) -> list[ExpiryWarning]:
+def find_expiry_warnings(directory: Path | None) -> list[ExpiryWarning]:
     """Return warnings for expired or expiring credentials in ``directory`` and RAFTCOORD_CREDENTIALS.
 
     Their authority is checked too. Revoked and unreadable credentials are skipped.
@@ -33,8 +40,8 @@ def expiring(directory: Path | None) -> list[ExpiryWarning]:
     found: dict[str, ExpiryWarning] = {}
     with suppress(OSError, ConfigError):
         paths += certificate_files(directory)
-        for token in issued.valid_tokens(directory):
-            if is_late(token.expires_s):
+        for token in issued.read_unrevoked_tokens(directory):
+            if is_renewal_due(token.expires_s):
                 who = str(token.principal)
                 fix = f"run `raftcoord certs issue --token {who}` in the directory of the authority"
                 found[token.id] = ExpiryWarning(who, f"the token of {who} {expiry_text(token.expires_s)}", fix)
@@ -54,11 +61,11 @@ def _get_expiry_warning(path: Path) -> ExpiryWarning | None:
         return ExpiryWarning(
             who, f"the certificate of {who} has expired", f"{renewal_advice(path)}; if it is unused, delete {path}"
         )
-    if is_late(held.authority_expires_s):  # a renewal would not help
+    if is_renewal_due(held.authority_expires_s):  # a renewal would not help
         return ExpiryWarning(
             "authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE_ADVICE
         )
-    if held.expires_s and is_late(held.expires_s):
+    if held.expires_s and is_renewal_due(held.expires_s):
         who = str(held.principal)
         return ExpiryWarning(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal_advice(path))
     return None

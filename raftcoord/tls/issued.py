@@ -69,7 +69,7 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
     """
     path = directory / name
     try:
-        mode = permissions.secret_mode_for_others(path)
+        mode = permissions.get_insecure_secret_mode(path)
         text = decode_text(path.read_bytes(), path)
     except FileNotFoundError:
         return []
@@ -150,7 +150,7 @@ def to_revocation_entry(token: IssuedCredential) -> IssuedCredential:
     return token._replace(id=token.id[: _ID_DIGITS[REVOKED]].upper())
 
 
-def valid_tokens(directory: Path) -> list[IssuedCredential]:
+def read_unrevoked_tokens(directory: Path) -> list[IssuedCredential]:
     """Return the unrevoked tokens. An outdated ``tokens`` file can still list revoked ones."""
     revoked = set(read(directory, REVOKED))
     return [each for each in read(directory, TOKENS) if to_revocation_entry(each) not in revoked]

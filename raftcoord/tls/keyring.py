@@ -95,18 +95,18 @@ class Keyring:
         self._nodes: dict[Principal, float] = {}  # the expiry of the certificate that each node presented last
         self._warn_at_ms = 0
         if warns:
-            self.warn_daily()
+            self.warn_if_expiring()
 
-    def warn_daily(self) -> None:
+    def warn_if_expiring(self) -> None:
         """Warn about certificates that expire soon, at most once a day."""
         if wall_ms() < self._warn_at_ms:
             return
         self._warn_at_ms = wall_ms() + _DAY_MS
         self.refresh()
         held = self.held
-        if is_late(held.authority_expires_s):
+        if is_renewal_due(held.authority_expires_s):
             log.warning("the certificate authority %s; %s", expiry_text(held.authority_expires_s), ROTATE_ADVICE)
-        if held.expires_s and is_late(held.expires_s):
+        if held.expires_s and is_renewal_due(held.expires_s):
             log.warning(
                 "the certificate of %s %s; %s", held.principal, expiry_text(held.expires_s), renewal_advice(self.path)
             )
@@ -114,7 +114,7 @@ class Keyring:
             _warn_if_node_expiring(node, expires_s)
 
     @property
-    def introduction(self) -> dict[str, str]:
+    def hello_fields(self) -> dict[str, str]:
         """The hello message fields that authenticate a process by token. Empty if it has a certificate."""
         return {"token": self.held.token} if self.held.token else {}
 
@@ -230,7 +230,7 @@ def _require_server_context(context: ssl.SSLContext | None) -> ssl.SSLContext:
     return context
 
 
-def is_late(expires_s: float) -> bool:
+def is_renewal_due(expires_s: float) -> bool:
     """Return whether credentials that expire at ``expires_s`` (Unix time) are due for renewal."""
     return expires_s * 1000 - wall_ms() < limits.CERTIFICATE_WARN_MS
 
@@ -256,7 +256,7 @@ def renewal_advice(path: Path) -> str:
 
 
 def _warn_if_node_expiring(node: Principal, expires_s: float) -> None:
-    if is_late(expires_s) and expires_s * 1000 > wall_ms():  # an expired node has left or cannot connect
+    if is_renewal_due(expires_s) and expires_s * 1000 > wall_ms():  # an expired node has left or cannot connect
         log.warning(
             "%s connected with a certificate that %s; `raftcoord status` shows whether it still needs a renewal",
             *(node, expiry_text(expires_s)),
@@ -281,7 +281,7 @@ def _unreadable_error(path: Path, error: OSError) -> ConfigError:
 
 def _load_credentials(path: Path) -> Credentials:
     try:
-        mode = permissions.secret_mode_for_others(path)
+        mode = permissions.get_insecure_secret_mode(path)
         with path.open("rb") as file:
             raw = file.read(CREDENTIALS_BYTES_MAX + 1)
     except OSError as error:
@@ -409,18 +409,18 @@ def _test_certificate(path: Path, accepting: ssl.SSLContext) -> dict[str, Any]:
         TlsSession(accepting, seen.append, accepts=True),
     )
     dialing, accepted = ends
-    dialing.begin()
+    dialing.start_handshake()
     while not seen:
-        accepted.receive(dialing.take())
-        if accepted.has_more:
-            dialing.receive(accepted.take())
+        accepted.receive(dialing.take_output())
+        if accepted.has_pending_output:
+            dialing.receive(accepted.take_output())
     return dict(seen[0] or {})
 
 
 # -- finding ------------------------------------------------------------------------------------------------------
 
 
-def credentials_of(directory: Path, principal: Principal) -> Path:
+def require_credentials_file(directory: Path, principal: Principal) -> Path:
     """Return the file with the credentials of ``principal`` in ``directory``. Raises ConfigError if it is missing."""
     stem = f"{principal.role.value}.{principal.name}"
     for path in (directory / f"{stem}.pem", directory / f"{stem}.token"):
@@ -469,7 +469,7 @@ def _files_for_role(directory: Path, role: Role) -> list[Path]:
     return sorted(path for path in directory.glob(f"{role.value}.*") if path.suffix in (".pem", ".token"))
 
 
-def credentials_for(directory: Path | None, principal: Principal | None = None) -> Path | None:
+def resolve_credentials_file(directory: Path | None, principal: Principal | None = None) -> Path | None:
     """Return the default credentials file, or None if the cluster does not use TLS.
 
     ``directory`` is ``Config.tls``. RAFTCOORD_CREDENTIALS takes precedence over the principal's file in that directory.
@@ -479,17 +479,17 @@ def credentials_for(directory: Path | None, principal: Principal | None = None) 
         return None
     if named := os.environ.get(CREDENTIALS_ENV_VAR):
         return Path(named)
-    return find_default_credentials(directory) if principal is None else credentials_of(directory, principal)
+    return find_default_credentials(directory) if principal is None else require_credentials_file(directory, principal)
 
 
-def keyring_for(
+def load_keyring(
     directory: Path | None, given: str | Path | None = None, principal: Principal | None = None
 ) -> Keyring | None:
-    """Load a client's or participant's credentials from ``given``, or from the default file (``credentials_for``).
+    """Load a client's or participant's credentials from ``given``, or from the default file.
 
     Raises ConfigError if ``principal`` is specified and the credentials belong to a different one.
     """
-    path = credentials_for(directory, principal) if given is None else Path(given)
+    path = resolve_credentials_file(directory, principal) if given is None else Path(given)
     if path is None:
         return None
     keyring = Keyring(path)

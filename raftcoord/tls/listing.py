@@ -11,7 +11,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
-from raftcoord.tls.keyring import Keyring, is_late
+from raftcoord.tls.keyring import Keyring, is_renewal_due
 from raftcoord.tls.principals import Principal, Role
 
 
@@ -24,14 +24,14 @@ class CredentialsRow(NamedTuple):
     fault: str
 
     @property
-    def until(self) -> str:
+    def formatted_expiry(self) -> str:
         """The expiry time in UTC, formatted for display."""
         return f"{datetime.fromtimestamp(self.expires_s, UTC):%Y-%m-%d %H:%M}Z" if self.expires_s else "-"
 
     @property
-    def is_late(self) -> bool:
+    def is_renewal_due(self) -> bool:
         """Whether the credentials are due for renewal."""
-        return bool(self.expires_s) and is_late(self.expires_s)
+        return bool(self.expires_s) and is_renewal_due(self.expires_s)
 
     def to_json(self) -> dict[str, Any]:
         return {**self._asdict(), "expires_s": self.expires_s or None, "fault": self.fault or None}
@@ -41,7 +41,7 @@ def list_credentials(directory: Path) -> list[CredentialsRow]:
     """Return a row for each certificate file and unrevoked token in ``directory``. Raises ConfigError."""
     try:
         paths = certificate_files(directory)
-        known = issued.valid_tokens(directory)
+        known = issued.read_unrevoked_tokens(directory)
     except OSError as error:
         raise ConfigError(f"{directory} cannot be read: {error.strerror}; create it: raftcoord certs init") from None
     return [*map(_row_from_file, paths), *map(_row_from_entry, known)]

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final, NamedTuple, Self
 
 from raftcoord.errors import LocalProtocolError, NotTrusted
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 _SCHEME: Final = "raftcoord://"
 
@@ -41,7 +41,7 @@ class Principal(NamedTuple):
         roles = {each.value: each for each in Role}
         if not colon or role not in roles:
             raise LocalProtocolError(f"{text[:80]!r} is incomplete: write ROLE:NAME, where ROLE is {', '.join(roles)}")
-        return cls(roles[role], checked_name(name, role))
+        return cls(roles[role], validate_name(name, role))
 
     def __str__(self) -> str:
         return f"{self.role.value}:{self.name}"
@@ -66,7 +66,7 @@ class VerifiedIdentity(NamedTuple):
 def current_user_name() -> str:
     """Return the current user's login name in lower case, or "admin" if it is missing or not a valid principal name."""
     try:
-        return checked_name(getpass.getuser().lower(), "user")
+        return validate_name(getpass.getuser().lower(), "user")
     except (LocalProtocolError, OSError, KeyError):  # getpass raises the last two if the user has no name
         return "admin"
 

@@ -86,7 +86,7 @@ class TlsSession:
         return None if self._proven is None else self._proven.principal
 
     @property
-    def proof(self) -> VerifiedIdentity | None:
+    def verified_identity(self) -> VerifiedIdentity | None:
         """The peer's verified certificate, or None if it sent no acceptable one."""
         return self._proven if isinstance(self._proven, VerifiedIdentity) else None
 
@@ -96,18 +96,18 @@ class TlsSession:
         return not self.is_open and not self._handshake_bytes
 
     @property
-    def has_more(self) -> bool:
+    def has_pending_output(self) -> bool:
         """Whether there are TLS protocol bytes waiting to be sent."""
         return self._outgoing.pending > 0
 
-    def take(self) -> bytes:
+    def take_output(self) -> bytes:
         """Remove and return the pending TLS protocol bytes, such as handshake messages and alerts.
 
         Send them after each call of another method, even if that raised an error.
         """
         return self._outgoing.read()
 
-    def begin(self) -> None:
+    def start_handshake(self) -> None:
         """Start the handshake. Only the client side calls this."""
         self._do_handshake()
 
@@ -123,7 +123,7 @@ class TlsSession:
         portions = (data[at : at + _CHUNK_BYTES] for at in range(0, len(data), _CHUNK_BYTES))
         return b"".join(map(self._receive, portions))
 
-    def seal(self, data: bytes) -> bytes:
+    def encrypt(self, data: bytes) -> bytes:
         """Encrypt ``data``, and return the TLS records to send. The handshake must be complete."""
         write = self._tls.write
         if len(data) <= _RECORD_BYTES:
@@ -135,14 +135,17 @@ class TlsSession:
             sealed.append(self._outgoing.read())
         return b"".join(sealed)
 
-    def end(self) -> bytes:
+    def shutdown(self) -> bytes:
         """Return the close_notify alert, which signals to the peer that the data is complete."""
         with suppress(ssl.SSLError, ValueError):  # the peer has not closed yet, or there was no handshake
             self._tls.unwrap()
         return self._outgoing.read()
 
-    def forget(self) -> None:
-        """Free OpenSSL's buffers after the connection has ended. ``principal`` and ``proof`` remain readable."""
+    def free_buffers(self) -> None:
+        """Free OpenSSL's buffers after the connection has ended.
+
+        ``principal`` and ``verified_identity`` remain readable.
+        """
         del self._tls, self._incoming, self._outgoing
 
     def _receive_handshake(self, data: bytes) -> bytes:

@@ -1,7 +1,7 @@
 """Real database servers for drills, demos, benchmarks and tests, each with its own directory and port.
 
-Creating a server that is not installed raises ``ServerNotInstalled`` with installation instructions. ``missing()``
-lists the servers that are not installed.
+Creating a server that is not installed raises ``ServerNotInstalled`` with installation instructions.
+``find_missing_servers()`` lists the servers that are not installed.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from pathlib import Path
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.programs import Statement
-from raftcoord.processes.local_process import inspect_process, wait
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.local_process import inspect_process, wait_until
+from raftcoord.processes.ports import find_free_ports
 
 START_TIMEOUT_S = 40.0
 PR_SET_PDEATHSIG = 1
@@ -29,7 +29,7 @@ SHM_FREE_BYTES_MIN = 8 << 30
 """Free space in /dev/shm required to store databases there. It allows for three servers plus other programs."""
 
 
-def missing(*, variants: bool = False) -> dict[str, str]:
+def find_missing_servers(*, variants: bool = False) -> dict[str, str]:
     """Return an error message for each missing server, keyed by title. ``variants`` also checks MySQL."""
     found = {}
     for database in (*registry.DATABASES, *(registry.VARIANTS if variants else ())):
@@ -58,7 +58,7 @@ def _die_with_parent() -> None:
         _LIBC.prctl(PR_SET_PDEATHSIG, signal.SIGKILL)
 
 
-def children_of(parent: int) -> list[int]:
+def list_child_pids(parent: int) -> list[int]:
     """Return the PIDs of a process's children, including zombies."""
     if not Path("/proc/self/stat").exists():
         listed = subprocess.run(["ps", "-axo", "pid=,ppid="], capture_output=True, text=True, check=False).stdout
@@ -80,11 +80,11 @@ class DatabaseServer:
     """
 
     def __init__(self, name: str, *, durable: bool = False, settings: Mapping[str, str] | None = None) -> None:
-        self.database = registry.named(name)
+        self.database = registry.get_database(name)
         kind = self.database.server
         assert kind is not None, f"{name} has no server"
         kind.find()
-        (self.port,) = free_ports(1)
+        (self.port,) = find_free_ports(1)
         self.directory = Path(
             tempfile.mkdtemp(prefix="raftcoord-db-", dir="/tmp" if durable else _fast_temp_directory())
         )
@@ -110,7 +110,7 @@ class DatabaseServer:
         """Return the connection URL for ``database`` (default: a database that always exists)."""
         return self.recipe.url(database)
 
-    def make(self, database: str) -> str:
+    def create_database(self, database: str) -> str:
         """Create a database and return its URL."""
         create = self.database.statements.create
         assert create is not None
@@ -134,7 +134,7 @@ class DatabaseServer:
                 preexec_fn=_die_with_parent,
                 start_new_session=True,  # shield the server from Ctrl-C; its parent stops it
             )
-        self._wait(self.recipe.answers)
+        self._wait(self.recipe.is_ready)
 
     def kill(self) -> None:
         """Kill the server and its child processes with SIGKILL.
@@ -143,13 +143,13 @@ class DatabaseServer:
         """
         assert self._process is not None
         self._process.send_signal(signal.SIGSTOP)  # so that it does not fork
-        forked = children_of(self._process.pid)
+        forked = list_child_pids(self._process.pid)
         self._process.kill()
         for pid in forked:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
         self._process.wait()
-        wait(lambda: not any(inspect_process(pid) for pid in forked), START_TIMEOUT_S)
+        wait_until(lambda: not any(inspect_process(pid) for pid in forked), START_TIMEOUT_S)
 
     def stop(self) -> None:
         """Stop the server and delete its directory."""

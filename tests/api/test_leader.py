@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftcoord import Unavailable
-from raftcoord.api.leader import not_voting, voters
+from raftcoord.api.leader import find_non_voting_nodes, find_voters
 
 
 def node(members: dict[str, bool], epoch: int = 1, **awaits: str) -> dict[str, Any]:
@@ -27,15 +27,15 @@ def test_learner_removed_and_wiped_nodes_do_not_vote() -> None:
         "n4": node(members, epoch=2),
         "n5": node({**members, "n5": True}, epoch=1),
     }
-    assert not_voting(told) == {
+    assert find_non_voting_nodes(told) == {
         "n3": "n3 was wiped: `raftcoord node replace n3`",
         "n4": "is catching up and does not vote yet",
         "n5": "is not a member",
     }
-    assert voters(told) == ["n1", "n2", "n3"], "n2 still counts for the majority"
+    assert find_voters(told) == ["n1", "n2", "n3"], "n2 still counts for the majority"
 
 
 def test_all_nodes_count_as_voters_before_bootstrap() -> None:
     told = {"n1": node({}, n2="connection refused"), "n2": Unavailable("connection refused")}
-    assert not_voting(told) == {"n1": "takes no part before it has met n2"}
-    assert voters(told) == ["n1", "n2"]
+    assert find_non_voting_nodes(told) == {"n1": "takes no part before it has met n2"}
+    assert find_voters(told) == ["n1", "n2"]

@@ -16,13 +16,13 @@ from tests.api.sample_requests import GIVEN, TXID
 def sent(value: Any) -> Any:
     """Return ``value`` after a round trip through the wire format."""
     header = 4
-    return frames.decode(frames.encode((frames.REQUEST, 1, "x", value), frames.packer(), 1 << 21)[header:])[3]
+    return frames.decode(frames.encode((frames.REQUEST, 1, "x", value), frames.get_packer(), 1 << 21)[header:])[3]
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=[each.name for each in OPERATIONS])
 def test_operation_arguments_round_trip(operation: Operation[Any, Any]) -> None:
     given, wire = GIVEN[operation.name]
-    request = operation.given(*given)
+    request = operation.build_request(*given)
     params = sent(operation.encode(request))
     assert params == wire
     assert sent(operation.encode(operation.decode(params))) == wire
@@ -30,12 +30,14 @@ def test_operation_arguments_round_trip(operation: Operation[Any, Any]) -> None:
 
 
 def test_omitted_arguments_get_their_defaults() -> None:
-    assert operations.PARTICIPANTS.encode(operations.ParticipantListing()) == ()
-    assert operations.PARTICIPANTS.decode([]) == operations.ParticipantListing("")
+    assert operations.PARTICIPANTS.encode(operations.ListParticipantsRequest()) == ()
+    assert operations.PARTICIPANTS.decode([]) == operations.ListParticipantsRequest("")
     asked = operations.CHANGE_MEMBERS.decode(["add", "n4"])
     assert (asked.why, operations.CHANGE_MEMBERS.encode(asked)) == ("", ("add", "n4")), "as the release before asks"
-    assert operations.TRANSACTIONS.decode([{}]) == operations.Listing(None, 100, None)
-    assert operations.DAMAGES.decode([{"limit": limits.DAMAGES_MAX}]) == operations.DamageListing(limits.DAMAGES_MAX)
+    assert operations.TRANSACTIONS.decode([{}]) == operations.ListTransactionsRequest(None, 100, None)
+    assert operations.DAMAGES.decode([{"limit": limits.DAMAGES_MAX}]) == operations.ListDamageRequest(
+        limits.DAMAGES_MAX
+    )
 
 
 @pytest.mark.parametrize("operation", OPERATIONS, ids=[each.name for each in OPERATIONS])
@@ -52,6 +54,6 @@ def test_duplicate_txid_in_two_formats_is_rejected() -> None:
     """Otherwise only the branches of the last entry would be closed."""
     hyphened = f"{TXID.hex()[:8]}-{TXID.hex()[8:]}"
     with pytest.raises(LocalProtocolError, match="given twice"):
-        operations.CLOSE.given({TXID.hex(): ["a"], hyphened: ["b"]}, "ann", "sold")
+        operations.CLOSE.build_request({TXID.hex(): ["a"], hyphened: ["b"]}, "ann", "sold")
     with pytest.raises(LocalProtocolError, match="given twice"):
         operations.CLOSE.decode([[[bytes(TXID), ["a"]], [bytes(TXID), ["b"]]], "ann", "sold"])

@@ -14,7 +14,7 @@ import pydantic
 import pytest
 
 from raftcoord import limits
-from raftcoord.api.payloads import build_step_payload, payload_with_token, validate_payloads, validate_result
+from raftcoord.api.payloads import build_step_payload, substitute_fencing_token, validate_payloads, validate_result
 from raftcoord.errors import LocalProtocolError
 
 
@@ -97,7 +97,7 @@ def test_application_types_become_plain_values(value: Any, sent: Any) -> None:
 
 
 def test_fencing_token_is_inserted_in_dataclass() -> None:
-    assert payload_with_token(Parcel(Size.LARGE, {"$lock": "token"}), 7) == {"size": "L", "more": 7}
+    assert substitute_fencing_token(Parcel(Size.LARGE, {"$lock": "token"}), 7) == {"size": "L", "more": 7}
 
 
 def test_cyclic_instance_is_rejected() -> None:

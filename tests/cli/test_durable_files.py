@@ -33,7 +33,7 @@ def test_files_and_directories_are_synced(tmp_path: Path, monkeypatch: pytest.Mo
         [path] = (each for each in (tmp_path, *tmp_path.rglob("*")) if each.stat().st_ino == inode)
         on_disk[inode] = content(path)
 
-    monkeypatch.setattr(portable, "sync", sync)
+    monkeypatch.setattr(portable, "sync_file", sync)
     monkeypatch.chdir(tmp_path)
     for command in COMMANDS:
         assert raftcoord(*command.split()).code == 0

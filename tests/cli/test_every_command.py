@@ -19,9 +19,9 @@ from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
 
 from raftcoord.processes.local_cluster import write_local_config
-from raftcoord.tools.database_servers import children_of
+from raftcoord.tools.database_servers import list_child_pids
 from raftcoord_cli.main import main
-from raftcoord_cli.options import Commands, command_summary
+from raftcoord_cli.options import CommandGroup, command_summary
 from tests.support.shell import PROGRAM, Ended, process
 from tests.support.until import until
 
@@ -130,7 +130,7 @@ def test_every_command_has_summary_and_json_option(found: CommandPath) -> None:
 
 @every_group
 def test_group_help_lists_full_summaries(found: CommandPath) -> None:
-    assert isinstance(found.command, Commands), "use @click.group(cls=Commands)"
+    assert isinstance(found.command, CommandGroup), "use @click.group(cls=Commands)"
     shown = " ".join(run(*found.path, "--help").stdout.split())
     for below in walk(found.command):
         if len(below.path) == 1:
@@ -334,7 +334,7 @@ def test_long_running_commands_exit_130_on_ctrl_c(arguments: tuple[str, ...], fi
         if first:
             assert first in process.stdout.readline()
         else:
-            until(lambda: process.poll() is not None or children_of(process.pid), "it starts a process")
+            until(lambda: process.poll() is not None or list_child_pids(process.pid), "it starts a process")
         process.send_signal(signal.SIGINT)
         stdout, stderr = process.communicate(timeout=60)
     assert process.returncode == 130, stdout + stderr

@@ -16,8 +16,8 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.lab import study
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.machine import INITIAL, Transition
-from raftcoord.tools.lab.play import MESSAGES_MAX, play
-from raftcoord.tools.lab.scenario import RECOVERY_WINDOW_S, alone, draw
+from raftcoord.tools.lab.play import MESSAGES_MAX, run_scenario
+from raftcoord.tools.lab.scenario import RECOVERY_WINDOW_S, draw_scenario, make_fault_free_scenario
 from raftcoord.tools.lab.study import evaluate_run
 from raftcoord.tools.sim.pool import SeedWorker
 from raftcoord_cli.main import main
@@ -97,10 +97,10 @@ def test_interrupted_study_shows_partial_results(
 ) -> None:
     def two_seeds(protocols: Any, seeds: range, kinds: Any, **_: Any) -> Any:
         for seed in seeds[:2]:
-            yield [evaluate_run(play(PROTOCOLS[name], draw(seed, kinds))) for name in protocols]
+            yield [evaluate_run(run_scenario(PROTOCOLS[name], draw_scenario(seed, kinds))) for name in protocols]
         raise error
 
-    monkeypatch.setattr(study, "study", two_seeds)
+    monkeypatch.setattr(study, "run_study", two_seeds)
     path = tmp_path / "lab.html"
     result = lab("run", "2pc", "3pc", "--report", str(path))
     assert result.exit_code == code
@@ -110,14 +110,16 @@ def test_interrupted_study_shows_partial_results(
 
 
 def test_endless_protocol_hits_message_limit() -> None:
-    course = play(ENDLESS, alone(2))
+    course = run_scenario(ENDLESS, make_fault_free_scenario(2))
     assert MESSAGES_MAX < len(course.letters) < 2 * MESSAGES_MAX
     assert "it was ended after 20,000 messages" in evaluate_run(course).cut_short
 
 
 def test_waiting_protocol_hits_virtual_time_limit() -> None:
     tick = {(INITIAL, "start"): Transition("a", waits_s=0.5), ("a", "timeout"): Transition("a", waits_s=0.5)}
-    course = play(ENDLESS._replace(tables={"coordinator": tick, "participant": {}}), alone(2))
+    course = run_scenario(
+        ENDLESS._replace(tables={"coordinator": tick, "participant": {}}), make_fault_free_scenario(2)
+    )
     assert (course.end_s, course.cut_short) == (RECOVERY_WINDOW_S, "")
 
 
@@ -156,7 +158,7 @@ def test_documented_custom_protocol_runs(monkeypatch: pytest.MonkeyPatch) -> Non
 
 @pytest.mark.nightly
 def test_failed_run_does_not_stop_study() -> None:
-    seeds = list(study.study(["2pc", "tests_that_are_absent:X"], range(2), (), workers=1))
+    seeds = list(study.run_study(["2pc", "tests_that_are_absent:X"], range(2), (), workers=1))
     assert len(seeds) == 2
     for rulings in seeds:
         cut_short = {ruling.protocol: ruling.cut_short for ruling in rulings}
@@ -166,7 +168,7 @@ def test_failed_run_does_not_stop_study() -> None:
 
 @pytest.mark.nightly
 def test_hung_protocol_times_out_without_stopping_study() -> None:
-    (rulings,) = study.study(
+    (rulings,) = study.run_study(
         ["tests.tools.lab.nonterminating_protocols:STUCK", "2pc"], range(1), (), workers=1, run_s_max=0.25
     )
     cut_short = {ruling.protocol: ruling.cut_short for ruling in rulings}
@@ -176,7 +178,7 @@ def test_hung_protocol_times_out_without_stopping_study() -> None:
 
 @pytest.mark.nightly
 def test_nonterminating_protocol_has_no_cost_figures() -> None:
-    prices = study.measure(["tests.tools.lab.nonterminating_protocols:DEAF", "2pc"], workers=1)
+    prices = study.measure_protocols(["tests.tools.lab.nonterminating_protocols:DEAF", "2pc"], workers=1)
     assert prices["tests.tools.lab.nonterminating_protocols:DEAF"] == (
         None,
         None,
@@ -188,4 +190,4 @@ def test_nonterminating_protocol_has_no_cost_figures() -> None:
 
 def test_unknown_fault_is_rejected_immediately() -> None:
     with pytest.raises(ConfigError):
-        study.study(["2pc"], range(1), ("rain",))
+        study.run_study(["2pc"], range(1), ("rain",))

@@ -170,7 +170,11 @@ def merged_table() -> PrintedTable:
 
 def credentials() -> PrintedTable:
     row = SimpleNamespace(
-        who="participant:bank-a", until="2027-12-20", file="participant.bank-a.pem", fault="", is_late=True
+        who="participant:bank-a",
+        formatted_expiry="2027-12-20",
+        file="participant.bank-a.pem",
+        fault="",
+        is_renewal_due=True,
     )
     (table,) = certs._render_credentials([row]).renderables  # type: ignore[list-item]
     assert isinstance(table, PrintedTable)
@@ -258,7 +262,9 @@ def test_every_list_uses_the_shared_table() -> None:
     """doctor and sim show pairs of a name and a text, not rows."""
     users = {path.name for path in CLI.glob("*.py") if "rich.table" in path.read_text()}
     assert users == {"doctor.py", "sim.py"}
-    made = {path.stem for path in CLI.glob("*.py") if re.search(r"= PrintedTable\(|[ ,]table_of\(", path.read_text())}
+    made = {
+        path.stem for path in CLI.glob("*.py") if re.search(r"= PrintedTable\(|[ ,]build_table\(", path.read_text())
+    }
     known = {
         "txn",
         "participant",

@@ -40,7 +40,7 @@ def lines_of(screen: TopScreen, width: int, height: int) -> list[str]:
 def test_screen_fits_terminal_and_shows_key_help(width: int, height: int, count: int) -> None:
     screen = TopScreen(ClusterView("demo", {}), [row("\x1b[2J no money " * 30) for _ in range(count)])
     for _ in range(count):
-        screen.press("down")
+        screen.handle_key("down")
     lines = lines_of(screen, width, height)
     assert len(lines) == height
     assert max(map(len, lines)) <= width
@@ -58,14 +58,14 @@ def test_list_freezes_while_row_is_selected() -> None:
     screen = TopScreen(ClusterView("demo", {}), [row(), row()])
     assert not screen.is_frozen
     for key in decode_keys(b"\x1b[Bj\x1bOBx"):
-        screen.press(key)
+        screen.handle_key(key)
     assert (screen.is_frozen, screen.chosen) == (True, 1)
-    screen.press("why")
+    screen.handle_key("why")
     assert screen.opened == str(screen.rows[1]["txid"])
     for key in decode_keys(b"\x1b"):
-        screen.press(key)
+        screen.handle_key(key)
     assert (screen.opened, screen.chosen) == ("", 1)
-    screen.press("back")
+    screen.handle_key("back")
     assert not screen.is_frozen
 
 

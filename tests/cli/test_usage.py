@@ -272,7 +272,7 @@ def test_drill_ls_lists_drills() -> None:
 def test_violation_exits_6_and_shows_txid(monkeypatch: pytest.MonkeyPatch) -> None:
     violation = AuditViolation("outcome lost", TXID, "acknowledged, and no node knows it")
     report = DrillReport("kill-all", [violation], {"transactions": 7}, 1)
-    monkeypatch.setattr("raftcoord.tools.drills.catalog.run", lambda name, options, on_event: report)
+    monkeypatch.setattr("raftcoord.tools.drills.catalog.run_drill", lambda name, options, on_event: report)
     result = run("drill", "run", "kill-all")
     assert result.exit_code == 6
     assert result.stdout.splitlines()[-1].startswith("BROKEN: kill-all")

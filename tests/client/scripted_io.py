@@ -138,7 +138,7 @@ class ScriptedIO(BlockIO):
                 return self.answer(Step("run", session, protocol))
             case Step("run", session) if session.started:
                 raise AssertionError("another protocol runs on this connection")
-            case Step("run", _, "begin" | "begin_limited" | "can_prepare"):
+            case Step("run", _, "begin" | "begin_with_timeouts" | "can_prepare"):
                 return True
             case Step("run", _, "commit_prepared_here"):
                 return BranchStatus.COMMITTED
@@ -252,7 +252,7 @@ class Course(ScriptedIO):
 
     def answer(self, step: Step) -> Any:
         match step:
-            case Step("run", session, "has_only_read"):
+            case Step("run", session, "has_no_writes"):
                 return session.branch in self.reading
             case Step("run", session, "prepare") if self._refused and session is self.sessions[-1]:
                 raise CannotPrepare("it cannot be")

@@ -115,7 +115,7 @@ def test_payload_nesting_limit_is_enforced(client_of: ClientOf) -> None:
 
 
 def test_payload_size_limit_is_enforced(client_of: ClientOf) -> None:
-    room = limits.PAYLOAD_BYTES_MAX - len(frames.packer()({"bank-a": b"x" * 70_000})) + 70_000
+    room = limits.PAYLOAD_BYTES_MAX - len(frames.get_packer()({"bank-a": b"x" * 70_000})) + 70_000
 
     async def main() -> None:
         async with cluster(1) as nodes, client_of(nodes) as client:
@@ -145,15 +145,15 @@ def test_payload_item_limit_is_enforced() -> None:
 
 
 def test_boundary_timeouts_are_accepted() -> None:
-    assert fields.seconds(0.001) == 0.001
-    assert fields.seconds(600) == 600
+    assert fields.validate_seconds(0.001) == 0.001
+    assert fields.validate_seconds(600) == 600
     with pytest.raises(LocalProtocolError):
-        fields.seconds(0.0009)
+        fields.validate_seconds(0.0009)
 
 
 def test_client_does_not_validate_txid_timestamp() -> None:
     far = TxId.new(1_700_000_000_000 + 2 * limits.DECIDE_FUTURE_MS_MAX)
-    assert fields.txid(str(far)) == far
+    assert fields.validate_txid(str(far)) == far
 
 
 @pytest.mark.parametrize("grace", [0, 0.5, limits.GRACE_MS_MAX / 1000])
@@ -171,7 +171,7 @@ def test_txid_accepts_uuid_format() -> None:
     txid = TxId.new()
     text = str(txid)
     hyphened = f"{text[:8]}-{text[8:12]}-{text[12:16]}-{text[16:20]}-{text[20:]}"
-    assert raw(fields.txid(hyphened)) == raw(txid)
+    assert raw(fields.validate_txid(hyphened)) == raw(txid)
 
 
 @pytest.mark.parametrize("addresses", [[], ["127.0.0.1"], ["127.0.0.1:x"], ["127.0.0.1:70000"]])
@@ -193,7 +193,7 @@ def test_calls_time_out_in_deadline_order() -> None:
         deadlines = Deadlines(loop)
         now = loop.time()
         conn = Connection(ScriptedNode("n1"), ConnectionBounds(), max_frame_bytes=1, label="")
-        late, soon, answered = (deadlines.exchange(conn, now + wait, 1) for wait in (0.5, 0.01, 0.01))
+        late, soon, answered = (deadlines.register_call(conn, now + wait, 1) for wait in (0.5, 0.01, 0.01))
         answered(None, "an answer")
         await async_until(soon.future.done)
         assert soon.future.result() is SILENT
@@ -203,7 +203,7 @@ def test_calls_time_out_in_deadline_order() -> None:
         assert loop.time() >= now + 0.5
         late(None, "too late")
         assert late.future.result() is SILENT
-        left = deadlines.exchange(conn, now + 100, 1)
+        left = deadlines.register_call(conn, now + 100, 1)
         deadlines.close()
         assert left.future.result() is SILENT
 

@@ -18,11 +18,11 @@ from typing import Any
 import pytest
 
 from raftcoord import COMMIT, AsyncClient, Client, ConfigError, TxId, Unavailable
-from raftcoord.api.roster import LearnedMembers, NodeAddress
+from raftcoord.api.roster import NodeAddress, RosterCache
 from raftcoord.config import Address, Config, parse_url
 from raftcoord.processes import certificates
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import NodeName
 from tests.support.shell import raftcoord
 from tests.support.until import until
@@ -90,7 +90,7 @@ def start_django(stack: ExitStack) -> subprocess.Popen[str]:
 @pytest.mark.cluster
 def test_clients_survive_loss_of_seed_node(stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     three = certificates.enable_tls(write_local_config(tmp_path, 3, "demo"))
-    certificates.prepare(three, ["bank"])
+    certificates.ensure_certificates(three, ["bank"])
     assert raftcoord("certs", "issue", "client:shop").code == 0
     n1, n2, n3 = three.nodes
     first = start(stack, replace(three, nodes=(n1,)), "n1", tmp_path / "n1.yaml")
@@ -107,7 +107,7 @@ def test_clients_survive_loss_of_seed_node(stack: ExitStack, tmp_path: Path, mon
         operator.add_node(node.name, timeout=30)
         until(lambda: all(member["voter"] for member in operator.node_info("n1")["members"]))
     last.stop("n3")
-    peer, port = (Address("127.0.0.1", each) for each in free_ports(2))
+    peer, port = (Address("127.0.0.1", each) for each in find_free_ports(2))
     start(stack, replace(three, nodes=(replace(n3, peer=peer, client=port),)), "n3", tmp_path / "n3.yaml")
     until(
         lambda: (
@@ -179,9 +179,9 @@ def test_local_client_reloads_tls_but_keeps_cluster_id(stack: ExitStack, tmp_pat
     with pytest.raises(Unavailable, match="n2"):
         client.resolve(txid, timeout=0.5)
 
-    moved = replace(config.nodes[0], client=Address("127.0.0.1", free_ports(1)[0]))
+    moved = replace(config.nodes[0], client=Address("127.0.0.1", find_free_ports(1)[0]))
     secured = replace(config, nodes=(moved,), tls=tmp_path / "certs")
-    certificates.prepare(secured)
+    certificates.ensure_certificates(secured)
     start(stack, secured, "n1", tmp_path / "local/cluster.yaml")
     assert client.resolve(txid, timeout=30).state.name == "COMMITTED"
 
@@ -214,7 +214,7 @@ def test_worker_with_a_url_waits_for_the_nodes(
 
 
 def test_roster_update_keeps_configured_and_newer_addresses() -> None:
-    members = LearnedMembers()
+    members = RosterCache()
     members.update([0, 5, [["n1", "a:1", True], ["n2", "b:1", True], ["n3", "c:1", True]]], "a")
     members.update([0, 4, [["n4", "d:1", True]]], "a")
     members.update([0, 5, [["n3", "former:1", False]]], "a")
@@ -229,7 +229,7 @@ def test_roster_update_keeps_configured_and_newer_addresses() -> None:
     ("address", "allow_remote"), [("127.0.0.1:1", True), ("b:1", False), ("0.0.0.0:1", True), ("b", True), (7, True)]
 )
 def test_unusable_address_is_not_learned(address: object, allow_remote: bool) -> None:
-    members = LearnedMembers(allow_remote)
+    members = RosterCache(allow_remote)
     members.update([0, 1, [["n2", address, True]]], "a")
     assert members.list_unconfigured([]) == []
 

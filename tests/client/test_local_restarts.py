@@ -100,7 +100,7 @@ def check_later(watching: LocalSupervisor, stand_in: StandIn, now: float = 0.0) 
     """Run a supervisor check with the restart rate limit expired."""
     for path in stand_in.cluster.config.data_dir.glob("*.pid"):
         os.utime(path, (1, 1))
-    watching.check(now)
+    watching.restart_dead_processes(now)
 
 
 @pytest.mark.nightly
@@ -120,7 +120,7 @@ def test_restart_backoff_grows_and_resets(stand_in: StandIn) -> None:
     stand_in.behave(READY)
     for now in 1000, 1005:
         check_later(watching, stand_in, now)
-        watching.check(now)
+        watching.restart_dead_processes(now)
         assert "restart failed" not in watching.advice()
         assert stand_in.cluster.kill("n1")
 
@@ -131,7 +131,7 @@ def test_restart_limit_is_shared_between_programs(stand_in: StandIn, monkeypatch
     stand_in.cluster.kill("n1")
     check_later(LocalSupervisor(stand_in.file), stand_in)
     for _ in range(5):
-        LocalSupervisor(stand_in.file).check(0.0)
+        LocalSupervisor(stand_in.file).restart_dead_processes(0.0)
     assert stand_in.starts == 2
 
 
@@ -154,7 +154,7 @@ def test_stopped_node_stays_down_until_started(stand_in: StandIn, command: tuple
 @pytest.mark.parametrize("reason", ["paused", "data removed", "directory removed", "closed"])
 def test_supervisor_skips_ineligible_nodes(stand_in: StandIn, reason: str) -> None:
     watching, cluster = LocalSupervisor(stand_in.file), stand_in.cluster
-    watching.check(0.0)
+    watching.restart_dead_processes(0.0)
     assert cluster.pause("n1") if reason == "paused" else cluster.kill("n1")
     pid = cluster.pid("n1")
     os.utime(cluster.process("n1").pid_path, (1, 1))
@@ -165,7 +165,7 @@ def test_supervisor_skips_ineligible_nodes(stand_in: StandIn, reason: str) -> No
         shutil.rmtree(removed)
     if reason == "closed":
         watching.close()
-    watching.check(0.0)
+    watching.restart_dead_processes(0.0)
     assert cluster.pid("n1") == pid
     assert not removed or (not removed.exists() and str(removed) in watching.advice())
 

@@ -16,7 +16,7 @@ from unittest import mock
 import pytest
 
 from raftcoord import COMMIT, Client, TxId, Unavailable, testing
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.sockets import is_ready
 
 
@@ -47,7 +47,7 @@ def test_decide_works_with_frozen_time() -> None:
 
 
 def test_timeout_expires_with_frozen_time() -> None:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     with frozen_time(), Client.from_addresses([f"127.0.0.1:{port}"]) as client, pytest.raises(Unavailable):
         client.decide(TxId.new(), COMMIT, timeout=0.5)
 

@@ -254,7 +254,7 @@ def test_finalizer_can_send_from_internal_thread(where: str) -> None:
         (link,), runtime, decided = client._requests._links, client._requests.nodes.runtime, SimpleQueue[bool]()
 
         async def ask() -> object:
-            return await link.put(link.conn, "node", (), monotonic() + 5)
+            return await link.send_request(link.conn, "node", (), monotonic() + 5)
 
         async def ask_in_a_while() -> None:
             await ask()

@@ -19,7 +19,7 @@ from raftcoord.core.tables.table import Command
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.handlers import change_members
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.storage.node_db import NodeDb
 from raftcoord.types import NodeName, TxId, Verdict
 from tests.support.until import async_until
@@ -30,7 +30,7 @@ PATIENCE_S = 30.0
 
 def config_in(directory: Path, nodes: int = 3, cluster: str = "test") -> Config:
     """Return the configuration of a cluster with its data in ``directory``."""
-    ports = iter(free_ports(2 * nodes))
+    ports = iter(find_free_ports(2 * nodes))
     return Config(
         cluster,
         tuple(

@@ -145,7 +145,7 @@ def _installed_empty(self: Any, came: Any, error: Any, reply: Callable[[Any], No
         _finish_install(self, came, error, reply)
         return
     self._end()
-    self._group().installed(Ledger(), info.index, info.term)
+    self._group().on_snapshot_installed(Ledger(), info.index, info.term)
     reply(True)
 
 
@@ -155,7 +155,7 @@ h5_an_unreadable_copy_is_ignored = replacing((SnapshotInstaller, "_finish_instal
 
 # -- H6: no sync ------------------------------------------------------------------------------------------------------
 
-h6_flush_before_sync = replacing((Raft, "_sorted", lambda self, messages: (messages, [])))
+h6_flush_before_sync = replacing((Raft, "_partition_messages", lambda self, messages: (messages, [])))
 
 
 # -- H7: the journal --------------------------------------------------------------------------------------------------
@@ -181,7 +181,7 @@ def _read_body_unchecked(self: Any, written: bytes, head: Any) -> bytes:
     return content[segment._HEAD_WITH_CRC.size :][: head.length]
 
 
-h7_no_checksum = replacing((segment.Segment, "_body", _read_body_unchecked))
+h7_no_checksum = replacing((segment.Segment, "_read_body", _read_body_unchecked))
 
 
 # -- H8: pickle -------------------------------------------------------------------------------------------------------
@@ -214,7 +214,7 @@ def _known_commands(self: commands.RawEntry) -> tuple[Command, ...]:
 
 
 h9_an_unknown_command_is_skipped = replacing((commands.RawEntry, "commands", _known_commands))
-h9_whatever_a_peer_proposes = replacing((group, "acceptable", lambda *_: ()))
+h9_whatever_a_peer_proposes = replacing((group, "decode_forwarded", lambda *_: ()))
 h9_whatever_a_leader_sends = replacing((entries, "decode_received", lambda *_: None))
 
 
@@ -232,13 +232,15 @@ h10_every_vote_counts = handling("response_vote", _every_vote_counts)
 def _quorum_of_30_s(self: Any, now: float) -> None:
     heard = self._SyncObj__lastResponseTime.values()
     if 1 + sum(at > now - library.SyncObjConf().leaderFallbackTimeout for at in heard) < self.majority:
-        self._follow(None)
+        self._become_follower(None)
 
 
 h11_leader_for_30_s = replacing((Raft, "_check_quorum", _quorum_of_30_s))
 h11_reconnecting_waits_5_s = replacing((dial, "BACKOFF_S_MAX", library.SyncObjConf().connectionRetryTime))
 
-h12_no_pre_vote = both(replacing((PatchedRaft, "_elect", Raft._elect)), handling("request_vote", pysyncobj_receives))
+h12_no_pre_vote = both(
+    replacing((PatchedRaft, "_maybe_campaign", Raft._maybe_campaign)), handling("request_vote", pysyncobj_receives)
+)
 h12_a_vote_for_all_who_ask = replacing((PatchedRaft, "_has_leader", lambda self: False))
 
 
@@ -268,7 +270,7 @@ def _accept_any_identity(self: Any, said: Any) -> None:
 
 h16_a_name_alone_is_believed = replacing(
     (Identities, "check", _accept_any_identity),
-    (Identities, "know_each_other", lambda self, said, told: True),
+    (Identities, "is_mutually_confirmed", lambda self, said, told: True),
     (Identities, "id_of", lambda self, name, identity: int(name[1:])),
 )
 h16_every_node_takes_part = replacing((PatchedRaft, "admitted", property(lambda self: True, lambda self, value: None)))

@@ -42,7 +42,7 @@ class OneNodeLog:
         held = self.first_index <= index <= self.last_index
         return self.entries[index - self.first_index][2] if held else None
 
-    def between(self, after: int, upto: int) -> Sequence[Entry]:
+    def entries_between(self, after: int, upto: int) -> Sequence[Entry]:
         return self.entries[after + 1 - self.first_index : upto + 1 - self.first_index]
 
 
@@ -61,7 +61,7 @@ class OneNodeEngine:
     def resign(self, now: float, notified: Collection[int]) -> bool:
         return False
 
-    def follow(self, in_force: CurrentMembers) -> None:
+    def set_members(self, in_force: CurrentMembers) -> None:
         self._in_force = in_force
 
     @property
@@ -70,7 +70,7 @@ class OneNodeEngine:
 
     @property
     def id(self) -> int:
-        member = self.admitted and self._in_force.members.with_identity(self._identity)  # type: ignore[union-attr]
+        member = self.admitted and self._in_force.members.find_by_identity(self._identity)  # type: ignore[union-attr]
         return member.id if member else 0
 
     @property
@@ -99,22 +99,22 @@ class OneNodeEngine:
     def can_commit(self) -> bool:
         return self.log.synced_index > self.commit_index
 
-    def answering(self, now: float) -> frozenset[int]:
+    def responsive_peers(self, now: float) -> frozenset[int]:
         return frozenset()
 
     def match_index(self, node: int) -> int:
         return 0
 
-    def patience_s(self, node: int) -> float:
+    def response_timeout_s(self, node: int) -> float:
         return 0.3
 
-    def measured(self, node: int, round_trip_s: float) -> None: ...
+    def record_round_trip(self, node: int, round_trip_s: float) -> None: ...
 
     def delay_first_election(self) -> None: ...
 
-    def connected(self, node: int, now: float) -> None: ...
+    def on_connected(self, node: int, now: float) -> None: ...
 
-    def disconnected(self, node: int, now: float) -> None: ...
+    def on_disconnected(self, node: int, now: float) -> None: ...
 
     def new_entries(self, message: Message) -> NewEntries:
         return NO_NEW_ENTRIES
@@ -133,15 +133,15 @@ class OneNodeEngine:
         staged, self.log.staged = self.log.staged, []
         return Ready([], Write(append=staged) if staged else None, [])
 
-    def synced(self, index: int) -> None:
+    def on_synced(self, index: int) -> None:
         self.log.synced_index = index
 
     def take_committed(self) -> list[Entry]:
-        taken, self._taken = self.log.between(self._taken, self.commit_index), self.commit_index
+        taken, self._taken = self.log.entries_between(self._taken, self.commit_index), self.commit_index
         return list(taken)
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
         return None
 
-    def installed(self, index: int, term: int) -> None:
+    def on_snapshot_installed(self, index: int, term: int) -> None:
         raise AssertionError("there is nobody who could have sent a copy")

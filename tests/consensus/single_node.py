@@ -22,12 +22,12 @@ def settle(one: Group, now: float) -> list[Write]:
         ready = one.step(now)
         if ready.write is not None:
             stores.append(ready.write)
-            one.stored(ready.write, now)
+            one.on_stored(ready.write, now)
         one.apply(now)
-        ledger = one.ledger_write(now)
+        ledger = one.take_ledger_write(now)
         if ledger is not None:
             stores.append(ledger)
-            one.stored(ledger, now)
+            one.on_stored(ledger, now)
         if len(stores) == before and not one.has_work:
             return stores
 
@@ -40,7 +40,7 @@ def make_follower(*entries: Entry, term: int = 1, peers: int = 2) -> ManualClock
     """Return a follower with these entries behind the anchor, all on disk; peers 2, 3, ... are connected."""
     raft = ManualClockEngine(StoredLog([ANCHOR, *entries], term, None, 1), random.Random(0), 1 + peers)
     for peer in raft._nodes:
-        raft.connected(peer)
+        raft.on_connected(peer)
     return raft
 
 
@@ -53,7 +53,7 @@ class Node:
         self.raft = ManualClockEngine(stored, random.Random(1), size, self.now)
         self.log = self.raft.log
         for peer in range(2, size + 1):
-            self.raft.connected(peer)
+            self.raft.on_connected(peer)
 
     def hear(self, sender: int, kind: str, **fields: Any) -> list[str]:
         """Deliver a message, tick, and return the messages sent in response."""
@@ -101,8 +101,8 @@ class Node:
 
     def sync(self) -> None:
         """Mark all staged changes as synced."""
-        self.log.take()
-        self.log.synced(self.log.last_index)
+        self.log.take_changes()
+        self.log.mark_synced(self.log.last_index)
 
     @property
     def terms(self) -> list[int]:

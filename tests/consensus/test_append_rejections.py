@@ -11,7 +11,7 @@ from tests.consensus.world import TIMING, ManualClockEngine
 def make_leader(*terms: int, term: int) -> ManualClockEngine:
     """Return the leader of three in ``term`` whose log has an entry of each of these terms, from index 2 on."""
     node = make_follower(*[(b"\x00x", index, at) for index, at in enumerate(terms, 2)], term=term - 1)
-    node.connected(2)
+    node.on_connected(2)
     node._start_election()
     node.receive(2, {"type": "response_vote", "term": term})
     assert node.is_leader
@@ -57,8 +57,8 @@ def test_rejection_never_advances_next_index() -> None:
 
 def test_replication_resumes_after_installed_snapshot() -> None:
     follower = make_follower((b"\x00x", 2, 1), term=3)
-    follower.connected(2)
-    follower.installed(9, 1)
+    follower.on_connected(2)
+    follower.on_snapshot_installed(9, 1)
     before_the_copy = {"prevLogIdx": 4, "prevLogTerm": 1, "commit_index": 9, "entries": []}
     follower.receive(2, {"type": "append_entries", "term": 3, **before_the_copy})
     ((_, answer),) = follower.take_messages()
@@ -70,7 +70,7 @@ def test_replaced_entries_are_not_acked_to_old_leader() -> None:
     follower = make_follower((b"\x00x", 2, 1), term=3)
     after = {"prevLogIdx": 2, "prevLogTerm": 1, "commit_index": 2}
     for leader, term in ((2, 3), (3, 4)):
-        follower.connected(leader)
+        follower.on_connected(leader)
         follower.receive(leader, {"type": "append_entries", "term": term, **after, "entries": [(b"\x00y", 3, term)]})
     _, _, after_sync = follower.step(follower.now, ())
     assert [(to, message["term"]) for to, message in after_sync if message["type"] == "next_node_idx"] == [(3, 4)]

@@ -15,10 +15,10 @@ from tests.consensus.world import ANCHOR, TIMING, founding, identity
 
 TERM = 5
 NOW = 10.0
-FOUR = founding(5).removed(NodeName("n5"))
+FOUR = founding(5).without_member(NodeName("n5"))
 VOTER = CurrentMembers(founding(3), 2)
-REMOVED = CurrentMembers(FOUR.removed(NodeName("n1")), 2)
-WITH_LEARNER = CurrentMembers(founding(3).added(NodeName("n4"), identity(4), "", ""), 2)
+REMOVED = CurrentMembers(FOUR.without_member(NodeName("n1")), 2)
+WITH_LEARNER = CurrentMembers(founding(3).with_learner(NodeName("n4"), identity(4), "", ""), 2)
 
 MAJORITIES = pytest.mark.parametrize(
     ("members", "too_few"),
@@ -36,10 +36,10 @@ def make_timed_out_node(members: CurrentMembers = VOTER, committed: int = 1) -> 
     """Return node 1 after its election timeout. Its last entry, at index 2, holds ``members``."""
     stored = StoredLog([ANCHOR, Entry(MEMBERS, 2, TERM)], TERM, 2, committed)
     raft = PatchedRaft(identity(1), stored, TIMING, random.Random(1), 0.0, NodeBounds())
-    raft.follow(CurrentMembers(FOUR, 1))
-    raft.follow(members)
+    raft.set_members(CurrentMembers(FOUR, 1))
+    raft.set_members(members)
     for node in (2, 3, 4):
-        raft.connected(node, 0.0)
+        raft.on_connected(node, 0.0)
     raft.tick(NOW)
     return raft
 
@@ -73,7 +73,7 @@ def make_leader(members: CurrentMembers) -> PatchedRaft:
     grant_pre_votes(raft, 2, 3)
     grant_votes(raft, 2, 3)
     raft.step(NOW, ())
-    raft.synced(3)
+    raft.on_synced(3)
     return raft
 
 
@@ -139,7 +139,7 @@ def test_heartbeat_blocks_votes_for_election_timeout(timeouts: float, granted: b
 @pytest.mark.parametrize(("term", "expected"), [(TERM - 1, (TERM, 2)), (TERM, (TERM, 2)), (TERM + 1, (TERM + 1, None))])
 def test_snapshot_of_newer_term_raises_term(term: int, expected: tuple[int, int | None]) -> None:
     raft = make_timed_out_node()
-    raft.installed(10, term)
+    raft.on_snapshot_installed(10, term)
     assert (raft.term, raft.vote) == expected
     append(raft, raft.term - 1)
     assert raft.log.last_index == 10

@@ -75,7 +75,7 @@ def test_stub_engine_commits_decision_after_sync() -> None:
     assert ready.write is not None
     one.apply(1.0)
     assert answers == [], "answered before the sync"
-    one.stored(ready.write, 1.0)
+    one.on_stored(ready.write, 1.0)
     settle(one, 1.0)
     result, reached = answers
     assert (result.state, result.first) == (State.COMMITTED, True)
@@ -85,7 +85,7 @@ def test_stub_engine_commits_decision_after_sync() -> None:
 
 def test_stub_engine_supports_membership_change() -> None:
     one, answers = make_single_node_group(), []
-    confirmed = founding(1).confirmed()
+    confirmed = founding(1).with_new_epoch()
     one.change_members(confirmed, 9.0, answers.append)
     assert one.members == confirmed, "it counts from when it is appended"
     assert not one.raft.may_change_members
@@ -97,16 +97,16 @@ def test_stub_engine_supports_membership_change() -> None:
 def test_stub_engine_resumes_from_stored_log() -> None:
     one = make_single_node_group()
     one.propose(make_decide(1), 9.0, lambda _: None)
-    one.change_members(founding(1).confirmed(), 9.0, lambda _: None)
-    entries = list(one.log.between(0, 1))
+    one.change_members(founding(1).with_new_epoch(), 9.0, lambda _: None)
+    entries = list(one.log.entries_between(0, 1))
     for store in settle(one, 1.0):
         entries += store.append
     engine = OneNodeEngine(identity(1), StoredLog(entries, 1, None, 1), TIMING, random.Random(1), 2.0)
     again = Group(engine, InitialState(Ledger(), (1, 0), founding(1), from_peer=False), 8, 2.0, NodeBounds())
-    assert again.members == founding(1).confirmed()
+    assert again.members == founding(1).with_new_epoch()
     settle(again, 2.0)
     assert again.ledger.state(make_decide(1).txid) is State.COMMITTED
-    kinds = [data[:1] for data, _, _ in again.log.between(1, again.log.last_index)]
+    kinds = [data[:1] for data, _, _ in again.log.entries_between(1, again.log.last_index)]
     assert kinds == [MEMBERS, REGULAR]
 
 
@@ -134,7 +134,7 @@ class FakeHostEnvironment:
         """Act as the transport."""
         assert messages == []
 
-    def disk_job(self) -> DiskJob | None:
+    def next_disk_job(self) -> DiskJob | None:
         """Act as the owner."""
         return self.disk_jobs.pop() if self.disk_jobs else None
 
@@ -144,10 +144,10 @@ class FakeHostEnvironment:
 
     def expire(self, now: float) -> None: ...
 
-    def applied(self) -> None:
+    def on_applied(self) -> None:
         self.happened.append("apply")
 
-    def halted(self, error: BaseException) -> None:
+    def on_halted(self, error: BaseException) -> None:
         self.error = error
 
 
@@ -158,7 +158,7 @@ def run_with_host(test: Callable[[Host, FakeHostEnvironment, HeldRunner], Any]) 
         host.start()
         await test(host, around, runner)
         host.stop()
-        await host.settled()
+        await host.wait_stopped()
 
     asyncio.run(run())
 

@@ -13,7 +13,7 @@ from raftcoord import limits
 from raftcoord.consensus import engine, entries, group
 from raftcoord.consensus.engine import StoredLog, check_snapshot_position
 from raftcoord.consensus.group import Group, InitialState
-from raftcoord.core.commands import encode_command, encode_entry, open_entry
+from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult
@@ -49,7 +49,7 @@ def make_stored_node() -> Group:
 
 def entries_of(one: Group) -> list[list[Any]]:
     """Return the commands of each entry of the log that carries some."""
-    return [list(open_entry(data[1:]).commands()) for data, _, _ in one.log[0:] if data[:1] == engine.REGULAR]
+    return [list(decode_entry_header(data[1:]).commands()) for data, _, _ in one.log[0:] if data[:1] == engine.REGULAR]
 
 
 # -- batches ----------------------------------------------------------------------------------------------------------
@@ -566,8 +566,8 @@ def test_ledger_write_is_deferred_but_log_write_is_not() -> None:
     assert [len(store.append) for store in stores] == [1]
     assert [bool(store.changes) for store in stores] == [False]
     assert [store.applied for store in stores] == [None]
-    assert one.ledger_write(1.0 + group.STORE_DELAY_S - 0.001) is None
-    store = one.ledger_write(1.0 + group.STORE_DELAY_S)
+    assert one.take_ledger_write(1.0 + group.STORE_DELAY_S - 0.001) is None
+    store = one.take_ledger_write(1.0 + group.STORE_DELAY_S)
     assert store is not None
     assert not store.append
     assert list(store.changes["decisions"].puts) == [make_decide().txid]
@@ -615,7 +615,7 @@ def test_ledger_write_becomes_overdue_under_load() -> None:
     one.propose(make_decide(), 99.0, lambda _: None)
     ready = one.step(1.0)
     assert ready.write is not None
-    one.stored(ready.write, 1.0)
+    one.on_stored(ready.write, 1.0)
     one.apply(1.0)
     one.step(1.0)
     one.apply(1.0)
@@ -632,7 +632,7 @@ def test_new_entries_are_acked_before_old_ones_apply() -> None:
     one.propose(make_decide(), 9.0, answers.append)
     ready = one.step(1.0)
     assert ready.write is not None
-    one.stored(ready.write, 1.0)
+    one.on_stored(ready.write, 1.0)
     one.apply(1.0)
     one.step(1.0)
     assert answers == []
@@ -648,12 +648,12 @@ def test_new_entries_are_acked_before_old_ones_apply() -> None:
 def test_snapshot_is_installed_only_if_newer() -> None:
     one = make_single_node()
     index, term = one.applied_index, one.applied_term
-    assert not one.needs_copy(index, term)
-    assert not one.needs_copy(index - 1, term)
-    assert one.needs_copy(index + 1, term)
+    assert not one.needs_snapshot(index, term)
+    assert not one.needs_snapshot(index - 1, term)
+    assert one.needs_snapshot(index + 1, term)
     with pytest.raises(Halt, match="applied or acknowledged"):
-        one.installed(Ledger(), index, term)
-    one.installed(Ledger(), index + 1, term)
+        one.on_snapshot_installed(Ledger(), index, term)
+    one.on_snapshot_installed(Ledger(), index + 1, term)
     assert (one.applied_index, one.log.first_index, one.log.last_index) == (index + 1,) * 3
 
 
@@ -673,8 +673,8 @@ def test_late_snapshot_keeps_acknowledged_entries() -> None:
     replica_behind.log.add(b"\x01", last + 2, replica_behind.raft.term)
     world.turn(behind)
     assert replica_behind.applied_index == applied
-    assert not replica_behind.needs_copy(last + 1, replica_behind.raft.term)
-    assert replica_behind.needs_copy(last + 1, replica_behind.raft.term + 1), (
+    assert not replica_behind.needs_snapshot(last + 1, replica_behind.raft.term)
+    assert replica_behind.needs_snapshot(last + 1, replica_behind.raft.term + 1), (
         "a log that contradicts the copy gives way"
     )
 
@@ -782,10 +782,10 @@ def test_decisions_are_stored_early_for_listing() -> None:
     assert one.store_soon() == one.stored_index
     one.propose(make_decide(), 9.0, lambda _: None)
     settle(one, 1.0)
-    assert one.ledger_write(1.1) is None
+    assert one.take_ledger_write(1.1) is None
     assert one.store_soon() == one.applied_index
-    write = one.ledger_write(1.1)
+    write = one.take_ledger_write(1.1)
     assert write is not None
     assert one.store_soon() > one.stored_index
-    one.stored(write, 1.1)
+    one.on_stored(write, 1.1)
     assert one.store_soon() == one.stored_index

@@ -25,7 +25,7 @@ from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.table import NO_CHANGES, Done
+from raftcoord.core.tables.table import NO_CHANGES, ApplyResult
 from raftcoord.errors import CorruptionError, Halt, NotKnown, RemoteProtocolError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.rpc import dial
@@ -149,7 +149,7 @@ def in_flight_entries_are_not_resent() -> None:
 def an_acknowledgement_of_an_earlier_term_does_not_count() -> None:
     """Between then and now the follower may have truncated what it acknowledged."""
     raft = make_leader(A, B)
-    raft.log.synced(raft.log.last_index)
+    raft.log.mark_synced(raft.log.last_index)
     raft.receive(2, acknowledgement(1, following=5))
     raft.tick()
     assert raft.match_index(2) == 0
@@ -371,7 +371,7 @@ def bad_command_does_not_block_later_ones() -> None:
     ledger, unknown = Ledger(), TxId.new(5, bytes(10))
     ledger.apply(AdvanceHorizon(10), 1, 2)
     with assert_no_error("the node is wedged"):
-        assert ledger.apply(Complete(((unknown, ("nobody",)),)), 1, 3) == Done(False)
+        assert ledger.apply(Complete(((unknown, ("nobody",)),)), 1, 3) == ApplyResult(False)
     assert ledger.apply(Decide(unknown, Verdict.COMMIT, (), "", "", 0), 1, 4) == DecideResult(
         State.FORGOTTEN, None, False
     )

@@ -22,7 +22,7 @@ from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import encode_command
 from raftcoord.core.tables.cluster_id import ClusterIdTable, SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide, DecideResult
-from raftcoord.core.tables.table import Done
+from raftcoord.core.tables.table import ApplyResult
 from raftcoord.errors import (
     ConfigError,
     CorruptionError,
@@ -62,13 +62,13 @@ def test_slow_ledger_write_keeps_syncs_inline() -> None:
 
     async def test() -> None:
         thread = SyncThread("test")
-        thread.timed(lambda: None)
+        thread.run_timed(lambda: None)
         stored = asyncio.Event()
         thread.run(lambda: time.sleep(2 * FAST_SYNC_S_MAX), lambda result, error: stored.set())
         await stored.wait()
-        assert thread.is_quick
-        thread.timed(lambda: time.sleep(2 * FAST_SYNC_S_MAX))
-        assert not thread.is_quick
+        assert thread.can_sync_inline
+        thread.run_timed(lambda: time.sleep(2 * FAST_SYNC_S_MAX))
+        assert not thread.can_sync_inline
         thread.close()
 
     asyncio.run(test())
@@ -155,8 +155,8 @@ def test_leader_and_cluster_id_reach_all_nodes(tmp_path: Path) -> None:
         for name, node in cluster.nodes.items():
             node.on_leader_change.append(lambda name=name: heard.append(name))
         leader = await cluster.leader()
-        assert await cluster.propose(leader, SetClusterId("00112233aabbccdd")) == Done(True)
-        assert await cluster.propose(leader, SetClusterId("ffffffffffffffff")) == Done(False)
+        assert await cluster.propose(leader, SetClusterId("00112233aabbccdd")) == ApplyResult(True)
+        assert await cluster.propose(leader, SetClusterId("ffffffffffffffff")) == ApplyResult(False)
         ledgers = [node.ledger for node in cluster.nodes.values()]
         await async_until(lambda: {each.cluster for each in ledgers} == {"00112233aabbccdd"}, "the id, everywhere")
         assert set(heard) == set(cluster.names)
@@ -198,7 +198,7 @@ def test_frozen_peer_has_no_clock_offset(tmp_path: Path) -> None:
         assert node.peers_status()[NodeName(still)]["up"]
         assert node.clock_offsets()[NodeName(other)] is not None
         cluster.nodes[still]._host.running = True
-        cluster.nodes[still]._host.beat()
+        cluster.nodes[still]._host.on_timer()
         await async_until(lambda: node.clock_offsets()[NodeName(still)] is not None, "its clock to be heard again")
 
     run(tmp_path, test)
@@ -284,7 +284,7 @@ def test_proposals_during_sync_share_next_one(tmp_path: Path) -> None:
 def test_decisions_survive_full_cluster_restart(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         txids = [await cluster.decided(name) for name in cluster.names for _ in range(3)]
-        assert await cluster.propose("n1", Complete(((txids[0], ("a",)),))) == Done(True)
+        assert await cluster.propose("n1", Complete(((txids[0], ("a",)),))) == ApplyResult(True)
         term = cluster.nodes["n1"].term
         await cluster.stop()
         await cluster.start()
@@ -348,7 +348,7 @@ def test_snapshot_without_space_is_skipped_and_logged_once(
 ) -> None:
     tries: list[str] = []
     module = node_db if short == "the leader" else snapshot_transfer
-    check = module.check_room
+    check = module.check_free_space
 
     def no_room(directory: Path, needed: int, what: str) -> None:
         tries.append(what)
@@ -363,7 +363,7 @@ def test_snapshot_without_space_is_skipped_and_logged_once(
         for _ in range(12):
             await cluster.decided(leader)
         await async_until(lambda: cluster.nodes[leader].position().log_first > last, "the log's compaction")
-        monkeypatch.setattr(module, "check_room", no_room)
+        monkeypatch.setattr(module, "check_free_space", no_room)
         await cluster.start(behind)
         await async_until(lambda: len(tries) >= 4, "the fourth try")
         said = [record.getMessage() for record in caplog.records if "failed" in record.getMessage()]
@@ -372,7 +372,7 @@ def test_snapshot_without_space_is_skipped_and_logged_once(
         of_room = [line for line in said if "are free; free some" in line]
         assert len(of_room) >= 1
         assert len({line.split(":")[0] for line in of_room}) == len(of_room), "a leader said it again"
-        monkeypatch.setattr(module, "check_room", check)
+        monkeypatch.setattr(module, "check_free_space", check)
         await cluster.agreed()
         assert cluster.halted == []
 
@@ -844,7 +844,7 @@ def test_out_of_order_snapshot_transfer_is_refused(steps: list[tuple[str, list[A
 
 async def send_as(cluster: Cluster, sender: str, receiver: str, said: list[Any]) -> bytes:
     """Send data to ``receiver`` with the identity of ``sender``, and return its output until it disconnects."""
-    details = cluster.nodes[sender]._peers.introduce(NodeName(receiver))
+    details = cluster.nodes[sender]._peers.build_hello_fields(NodeName(receiver))
     address = cluster.config.node(receiver).peer
     reader, writer = await asyncio.open_connection(address.host, address.port)
     for message in ([0, 1, "hello", [1, "peer", details]], said):
@@ -929,7 +929,7 @@ def test_hello_of_non_peer_is_refused_with_reason(role: str, change: dict[str, A
     async def test(cluster: Cluster) -> None:
         leader = await cluster.leader()
         follower = (await cluster.followers())[0]
-        details = {**cluster.nodes[leader]._peers.introduce(NodeName(follower)), **change}
+        details = {**cluster.nodes[leader]._peers.build_hello_fields(NodeName(follower)), **change}
         if "boot" in change:
             details["boot"] = cluster.nodes[follower]._peers._boot
         address = cluster.config.node(follower).peer
@@ -951,10 +951,10 @@ def test_member_reported_by_peer_is_dialed(tmp_path: Path) -> None:
         node = cluster.nodes[NodeName("n1")]
         await async_until(lambda: node.members is not None and node.members.epoch > 1, "the members")
         assert node.members is not None
-        node._identities.reported = node.members.added(
+        node._identities.reported = node.members.with_learner(
             NodeName("n9"), "9" * 32, f"127.0.0.1:{CLOSED_PORT}", "127.0.0.1:1"
         )
         node._on_identities_changed()
-        await async_until(lambda: "n9" in node._peers.links(), "the new connection")
+        await async_until(lambda: "n9" in node._peers.link_errors(), "the new connection")
 
     run(tmp_path, test)

@@ -24,10 +24,10 @@ from raftcoord.consensus.identity import (
 )
 from raftcoord.consensus.peers import Peers
 from raftcoord.core.tables.decisions import DecideResult
-from raftcoord.core.tables.members import Member, Members, founded, to_list
+from raftcoord.core.tables.members import Member, Members, make_initial_members, to_list
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.limits import NodeBounds
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import NodeName, State
 from tests.consensus.cluster import Cluster, config_in
 from tests.support.until import async_until
@@ -35,9 +35,11 @@ from tests.support.until import async_until
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
 OWN, ONE, OTHER, FOURTH = "00" * 16, "01" * 16, "02" * 16, "03" * 16
 FILE = {name: ConfiguredNode(number, f"h{number}:1", f"h{number}:2") for number, name in enumerate((N1, N2, N3), 1)}
-FOUNDING = founded({N1: (1, OWN, "h1:1", "h1:2"), N2: (2, ONE, "h2:1", "h2:2"), N3: (3, OTHER, "h3:1", "h3:2")})
-CONFIRMED = FOUNDING.confirmed()
-FOUR = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
+FOUNDING = make_initial_members(
+    {N1: (1, OWN, "h1:1", "h1:2"), N2: (2, ONE, "h2:1", "h2:2"), N3: (3, OTHER, "h3:1", "h3:2")}
+)
+CONFIRMED = FOUNDING.with_new_epoch()
+FOUR = CONFIRMED.with_learner(N4, FOURTH, "h4:1", "h4:2")
 
 
 class TrackedIdentities(Identities):
@@ -68,21 +70,21 @@ def make_hello(
 def test_new_identity_is_confirmed_only_after_storing() -> None:
     one = TrackedIdentities()
     one.check(make_hello(N2, ONE))
-    assert (one.unsaved, one.known(N2), one.changes) == ({N2: ONE}, "", 1)
-    assert not one.know_each_other(make_hello(N2, ONE), told="")
+    assert (one.unsaved, one.stored_identity(N2), one.changes) == ({N2: ONE}, "", 1)
+    assert not one.is_mutually_confirmed(make_hello(N2, ONE), told="")
     one.mark_saved(one.unsaved)
-    assert (one.unsaved, one.known(N2)) == ({}, ONE)
-    assert one.know_each_other(make_hello(N2, ONE), told=ONE)
+    assert (one.unsaved, one.stored_identity(N2)) == ({}, ONE)
+    assert one.is_mutually_confirmed(make_hello(N2, ONE), told=ONE)
     one.check(make_hello(N2, ONE))
     assert one.changes == 1, "nothing new is to be stored"
 
 
 def test_both_ends_must_confirm_identities() -> None:
     one = TrackedIdentities(n2=ONE)
-    assert not one.know_each_other(make_hello(N2, ONE, knows=""), told=ONE)
-    assert not one.know_each_other(make_hello(N2, ONE, knows=OTHER), told=ONE)
-    assert not one.know_each_other(make_hello(N2, ONE), told=""), "the other end could not know that we know it"
-    assert one.know_each_other(make_hello(N2, ONE), told=ONE)
+    assert not one.is_mutually_confirmed(make_hello(N2, ONE, knows=""), told=ONE)
+    assert not one.is_mutually_confirmed(make_hello(N2, ONE, knows=OTHER), told=ONE)
+    assert not one.is_mutually_confirmed(make_hello(N2, ONE), told=""), "the other end could not know that we know it"
+    assert one.is_mutually_confirmed(make_hello(N2, ONE), told=ONE)
 
 
 @pytest.mark.parametrize("stored", [False, True])
@@ -127,7 +129,7 @@ HELLO = {
 def test_hello_carries_all_required_fields() -> None:
     assert parse_introduction(HELLO) == Introduction(N2, ONE, "", ("n1", "n2", "n3"), None, "h2:1", "h2:2")
     assert parse_introduction(HELLO | {"members": to_list(FOUR)}).members == FOUR
-    assert parse_introduction(TrackedIdentities(FOUR).introduction(N2)).members == FOUR
+    assert parse_introduction(TrackedIdentities(FOUR).build_introduction(N2)).members == FOUR
 
 
 @pytest.mark.parametrize(
@@ -160,25 +162,25 @@ def test_invalid_peer_address_is_refused(address: str) -> None:
 
 def test_founding_requires_meeting_all_peers() -> None:
     one = TrackedIdentities(n2=ONE, n3=OTHER)
-    assert (one.founding, one.waiting_for) == (None, [N2, N3])
-    one.meet(N3)
-    assert (one.founding, one.waiting_for) == (None, [N2])
-    one.meet(N2)
-    assert (one.founding, one.waiting_for, one.changes) == (FOUNDING, [], 2)
-    one.follow(FOUNDING)
-    assert (one.founding, one.waiting_for) == (None, [])
+    assert (one.founding_members, one.waiting_for) == (None, [N2, N3])
+    one.mark_confirmed(N3)
+    assert (one.founding_members, one.waiting_for) == (None, [N2])
+    one.mark_confirmed(N2)
+    assert (one.founding_members, one.waiting_for, one.changes) == (FOUNDING, [], 2)
+    one.set_members(FOUNDING)
+    assert (one.founding_members, one.waiting_for) == (None, [])
 
 
 def test_founding_requires_odd_node_count() -> None:
     even = Identities(OWN, N1, {N1: FILE[N1], N2: FILE[N2]}, {"n2": ONE}, None, on_change=lambda: None)
-    even.meet(N2)
+    even.mark_confirmed(N2)
     with pytest.raises(ConfigError, match="cannot be created with 2 nodes"):
-        _ = even.founding
+        _ = even.founding_members
 
 
 def test_single_node_founds_its_cluster_at_once() -> None:
     alone = Identities(OWN, N1, {N1: FILE[N1]}, {}, None, on_change=lambda: None)
-    assert alone.founding == founded({N1: (1, OWN, "h1:1", "h1:2")})
+    assert alone.founding_members == make_initial_members({N1: (1, OWN, "h1:1", "h1:2")})
 
 
 def test_founding_membership_from_peer_is_ignored() -> None:
@@ -192,7 +194,7 @@ def test_node_joins_membership_that_lists_its_identity() -> None:
     one = TrackedIdentities()
     one.check(make_hello(N2, ONE, members=FOUR))
     assert (one.invitation, one.changes) == (FOUR, 1)
-    one.follow(FOUR)
+    one.set_members(FOUR)
     assert one.invitation is None
 
 
@@ -215,7 +217,7 @@ def test_node_does_not_join_membership_that_omits_it() -> None:
     with pytest.raises(
         ConfigError, match=r"node n1 is no longer a member .*n2, n3; to add it, run `raftcoord node add n1`"
     ):
-        one.check(make_hello(N2, ONE, members=CONFIRMED.removed(N1)))
+        one.check(make_hello(N2, ONE, members=CONFIRMED.without_member(N1)))
     assert (one.reported, one.unsaved) == (None, {})
 
 
@@ -239,11 +241,11 @@ def test_members_are_matched_by_identity() -> None:
         "node n2 was wiped or replaced: its identity is 03030303, and 01010101 was expected; if its data is lost, run "
         "`raftcoord node replace n2`; otherwise restore its data directory"
     )
-    assert one.refused(N2) == NonMember(FOURTH, "h9:1", "h9:2")
+    assert one.find_rejected(N2) == NonMember(FOURTH, "h9:1", "h9:2")
     with pytest.raises(ConfigError, match=r"node n4 is no member of this cluster, .* run `raftcoord node add n4`"):
         one.check(make_hello(N4, "0a" * 16))
     assert set(one.non_members()) == {N2, N4}
-    one.follow(CONFIRMED.added(N4, "0a" * 16, "", ""))
+    one.set_members(CONFIRMED.with_learner(N4, "0a" * 16, "", ""))
     assert (set(one.non_members()), one.id_of(N4, "0a" * 16)) == ({N2}, 4)
 
 
@@ -265,19 +267,19 @@ def test_disconnected_non_member_expires() -> None:
     now[0] += NON_MEMBER_TTL_S
     assert set(one.non_members()) == {N4}
     now[0] += 0.001
-    assert (one.non_members(), one.refused(N4)) == ({}, None)
+    assert (one.non_members(), one.find_rejected(N4)) == ({}, None)
 
 
 def test_node_from_uncommitted_membership_can_be_added() -> None:
     """The leader must not treat the node as a member, because the change that listed it never committed."""
     now = [100.0]
     one = Identities(OWN, N1, FILE, {}, CONFIRMED, on_change=lambda: None, now=lambda: now[0])
-    one.check(make_hello(N2, ONE, members=CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2")))
+    one.check(make_hello(N2, ONE, members=CONFIRMED.with_member_replaced(N3, FOURTH, "h4:1", "h4:2")))
     one.check(make_hello(N3, FOURTH))
-    assert (one.non_members(), one.refused(N3)) == ({N3: NonMember(FOURTH, "h9:1", "h9:2")}, None)
+    assert (one.non_members(), one.find_rejected(N3)) == ({N3: NonMember(FOURTH, "h9:1", "h9:2")}, None)
     now[0] += NON_MEMBER_TTL_S + 1
     assert (set(one.non_members()), set(one.non_members(linked={FOURTH}))) == (set(), {N3})
-    one.follow(CONFIRMED.replaced(N3, FOURTH, "h4:1", "h4:2"))
+    one.set_members(CONFIRMED.with_member_replaced(N3, FOURTH, "h4:1", "h4:2"))
     assert one.non_members(linked={FOURTH}) == {}
 
 
@@ -293,15 +295,15 @@ def test_newer_membership_is_accepted_from_old_or_new_member() -> None:
 def test_non_member_cannot_report_membership_without_us() -> None:
     one = TrackedIdentities(CONFIRMED)
     with pytest.raises(ConfigError, match="no member"):
-        one.check(make_hello(N4, FOURTH, members=FOUR.removed(N1)))
+        one.check(make_hello(N4, FOURTH, members=FOUR.without_member(N1)))
     assert one.reported is None
 
 
 def test_reported_membership_survives_log_changes() -> None:
     one = TrackedIdentities(FOUR)
-    one.follow(CONFIRMED)
+    one.set_members(CONFIRMED)
     assert (one.members, one.reported, one.id_of(N4, FOURTH)) == (CONFIRMED, FOUR, 4)
-    one.follow(FOUR.promoted())
+    one.set_members(FOUR.with_learner_promoted())
     assert one.reported is None
     learner = Identities(
         FOURTH, N4, {**FILE, N4: ConfiguredNode(4, "", "")}, {}, CONFIRMED, FOUR, on_change=lambda: None
@@ -312,21 +314,23 @@ def test_reported_membership_survives_log_changes() -> None:
 def test_config_with_other_nodes_is_reported_as_conflict() -> None:
     assert TrackedIdentities(CONFIRMED).config_conflict == ""
     assert TrackedIdentities().config_conflict == ""
-    one = TrackedIdentities(founded({N1: (1, OWN, "", "")}).confirmed())
+    one = TrackedIdentities(make_initial_members({N1: (1, OWN, "", "")}).with_new_epoch())
     assert one.config_conflict.startswith(
         "cluster.yaml names the nodes n1, n2, n3, and the members of this cluster are n1 (epoch 2"
     )
 
 
 def test_outdated_config_is_not_a_conflict() -> None:
-    one = TrackedIdentities(FOUR.promoted())
+    one = TrackedIdentities(FOUR.with_learner_promoted())
     assert (one.config_conflict, one.is_config_outdated) == ("", True)
     assert (TrackedIdentities(CONFIRMED).is_config_outdated, TrackedIdentities().is_config_outdated) == (False, False)
 
 
 def test_reported_membership_resolves_config_conflict() -> None:
-    before = founded({N1: (1, OWN, "", ""), N2: (2, ONE, "", ""), N4: (3, FOURTH, "", "")}).confirmed()
-    after = before.removed(N4).added(N3, OTHER, "", "")
+    before = make_initial_members(
+        {N1: (1, OWN, "", ""), N2: (2, ONE, "", ""), N4: (3, FOURTH, "", "")}
+    ).with_new_epoch()
+    after = before.without_member(N4).with_learner(N3, OTHER, "", "")
     one = TrackedIdentities(before)
     assert one.config_conflict
     one.check(make_hello(N2, ONE, members=after))
@@ -535,7 +539,7 @@ def test_duplicate_process_is_refused_while_first_responds(tmp_path: Path) -> No
         shutil.copytree(tmp_path / copied, tmp_path / "copy" / copied)
         await cluster.start(copied)
         await cluster.agreed()
-        ports = iter(free_ports(2))
+        ports = iter(find_free_ports(2))
         nodes = tuple(
             replace(
                 node,
@@ -563,8 +567,12 @@ def at(port: int) -> Address:
 def test_id_from_newer_membership_takes_precedence() -> None:
     """n4 was added as 4 and that was lost; then n5 was added as 4, and n4 as 5."""
     fifth = "04" * 16
-    phantom = CONFIRMED.added(N4, FOURTH, "h4:1", "h4:2")
-    later = CONFIRMED.added(NodeName("n5"), fifth, "h5:1", "h5:2").promoted().added(N4, FOURTH, "h4:1", "h4:2")
+    phantom = CONFIRMED.with_learner(N4, FOURTH, "h4:1", "h4:2")
+    later = (
+        CONFIRMED.with_learner(NodeName("n5"), fifth, "h5:1", "h5:2")
+        .with_learner_promoted()
+        .with_learner(N4, FOURTH, "h4:1", "h4:2")
+    )
     one = TrackedIdentities(phantom)
     one.check(make_hello(N2, ONE, members=later))
     assert (one.id_of(N4, FOURTH), one.id_of(NodeName("n5"), fifth)) == (5, 4)

@@ -55,8 +55,8 @@ def test_forwarded_decisions_commit_after_failed_transfer() -> None:
 def test_only_current_leader_can_resign() -> None:
     resignation = {"type": "resignation", "term": 3, "successor": 1}
     node = make_follower((b"\x00x", 2, 1), term=3)
-    node.connected(2)
-    node.connected(3)
+    node.on_connected(2)
+    node.on_connected(3)
     heartbeat = {
         "type": "append_entries",
         "term": 3,

@@ -8,7 +8,7 @@ import msgpack
 import pytest
 
 from raftcoord import limits
-from raftcoord.consensus.entries import _COLUMNAR_COMMANDS_MIN, acceptable
+from raftcoord.consensus.entries import _COLUMNAR_COMMANDS_MIN, decode_forwarded
 from raftcoord.core.commands import encode_command, encode_entry
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.errors import RemoteProtocolError
@@ -25,7 +25,7 @@ VALUES: list[Any] = [
 
 def accepted(rows: list[Any]) -> list[Any] | None:
     try:
-        return list(acceptable(encode_entry(1, 1, 1, [msgpack.packb(row) for row in rows])))
+        return list(decode_forwarded(encode_entry(1, 1, 1, [msgpack.packb(row) for row in rows])))
     except RemoteProtocolError:
         return None
 

@@ -27,7 +27,7 @@ from raftcoord.consensus.membership import (
     plan_change,
 )
 from raftcoord.core.tables.cluster_id import SetClusterId
-from raftcoord.core.tables.members import Member, founded
+from raftcoord.core.tables.members import Member, make_initial_members
 from raftcoord.errors import ConfigError, CorruptionError, LocalProtocolError, NotYet, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.handlers import change_members
@@ -41,7 +41,9 @@ from tests.consensus.world import World, founding
 from tests.support.until import async_until
 
 N1, N2, N3, N4 = (NodeName(f"n{number}") for number in (1, 2, 3, 4))
-THREE = founded({name: (n, f"{n:032x}", "", "") for n, name in enumerate((N1, N2, N3), 1)}).confirmed()
+THREE = make_initial_members(
+    {name: (n, f"{n:032x}", "", "") for n, name in enumerate((N1, N2, N3), 1)}
+).with_new_epoch()
 NEW = NonMember("0a" * 16, "h:1", "h:2")
 
 
@@ -59,7 +61,7 @@ def test_add_requires_connected_node() -> None:
     ):
         plan_change("add", N4, THREE, make_view(2, 3))
     four = plan_change("add", N4, THREE, make_view(2, 3, non_members={N4: NEW}))
-    assert four.named("n4") == Member(4, N4, NEW.identity, False, "h:1", "h:2")
+    assert four.find_by_name("n4") == Member(4, N4, NEW.identity, False, "h:1", "h:2")
     assert plan_change("add", N4, four, make_view(2, 3)) is four, "again"
     assert plan_change("add", N4, four, make_view(2, 3, non_members={N4: NEW})) is four, "again, before it has linked"
     with pytest.raises(LocalProtocolError, match="n3 is a member with other data than the node that was started"):
@@ -67,9 +69,9 @@ def test_add_requires_connected_node() -> None:
 
 
 def test_wiped_learner_is_added_with_new_identity() -> None:
-    four, newer = THREE.added(N4, *NEW), NonMember("0b" * 16, "h:1", "h:2")
+    four, newer = THREE.with_learner(N4, *NEW), NonMember("0b" * 16, "h:1", "h:2")
     again = plan_change("add", N4, four, make_view(2, 3, non_members={N4: newer}))
-    assert again.named("n4") == Member(5, N4, newer.identity, False, "h:1", "h:2")
+    assert again.find_by_name("n4") == Member(5, N4, newer.identity, False, "h:1", "h:2")
     assert again.voters == THREE.voters
     for linked, members in (
         (make_view(2, 3, 4, non_members={N4: newer}), four),
@@ -102,7 +104,7 @@ def test_only_disconnected_node_can_be_replaced() -> None:
     replaced = plan_change("replace", N3, THREE, make_view(2, non_members={N3: NEW}))
     assert plan_change("replace", N3, replaced, make_view(2, 4)) is replaced, "again, while the new one catches up"
     with pytest.raises(LocalProtocolError, match="it was replaced already"):
-        plan_change("replace", N3, replaced.promoted(), make_view(2, 4))
+        plan_change("replace", N3, replaced.with_learner_promoted(), make_view(2, 4))
     with pytest.raises(LocalProtocolError, match="n4 is not a member"):
         plan_change("replace", N4, THREE, make_view(2))
 
@@ -110,13 +112,13 @@ def test_only_disconnected_node_can_be_replaced() -> None:
 @pytest.mark.parametrize("committed", [False, True])
 def test_repeated_change_succeeds_only_after_commit(committed: bool) -> None:
     """Otherwise an operator could delete the data of a node that the others still count as a member."""
-    raft = SimpleNamespace(is_leader=True, may_change_members=committed, answering=lambda now: frozenset({2, 3}))
-    group = SimpleNamespace(raft=raft, members=THREE.removed(N1), node=1)
-    peers = SimpleNamespace(up=(2, 3), linked=frozenset())
+    raft = SimpleNamespace(is_leader=True, may_change_members=committed, responsive_peers=lambda now: frozenset({2, 3}))
+    group = SimpleNamespace(raft=raft, members=THREE.without_member(N1), node=1)
+    peers = SimpleNamespace(reachable_ids=(2, 3), connected_identities=frozenset())
     identities: Any = SimpleNamespace(non_members=lambda linked: {})
     changes = MembershipChanges(N1, lambda: cast("Any", group), cast("Any", peers), identities, lambda node: 0.3)
     answers: list[Any] = []
-    changes.ask(MembershipRequest("remove", N1, 9.0, answers.append))
+    changes.enqueue(MembershipRequest("remove", N1, 9.0, answers.append))
     for asked in changes._asked:
         changes._change(asked, 1.0)
     assert (answers[0] is group.members) is committed
@@ -127,14 +129,14 @@ def test_learner_is_promoted_after_fast_round() -> None:
     learner = Member(4, N4, NEW.identity, False, "", "")
     match = {4: 0}
     round_of = LearnerProgress(lambda node: 1.0)
-    assert not round_of.is_done(learner, match.__getitem__, 100, 0.0)
+    assert not round_of.is_caught_up(learner, match.__getitem__, 100, 0.0)
     match[4] = 100
-    assert not round_of.is_done(learner, match.__getitem__, 500, 1.1), "that took too long: another round"
+    assert not round_of.is_caught_up(learner, match.__getitem__, 500, 1.1), "that took too long: another round"
     match[4] = 499
-    assert not round_of.is_done(learner, match.__getitem__, 600, 1.2)
+    assert not round_of.is_caught_up(learner, match.__getitem__, 600, 1.2)
     match[4] = 500
-    assert round_of.is_done(learner, match.__getitem__, 700, 2.1)
-    assert not round_of.is_done(learner._replace(id=5), {5: 1}.__getitem__, 700, 2.1), "another one begins anew"
+    assert round_of.is_caught_up(learner, match.__getitem__, 700, 2.1)
+    assert not round_of.is_caught_up(learner._replace(id=5), {5: 1}.__getitem__, 700, 2.1), "another one begins anew"
 
 
 def test_change_waits_for_term_and_previous_change_to_commit() -> None:
@@ -142,10 +144,12 @@ def test_change_waits_for_term_and_previous_change_to_commit() -> None:
     leader = world.elect()
     raft, group = world.replica(leader).raft, world.replica(leader)
     assert raft.may_change_members
-    world.replica(leader).change_members(founding(3).confirmed(), world.now + 9, lambda _: None)
+    world.replica(leader).change_members(founding(3).with_new_epoch(), world.now + 9, lambda _: None)
     assert not raft.may_change_members, "the step is not committed"
     with pytest.raises(Unavailable, match="not committed yet"):
-        world.replica(leader).change_members(founding(3).confirmed().confirmed(), world.now + 9, lambda _: None)
+        world.replica(leader).change_members(
+            founding(3).with_new_epoch().with_new_epoch(), world.now + 9, lambda _: None
+        )
     world.until(lambda: raft.commit_index >= group.log.last_index)
     assert raft.may_change_members
     raft._start_election()
@@ -159,7 +163,7 @@ def test_change_waits_for_term_and_previous_change_to_commit() -> None:
 def test_sole_voter_leads_while_learner_is_down() -> None:
     world = World(1)
     raft = world.replica(world.elect()).raft
-    added = founding(1).added(N2, NEW.identity, "", "")
+    added = founding(1).with_learner(N2, NEW.identity, "", "")
     world.replica(1).change_members(added, world.now + 9, lambda _: None)
     world.until(lambda: raft.may_change_members)
     world.crash(1)

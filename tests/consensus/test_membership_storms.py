@@ -46,16 +46,16 @@ class GrowingWorld(World):
 
     def id_at(self, n: int, host: int) -> int:
         members = self.members_at(n)
-        member = None if members is None else members.with_identity(identity(host))
+        member = None if members is None else members.find_by_identity(identity(host))
         if member is not None:
             return member.id
         number = self.ids[identity(host)]
-        taken = members is not None and members.with_id(number) is not None
+        taken = members is not None and members.find_by_id(number) is not None
         return 1000 + host if taken else number  # its set was never committed: the id was given to another one
 
     def host_at(self, n: int, number: int) -> int:
         members = self.members_at(n)
-        member = None if members is None else members.with_id(number)
+        member = None if members is None else members.find_by_id(number)
         if member is not None:
             return int(member.identity, 16)
         return max((int(known, 16) for known, at in self.ids.items() if at == number), default=0)
@@ -115,7 +115,7 @@ class ChangingStorm(Storm):
         except Unavailable:
             return
         world.note(after)
-        if after.with_identity(identity(number)) is not None:
+        if after.find_by_identity(identity(number)) is not None:
             world.new_host(after, number)
 
     def step(self, members: Members, number: int) -> Members | None:
@@ -123,16 +123,16 @@ class ChangingStorm(Storm):
         room = number <= HOSTS_MAX
         match rng.randrange(5):
             case 0 | 1 if learner is not None:
-                return members.promoted()
+                return members.with_learner_promoted()
             case 2 if room and learner is None and len(members.members) < 6:
-                return members.added(NodeName(f"n{number}"), identity(number), "", "")
+                return members.with_learner(NodeName(f"n{number}"), identity(number), "", "")
             case 3 if len(members.voters) > 1 or (learner is not None and rng.random() < 0.3):
                 gone = rng.choice([m for m in members.members if len(members.voters) > 1 or not m.voter])
                 if room and learner is None and rng.random() < 0.5:
-                    return members.replaced(gone.name, identity(number), "", "")
-                return members.removed(gone.name)
+                    return members.with_member_replaced(gone.name, identity(number), "", "")
+                return members.without_member(gone.name)
             case _:
-                return members.confirmed() if members.epoch == 1 else None
+                return members.with_new_epoch() if members.epoch == 1 else None
         return None
 
     def calm(self) -> None:
@@ -143,7 +143,7 @@ class ChangingStorm(Storm):
             if n not in world.running:
                 world.start(n)
         world.until(lambda: world.leader is not None and self.members_settled())
-        for n in [n for n in world.running if world.in_force().with_identity(identity(n)) is None]:
+        for n in [n for n in world.running if world.in_force().find_by_identity(identity(n)) is None]:
             world.stop(n)
             del world.hosts[n]
         super().calm()
@@ -193,12 +193,12 @@ def test_cluster_survives_leader_crash_during_self_removal() -> None:
         world.finish(leader)
         replica.change_members(after, world.now + 1.0, lambda _: None)
 
-    change(founding(3).confirmed())
-    change(founding(3).confirmed().removed(NodeName(f"n{gone}")))
+    change(founding(3).with_new_epoch())
+    change(founding(3).with_new_epoch().without_member(NodeName(f"n{gone}")))
     world.until(lambda: world.in_force().voters == {leader, follower} and world.settled([leader, follower]))
     world.stop(gone)
     world.isolate(leader)
-    change(world.in_force().removed(NodeName(f"n{leader}")))
+    change(world.in_force().without_member(NodeName(f"n{leader}")))
     world.turn(leader)
     for n in (leader, follower):
         world.crash(n)
@@ -236,8 +236,8 @@ def test_proposal_made_before_node_has_id_completes() -> None:
     world = GrowingWorld(3, 0)
     leader = world.elect()
     group = world.replica(leader)
-    four = founding(3).confirmed().added(NodeName("n4"), identity(4), "", "")
-    for members in (founding(3).confirmed(), four):
+    four = founding(3).with_new_epoch().with_learner(NodeName("n4"), identity(4), "", "")
+    for members in (founding(3).with_new_epoch(), four):
         group.change_members(members, world.now + 9, lambda _: None)
         world.decide(leader)
         world.until(lambda: group.raft.may_change_members)

@@ -79,7 +79,7 @@ async def main():
         await cluster.agreed()
         assert cluster.nodes[behind].position().log_first > last, "it was told by the log, not by a copy"
         for name in cluster.names:
-            assert model.difference(cluster.nodes[name].ledger, ()) is None, name
+            assert model.find_difference(cluster.nodes[name].ledger, ()) is None, name
         await async_until(lambda: cluster.dbs[behind].load().tables["notes"].rows, "it to be stored there")
         await cluster.stop()
         assert formats() == {NEWEST}
@@ -87,9 +87,9 @@ async def main():
         await cluster.agreed()
         ledgers = [cluster.nodes[name].ledger for name in cluster.names]
         assert {ledger[Notes].by_name["n2"].text for ledger in ledgers} == {"11"}
-        assert [model.difference(ledger, ()) for ledger in ledgers] == [None] * 3
+        assert [model.find_difference(ledger, ()) for ledger in ledgers] == [None] * 3
         ledgers[0].apply(Note("n2", "of this node alone"), 1, 1)
-        print(model.difference(ledgers[0], ()))
+        print(model.find_difference(ledgers[0], ()))
         assert cluster.halted == []
 
 

@@ -24,7 +24,7 @@ def test_term_from_snapshot_is_persisted_without_vote() -> None:
     """A node can crash after installing a snapshot, before it has received any other message from that leader."""
     node = Node([4], term=3, vote=2)
     assert (node.raft.term, node.raft.vote) == (4, None)
-    assert node.log.take().hard_state == (4, None)
+    assert node.log.take_changes().hard_state == (4, None)
 
 
 def test_newer_term_in_any_message_is_adopted() -> None:
@@ -74,7 +74,7 @@ def test_vote_survives_restart() -> None:
     """5.2 with figure 2: the term and the vote are persistent, so that a restart is no second vote."""
     node = Node(term=1)
     node.asked(2, 2)
-    staged = node.log.take()
+    staged = node.log.take_changes()
     assert staged.hard_state == (2, 2)
     term, vote = staged.hard_state
     assert Node(term=term, vote=vote).asked(3, 2) == []
@@ -255,7 +255,7 @@ def test_old_term_entries_do_not_commit_by_counting() -> None:
     for peer in (2, 3):
         node.raft.receive(peer, {"type": "response_vote", "term": 2})
     node.tick()
-    node.log.synced(3)
+    node.log.mark_synced(3)
     node.acknowledged(2, 3)
     node.acknowledged(3, 3)
     assert node.raft.commit_index == 1, "everybody has 2 and 3, and a later leader could still replace them"
@@ -317,7 +317,7 @@ def test_append_can_follow_snapshot() -> None:
     still works.
     """
     node = Node([1, 1])
-    node.raft.installed(9, 4)
+    node.raft.on_snapshot_installed(9, 4)
     assert node.append(2, 5, 9, 3, 5) == ["to 2: do not have that, begin at 10 in term 5"]
     assert node.append(2, 5, 9, 4, 5) == ["to 2: have up to 10 in term 5"]
     assert (node.log.first_index, node.terms) == (9, [5])
@@ -328,9 +328,9 @@ def test_leader_steps_down_after_newer_term_snapshot() -> None:
     less complete.
     """
     node = Node([1, 1]).lead()
-    node.raft.installed(9, 4)
+    node.raft.on_snapshot_installed(9, 4)
     assert (node.raft.role, node.raft.term) == ("follower", 4)
-    assert node.log.take().hard_state == (4, None)
+    assert node.log.take_changes().hard_state == (4, None)
 
 
 def test_follower_awaiting_snapshot_gets_heartbeats() -> None:

@@ -98,10 +98,10 @@ def test_forwarding_follower_gets_its_entry_first() -> None:
 
 def test_disconnected_or_congested_follower_is_skipped() -> None:
     node = make_leader()
-    node.raft.disconnected(2)
+    node.raft.on_disconnected(2)
     node.raft.propose(b"\x01x")
     assert get_recipients(node.tick()) == [3]
-    node.raft.connected(2)
+    node.raft.on_connected(2)
     node.tick()
     node.raft.propose(b"\x01x")
     node.raft.tick(congested={2})
@@ -143,7 +143,7 @@ def make_disconnected_follower() -> Node:
     """Return a follower whose leader, node 2, disconnected right after a heartbeat."""
     node = Node()
     node.append(2, 1, 1, 0)
-    node.raft.disconnected(2)
+    node.raft.on_disconnected(2)
     return node
 
 

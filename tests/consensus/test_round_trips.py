@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from raftcoord.consensus.round_trips import SAMPLE_COUNT, RoundTrips
+from raftcoord.consensus.round_trips import SAMPLE_COUNT, RoundTripMonitor
 from raftcoord.tools.sim.loop import SimLoop
 from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
@@ -17,17 +17,17 @@ from tests.consensus.world import TIMING
 def test_election_timeout_follows_nearest_majority() -> None:
     raft = Node(size=5).raft
     for peer, round_trip_s in ((2, 0.001), (3, 0.2), (4, 0.3), (5, 0.4)):
-        raft.measured(peer, round_trip_s)
-    assert raft.patience_s(1) == pytest.approx(6 * 0.2)
-    assert raft.patience_s(5) == pytest.approx(6 * 0.4), "a learner there needs longer"
-    raft.disconnected(2)
-    assert raft.patience_s(1) == pytest.approx(6 * 0.3), "a node that is down completes no majority"
-    raft.measured(4, 0.002)
-    raft.connected(2)
-    assert raft.patience_s(1) == TIMING.election_min, "never shorter than configured"
+        raft.record_round_trip(peer, round_trip_s)
+    assert raft.response_timeout_s(1) == pytest.approx(6 * 0.2)
+    assert raft.response_timeout_s(5) == pytest.approx(6 * 0.4), "a learner there needs longer"
+    raft.on_disconnected(2)
+    assert raft.response_timeout_s(1) == pytest.approx(6 * 0.3), "a node that is down completes no majority"
+    raft.record_round_trip(4, 0.002)
+    raft.on_connected(2)
+    assert raft.response_timeout_s(1) == TIMING.election_min, "never shorter than configured"
     for peer in (2, 3, 4, 5):
-        raft.measured(peer, 60.0)
-    assert raft.patience_s(1) == 10 * TIMING.election_min, "a cluster that hung does not wait for minutes"
+        raft.record_round_trip(peer, 60.0)
+    assert raft.response_timeout_s(1) == 10 * TIMING.election_min, "a cluster that hung does not wait for minutes"
 
 
 def test_simultaneous_pre_votes_are_tie_broken() -> None:
@@ -68,7 +68,7 @@ def test_distant_leader_does_not_step_down_early() -> None:
     """Followers whose disks are slow answer late. They wait six round trips before they elect another leader."""
     node = Node().lead()
     for peer in (2, 3):
-        node.raft.measured(peer, 0.2)
+        node.raft.record_round_trip(peer, 0.2)
     node.tick(5.9 * 0.2)
     assert node.raft.is_leader
     node.tick(0.2 * 0.2)
@@ -92,7 +92,7 @@ class FarNode:
 def test_round_trip_estimate_ignores_outliers() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     conn, measured = FarNode(loop, 1.0, 0.1, 0.1, 0.1, 0.1, 2.0), list[float]()
-    loop.call_soon(lambda: RoundTrips(cast("Any", conn), measured.append))
+    loop.call_soon(lambda: RoundTripMonitor(cast("Any", conn), measured.append))
     loop.run_until(15.0)
     assert [round(each, 2) for each in measured] == [1.0, 0.1, 0.1, 0.1, 0.1, 0.1, 0.0, 0.0]
     assert conn.pings >= SAMPLE_COUNT
@@ -107,6 +107,6 @@ def test_latency_increase_is_detected_within_seconds() -> None:
     """Until then, the leader steps down because the answers take too long."""
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))  # type: ignore[abstract]
     conn, measured = FarNode(loop, *[0.01] * SAMPLE_COUNT, *[0.8] * SAMPLE_COUNT), list[float]()
-    loop.call_soon(lambda: RoundTrips(cast("Any", conn), measured.append))
+    loop.call_soon(lambda: RoundTripMonitor(cast("Any", conn), measured.append))
     loop.run_until(12.0)
     assert 0.8 in [round(each, 2) for each in measured]

@@ -60,7 +60,7 @@ def test_interrupted_transfer_frees_its_space(tmp_path: Path, monkeypatch: pytes
     incoming = SnapshotReceiver(tmp_path)
     for _ in range(2):
         incoming.begin(1, [1, 9, 1, size, 0], lambda *_: None)
-        incoming.chunk(1, [0, bytes(size // 2)])
+        incoming.write_chunk(1, [0, bytes(size // 2)])
 
 
 def test_chunk_from_former_leader_is_not_protocol_error(tmp_path: Path) -> None:
@@ -68,10 +68,10 @@ def test_chunk_from_former_leader_is_not_protocol_error(tmp_path: Path) -> None:
     incoming = SnapshotReceiver(tmp_path)
     for sender in (1, 2):
         incoming.begin(sender, [1, 9, 1, 10, 0], lambda *_: None)
-        incoming.chunk(sender, [0, b"abc"])
+        incoming.write_chunk(sender, [0, b"abc"])
     with pytest.raises(Unavailable, match="another node leads"):
-        incoming.chunk(1, [3, b"abc"])
-    incoming.chunk(2, [3, b"abc"])
+        incoming.write_chunk(1, [3, b"abc"])
+    incoming.write_chunk(2, [3, b"abc"])
 
 
 class Receiver:
@@ -112,7 +112,7 @@ def run_with_sender(tmp_path: Path, test: Callable[[NodeDb, SnapshotSender, dict
 def test_peers_with_same_name_use_separate_snapshots(tmp_path: Path) -> None:
     async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
         for node, receiver in receivers.items():
-            outgoing.serve({node}, 1)
+            outgoing.start_transfers({node}, 1)
             await async_until(lambda receiver=receiver: receiver.said, "the copy to be begun")  # type: ignore[misc]
         for receiver in receivers.values():
             receiver.may_end.set()
@@ -136,7 +136,7 @@ def test_snapshots_are_created_one_at_a_time(tmp_path: Path, monkeypatch: pytest
             making.release()
 
     async def test(db: NodeDb, outgoing: SnapshotSender, receivers: dict[int, Receiver]) -> None:
-        outgoing.serve(set(receivers), 1)
+        outgoing.start_transfers(set(receivers), 1)
         for receiver in receivers.values():
             receiver.may_end.set()
         await async_until(lambda: all(each.said for each in receivers.values()), "both copies")

@@ -26,7 +26,7 @@ from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
-from raftcoord.core.tables.members import Members, founded
+from raftcoord.core.tables.members import Members, make_initial_members
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -44,7 +44,7 @@ Message = dict[str, Any]
 
 def founding(nodes: int) -> Members:
     """Return the founding set of n1, n2, ...: the replicas have no addresses."""
-    return founded({NodeName(f"n{n}"): (n, identity(n), "", "") for n in range(1, nodes + 1)})
+    return make_initial_members({NodeName(f"n{n}"): (n, identity(n), "", "") for n in range(1, nodes + 1)})
 
 
 def identity(n: int) -> str:
@@ -73,16 +73,16 @@ class ManualClockEngine(PatchedRaft):
     def __init__(self, stored: StoredLog, rng: random.Random, nodes: int, now: float = 100.0) -> None:
         self.now = now
         super().__init__(identity(1), stored, TIMING, rng, now, NodeBounds())
-        self.follow(CurrentMembers(founding(nodes), stored.applied_index))
+        self.set_members(CurrentMembers(founding(nodes), stored.applied_index))
 
     def receive(self, sender: int, message: Message, now: float | None = None) -> None:
         super().receive(sender, message, self.now)
 
-    def connected(self, node: int, now: float | None = None) -> None:
-        super().connected(node, self.now)
+    def on_connected(self, node: int, now: float | None = None) -> None:
+        super().on_connected(node, self.now)
 
-    def disconnected(self, node: int, now: float | None = None) -> None:
-        super().disconnected(node, self.now)
+    def on_disconnected(self, node: int, now: float | None = None) -> None:
+        super().on_disconnected(node, self.now)
 
     def tick(self, now: float | None = None, congested: Collection[int] = ()) -> None:
         super().tick(self.now, congested)
@@ -247,7 +247,7 @@ class World:
         self.queues[a, b] = deque()
         self.finish(a)
         self.linked[a, b] = self.id_at(a, b)
-        self.replica(a).connected(self.linked[a, b], self.now)
+        self.replica(a).on_connected(self.linked[a, b], self.now)
 
     def unlink(self, a: int, b: int) -> None:
         """Break the link: what is in flight is lost."""
@@ -255,7 +255,7 @@ class World:
         if self.queues.pop((a, b), None) is not None and self.hosts[a].replica is not None:
             self.finish(a)
             if not any(a == pair[0] and self.linked[pair] == self.linked[a, b] for pair in self.queues):
-                self.replica(a).disconnected(self.linked[a, b], self.now)
+                self.replica(a).on_disconnected(self.linked[a, b], self.now)
 
     def sever(self, a: int, b: int) -> None:
         """Break the link and keep it down."""
@@ -305,11 +305,11 @@ class World:
             return
         if ready.write is not None:
             host.disk.write(ready.write)
-            self.replica(n).stored(ready.write, self.now)
+            self.replica(n).on_stored(ready.write, self.now)
         self.send(n, ready.after_sync)
-        if (ledger := self.replica(n).ledger_write(self.now)) is not None:
+        if (ledger := self.replica(n).take_ledger_write(self.now)) is not None:
             host.disk.write(ledger)
-            self.replica(n).stored(ledger, self.now)
+            self.replica(n).on_stored(ledger, self.now)
 
     def turn(self, n: int) -> None:
         """Tick, sync, flush."""
@@ -357,9 +357,9 @@ class World:
         copy = self.copies.pop((a, b))
         host, replica = self.hosts[b], self.replica(b)
         self.turn(b)
-        if replica.needs_copy(*copy.applied):
+        if replica.needs_snapshot(*copy.applied):
             host.disk.install(copy)
-            replica.installed(host.disk.ledger(self.keep), *copy.applied)
+            replica.on_snapshot_installed(host.disk.ledger(self.keep), *copy.applied)
             self.installs += 1
 
     # -- time -----------------------------------------------------------------------------------------------------

@@ -8,11 +8,11 @@ from raftcoord import limits
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.table import Part, TableChange
+from raftcoord.core.tables.table import TableChange, TableContent
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.types import TxId
 
-FOUNDED = {"version": Part({"version": NEWEST})}
+FOUNDED = {"version": TableContent({"version": NEWEST})}
 
 
 def act(ms: int) -> AuditEntry:
@@ -23,7 +23,7 @@ def test_entry_is_recorded_once_and_outlives_horizon() -> None:
     ledger = Ledger(FOUNDED)
     for command in (act(1), act(2), act(1), AdvanceHorizon(1000)):
         ledger.apply(command, 1, 1)
-    assert list(ledger[AuditLog].newest()) == [act(2), act(1)]
+    assert list(ledger[AuditLog].iter_newest_first()) == [act(2), act(1)]
 
 
 def test_entry_is_ignored_at_old_cluster_version() -> None:
@@ -41,6 +41,10 @@ def test_oldest_entry_is_dropped_at_limit(monkeypatch: pytest.MonkeyPatch) -> No
         for gone in change.deletes:
             del stored[gone]
         stored |= change.puts
-        assert set(stored.values()) == set(ledger[AuditLog].newest())
-    assert list(ledger[AuditLog].newest()) == [act(5), act(4), act(3)]
-    assert list(Ledger({"acts": Part({}, tuple(stored.values()))})[AuditLog].newest()) == [act(5), act(4), act(3)]
+        assert set(stored.values()) == set(ledger[AuditLog].iter_newest_first())
+    assert list(ledger[AuditLog].iter_newest_first()) == [act(5), act(4), act(3)]
+    assert list(Ledger({"acts": TableContent({}, tuple(stored.values()))})[AuditLog].iter_newest_first()) == [
+        act(5),
+        act(4),
+        act(3),
+    ]

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcoord import limits
-from raftcoord.core.commands import FORMAT, KINDS, encode_command, encode_entry, open_entry
+from raftcoord.core.commands import FORMAT, KINDS, decode_entry_header, encode_command, encode_entry
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
@@ -61,7 +61,7 @@ T = TxId.new(1, bytes(10))
 
 @given(st.lists(commands, max_size=20), names, names, names)
 def test_entry_round_trips(batch: list[Command], origin: int, boot: int, seq: int) -> None:
-    entry = open_entry(encode_entry(origin, boot, seq, [encode_command(command) for command in batch]))
+    entry = decode_entry_header(encode_entry(origin, boot, seq, [encode_command(command) for command in batch]))
     assert (entry.origin, entry.boot, entry.seq) == (origin, boot, seq)
     assert list(entry.commands()) == batch
     assert [type(command) for command in entry.commands()] == [type(command) for command in batch]
@@ -127,7 +127,7 @@ def test_arbitrary_messagepack_decodes_or_halts(value: Any) -> None:
 
 def readable_or_halt(data: bytes) -> None:
     try:
-        found = open_entry(data).commands()
+        found = decode_entry_header(data).commands()
     except Halt:
         return
     assert all(type(command) in KINDS.values() for command in found)
@@ -139,7 +139,7 @@ def test_truncated_or_padded_entry_halts(batch: list[Command], data: st.DataObje
     cut = data.draw(st.integers(0, len(whole) - 1))
     for wrong in (whole[:cut], whole + b"\x00"):
         with pytest.raises(Halt, match="newer version"):
-            open_entry(wrong).commands()
+            decode_entry_header(wrong).commands()
 
 
 def one(*row: Any) -> bytes:
@@ -190,22 +190,22 @@ def one(*row: Any) -> bytes:
 )
 def test_unreadable_entry_halts_the_node(entry: bytes) -> None:
     with pytest.raises(Halt, match="what this version cannot read"):
-        open_entry(entry).commands()
+        decode_entry_header(entry).commands()
 
 
 @pytest.mark.parametrize("before_ms", [0, (1 << 48) - 1])
 def test_horizon_boundary_values_decode(before_ms: int) -> None:
-    assert open_entry(one(3, before_ms)).commands() == (AdvanceHorizon(before_ms),)
+    assert decode_entry_header(one(3, before_ms)).commands() == (AdvanceHorizon(before_ms),)
 
 
 @pytest.mark.parametrize("name", ["n", "n" * 32])
 def test_node_name_boundary_lengths_decode(name: str) -> None:
-    assert open_entry(one(7, name, "0f" * 16)).commands() == (ReplaceIdentity(name, "0f" * 16),)
+    assert decode_entry_header(one(7, name, "0f" * 16)).commands() == (ReplaceIdentity(name, "0f" * 16),)
 
 
 @pytest.mark.parametrize("count", [0, 1, 15, 16, (1 << 16) - 1])
 def test_entry_round_trips_up_to_command_limit(count: int) -> None:
-    entry = open_entry(encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * count))
+    entry = decode_entry_header(encode_entry(1, 2, 3, [encode_command(AdvanceHorizon(5))] * count))
     assert entry.commands() == (AdvanceHorizon(5),) * count
 
 
@@ -217,6 +217,6 @@ def test_entry_over_command_limit_is_rejected() -> None:
 @pytest.mark.parametrize("levels", [64, 900, 1000, 1019])
 def test_deeply_nested_command_halts(levels: int) -> None:
     entry = encode_entry(1, 1, 1, [b"\x91" * levels + b"\xc0", b"\x92\x01" + b"\x91" * levels + b"\xc0"])
-    for row in open_entry(entry).rows:
+    for row in decode_entry_header(entry).rows:
         with pytest.raises(Halt, match="cannot read"):
-            open_entry(entry)._replace(rows=(row,)).commands()
+            decode_entry_header(entry)._replace(rows=(row,)).commands()

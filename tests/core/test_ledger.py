@@ -18,9 +18,9 @@ from raftcoord.core.tables.decision import ClosedBranch, Decision
 from raftcoord.core.tables.decisions import Close, Complete, Decide, DecideResult, Decisions, Result
 from raftcoord.core.tables.horizon import HORIZON_PSEUDO_BRANCH, AdvanceHorizon, LowerHorizon
 from raftcoord.core.tables.participants import Bind, Binding
-from raftcoord.core.tables.table import Changes, Command, Done
+from raftcoord.core.tables.table import ApplyResult, Changes, Command
 from raftcoord.errors import Halt
-from raftcoord.types import State, TxId, Verdict, first_txid_of
+from raftcoord.types import State, TxId, Verdict, txid_lower_bound
 from tests.support.memory_store import Shelf
 
 T0_MS = 1_700_000_000_000
@@ -100,9 +100,9 @@ def test_unknown_txid_is_undecided() -> None:
 def test_decision_completes_after_all_acks() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b"]))
-    assert ledger.do(Complete(((T, ("a",)),))) == Done(True)
+    assert ledger.do(Complete(((T, ("a",)),))) == ApplyResult(True)
     assert [d.outstanding for d in ledger.open_decisions()] == [("b",)]
-    assert ledger.do(Complete(((T, ("b", "a")),))) == Done(True)
+    assert ledger.do(Complete(((T, ("b", "a")),))) == ApplyResult(True)
     assert ledger.open_count == 0
     known = ledger.decision(T)
     assert known is not None
@@ -118,15 +118,15 @@ def test_unknown_ack_is_ignored(acks: Any) -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.take_changes()
-    assert ledger.do(Complete(acks)) == Done(False)
+    assert ledger.do(Complete(acks)) == ApplyResult(False)
     assert ledger.changed_count == 0
 
 
 def test_duplicate_ack_is_ignored() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
-    assert ledger.do(Complete(((T, ("a",)), (T, ("a",))))) == Done(True)
-    assert ledger.do(Complete(((T, ("a",)),))) == Done(False)
+    assert ledger.do(Complete(((T, ("a",)), (T, ("a",))))) == ApplyResult(True)
+    assert ledger.do(Complete(((T, ("a",)),))) == ApplyResult(False)
 
 
 # -- the horizon ------------------------------------------------------------------------------------------------------
@@ -137,7 +137,7 @@ def test_finished_decisions_below_horizon_are_forgotten() -> None:
     ledger.do(a_decide(T, COMMIT))
     ledger.do(a_decide(txid_at(1), ABORT))
     ledger.do(a_decide(txid_at(2), COMMIT))
-    assert ledger.do(AdvanceHorizon(T0_MS + 2)) == Done(True)
+    assert ledger.do(AdvanceHorizon(T0_MS + 2)) == ApplyResult(True)
     assert [ledger.state(txid_at(ms)) for ms in range(3)] == [State.FORGOTTEN, State.FORGOTTEN, State.COMMITTED]
     assert ledger.memory_count == 1
 
@@ -169,7 +169,7 @@ def test_abort_is_forgotten_despite_outstanding_branches() -> None:
     ledger.do(AdvanceHorizon(T0_MS + 1))
     assert ledger.state(T) is State.FORGOTTEN
     assert ledger.open_count == 0
-    assert ledger.do(Complete(((T, ("a",)),))) == Done(False)
+    assert ledger.do(Complete(((T, ("a",)),))) == ApplyResult(False)
 
 
 def test_commit_below_horizon_is_forgotten_on_last_ack() -> None:
@@ -182,7 +182,7 @@ def test_commit_below_horizon_is_forgotten_on_last_ack() -> None:
     assert ledger.state(T) is State.FORGOTTEN
     assert (ledger.open_count, ledger.memory_count) == (0, 0)
     changes = ledger.take_changes()
-    assert changes["decisions"].forget_below == first_txid_of(T0_MS + 1), "the disk must forget it too"
+    assert changes["decisions"].forget_below == txid_lower_bound(T0_MS + 1), "the disk must forget it too"
 
 
 @pytest.mark.parametrize("verdict", Verdict)
@@ -197,9 +197,9 @@ def test_txid_below_horizon_cannot_be_decided(verdict: Verdict) -> None:
 
 def test_advance_horizon_never_moves_back() -> None:
     ledger = Applied()
-    assert ledger.do(AdvanceHorizon(T0_MS)) == Done(True)
-    assert ledger.do(AdvanceHorizon(T0_MS)) == Done(False)
-    assert ledger.do(AdvanceHorizon(T0_MS - 1)) == Done(False)
+    assert ledger.do(AdvanceHorizon(T0_MS)) == ApplyResult(True)
+    assert ledger.do(AdvanceHorizon(T0_MS)) == ApplyResult(False)
+    assert ledger.do(AdvanceHorizon(T0_MS - 1)) == ApplyResult(False)
     assert ledger.horizon_ms == T0_MS
 
 
@@ -216,7 +216,7 @@ def test_lowering_horizon_keeps_decisions_forgotten() -> None:
     ledger.do(a_decide(T, COMMIT))
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
     assert ledger.do(a_decide(txid_at(5), COMMIT)).state is State.FORGOTTEN
-    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", T0_MS + 7)) == Done(True)
+    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", T0_MS + 7)) == ApplyResult(True)
     assert ledger.horizon_ms == T0_MS + 10
     for forgotten in (T, txid_at(5), txid_at(9)):
         assert ledger.do(a_decide(forgotten, COMMIT)).state is State.FORGOTTEN
@@ -229,7 +229,7 @@ def test_lowering_horizon_keeps_decisions_forgotten() -> None:
 def test_stale_or_upward_lower_horizon_is_ignored(was: int, to: int) -> None:
     ledger = Applied()
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
-    assert ledger.do(LowerHorizon(T0_MS + was, T0_MS + to, "anna", 1)) == Done(False)
+    assert ledger.do(LowerHorizon(T0_MS + was, T0_MS + to, "anna", 1)) == ApplyResult(False)
     assert ledger.horizon_ms == T0_MS + 1_000
 
 
@@ -238,7 +238,7 @@ def test_open_decision_blocks_lowering_horizon(open_at: int, lowered: bool) -> N
     ledger = Applied()
     ledger.do(a_decide(txid_at(open_at), COMMIT, ["a"]))
     ledger.do(AdvanceHorizon(T0_MS + 1_000))
-    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", 1)) == Done(lowered)
+    assert ledger.do(LowerHorizon(T0_MS + 1_000, T0_MS + 10, "anna", 1)) == ApplyResult(lowered)
     assert ledger.state(txid_at(open_at)) is State.COMMITTED
 
 
@@ -251,7 +251,7 @@ def test_decision_after_lowered_horizon_survives_eviction() -> None:
         ledger.apply(command, 1, index)
     changes = ledger.take_changes()
     shelf.store(changes)
-    ledger.stored(changes)
+    ledger.on_stored(changes)
     ledger[Decisions].keep_newest(1, 3)
     assert ledger.memory_count == 1
     assert ledger.state(txid_at(20)) is State.ABORTED
@@ -263,8 +263,8 @@ def test_decision_after_lowered_horizon_survives_eviction() -> None:
 
 def test_cluster_id_is_set_once() -> None:
     ledger = Applied()
-    assert ledger.do(SetClusterId("00112233aabbccdd")) == Done(True)
-    assert ledger.do(SetClusterId("ffffffffffffffff")) == Done(False)
+    assert ledger.do(SetClusterId("00112233aabbccdd")) == ApplyResult(True)
+    assert ledger.do(SetClusterId("ffffffffffffffff")) == ApplyResult(False)
     assert ledger.cluster == "00112233aabbccdd"
 
 
@@ -274,10 +274,10 @@ ONE, OTHER = "01" * 16, "02" * 16
 def test_last_enrolled_identity_wins() -> None:
     ledger = Applied()
     before = ledger.enrolled
-    assert ledger.do(ReplaceIdentity("n3", ONE)) == Done(True)
-    assert ledger.do(ReplaceIdentity("n3", ONE)) == Done(False)
-    assert ledger.do(ReplaceIdentity("n3", OTHER)) == Done(True)
-    assert ledger.do(ReplaceIdentity("n1", ONE)) == Done(True)
+    assert ledger.do(ReplaceIdentity("n3", ONE)) == ApplyResult(True)
+    assert ledger.do(ReplaceIdentity("n3", ONE)) == ApplyResult(False)
+    assert ledger.do(ReplaceIdentity("n3", OTHER)) == ApplyResult(True)
+    assert ledger.do(ReplaceIdentity("n1", ONE)) == ApplyResult(True)
     assert (ledger.enrolled, before) == ({"n3": OTHER, "n1": ONE}, {})
     assert ledger.changed_count == 1
     assert ledger.take_changes()["founding"].fields == {"enrolled": ledger.enrolled}
@@ -285,22 +285,24 @@ def test_last_enrolled_identity_wins() -> None:
 
 def test_enrolled_nodes_are_limited() -> None:
     ledger, most = Applied(), max(limits.NODES_ALLOWED)
-    assert all(ledger.do(ReplaceIdentity(f"n{number}", ONE)) == Done(True) for number in range(most))
-    assert ledger.do(ReplaceIdentity("one-more", ONE)) == Done(False)
-    assert ledger.do(ReplaceIdentity("n0", OTHER)) == Done(True)
+    assert all(ledger.do(ReplaceIdentity(f"n{number}", ONE)) == ApplyResult(True) for number in range(most))
+    assert ledger.do(ReplaceIdentity("one-more", ONE)) == ApplyResult(False)
+    assert ledger.do(ReplaceIdentity("n0", OTHER)) == ApplyResult(True)
     assert len(ledger.enrolled) == most
 
 
 def test_only_operator_can_rebind_participant() -> None:
     ledger = Applied()
     before = ledger.participants
-    assert ledger.do(Bind("a", ONE, "", "", 5)) == Done(True)
-    assert ledger.do(Bind("a", ONE, "", "", 6)) == Done(False)
-    assert ledger.do(Bind("a", OTHER, "", "", 7)) == Done(False)
-    assert ledger.do(Bind("a", OTHER, OTHER, "ops", 8)) == Done(False)
+    assert ledger.do(Bind("a", ONE, "", "", 5)) == ApplyResult(True)
+    assert ledger.do(Bind("a", ONE, "", "", 6)) == ApplyResult(False)
+    assert ledger.do(Bind("a", OTHER, "", "", 7)) == ApplyResult(False)
+    assert ledger.do(Bind("a", OTHER, OTHER, "ops", 8)) == ApplyResult(False)
     assert (dict(ledger.participants), before) == ({"a": Binding("a", ONE, "", 5, "")}, {})
-    assert ledger.do(Bind("a", OTHER, ONE, "ops", 9)) == Done(True)
-    assert ledger.do(Bind("a", OTHER, ONE, "ops", 9)) == Done(False), "proposed again, because its fate was not known"
+    assert ledger.do(Bind("a", OTHER, ONE, "ops", 9)) == ApplyResult(True)
+    assert ledger.do(Bind("a", OTHER, ONE, "ops", 9)) == ApplyResult(False), (
+        "proposed again, because its fate was not known"
+    )
     assert ledger.participants["a"] == Binding("a", OTHER, "ops", 9, ONE)
     assert ledger.changed_count == 1
     assert ledger.take_changes()["participants"].puts == {"a": Binding("a", OTHER, "ops", 9, ONE)}
@@ -308,38 +310,38 @@ def test_only_operator_can_rebind_participant() -> None:
 
 def test_unbound_participant_name_can_be_reused() -> None:
     ledger = Applied()
-    assert ledger.do(Bind("a", "", "", "ops", 1)) == Done(False)
+    assert ledger.do(Bind("a", "", "", "ops", 1)) == ApplyResult(False)
     ledger.do(Bind("a", ONE, "", "", 1))
-    assert ledger.do(Bind("a", "", OTHER, "ops", 2)) == Done(False)
-    assert ledger.do(Bind("a", "", ONE, "ops", 3)) == Done(True)
+    assert ledger.do(Bind("a", "", OTHER, "ops", 2)) == ApplyResult(False)
+    assert ledger.do(Bind("a", "", ONE, "ops", 3)) == ApplyResult(True)
     assert not ledger.participants
     assert list(ledger.take_changes()["participants"].deletes) == ["a"]
-    assert ledger.do(Bind("a", OTHER, "", "", 4)) == Done(True)
+    assert ledger.do(Bind("a", OTHER, "", "", 4)) == ApplyResult(True)
 
 
 def test_participant_bindings_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(limits, "PARTICIPANTS_MAX", 3)
     ledger = Applied()
-    assert all(ledger.do(Bind(f"p{number}", ONE, "", "", 1)) == Done(True) for number in range(3))
-    assert ledger.do(Bind("one-more", ONE, "", "", 1)) == Done(False)
-    assert ledger.do(Bind("p0", OTHER, ONE, "ops", 1)) == Done(True)
+    assert all(ledger.do(Bind(f"p{number}", ONE, "", "", 1)) == ApplyResult(True) for number in range(3))
+    assert ledger.do(Bind("one-more", ONE, "", "", 1)) == ApplyResult(False)
+    assert ledger.do(Bind("p0", OTHER, ONE, "ops", 1)) == ApplyResult(True)
 
 
 def test_damage_is_recorded_once_and_acknowledged_once() -> None:
     ledger = Applied()
-    assert ledger.do(Acknowledge(T, "a", "anna", 1)) == Done(False)
-    assert ledger.do(Heuristic(T, "a", "rolled back by hand", 5)) == Done(True)
-    assert ledger.do(Heuristic(T, "a", "something else", 6)) == Done(False)
-    assert ledger.do(Acknowledge(T, "a", "anna", 7)) == Done(True)
-    assert ledger.do(Acknowledge(T, "a", "ben", 8)) == Done(False)
+    assert ledger.do(Acknowledge(T, "a", "anna", 1)) == ApplyResult(False)
+    assert ledger.do(Heuristic(T, "a", "rolled back by hand", 5)) == ApplyResult(True)
+    assert ledger.do(Heuristic(T, "a", "something else", 6)) == ApplyResult(False)
+    assert ledger.do(Acknowledge(T, "a", "anna", 7)) == ApplyResult(True)
+    assert ledger.do(Acknowledge(T, "a", "ben", 8)) == ApplyResult(False)
     assert list(ledger.damages()) == [Damage(T, "a", "rolled back by hand", 5, "anna")]
 
 
 def test_commit_with_closed_branch_is_kept_permanently() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a", "b", "c"]))
-    assert ledger.do(Close(((T, ("a", "x")),), "ops", "sold", 5)) == Done(True)
-    assert ledger.do(Close(((T, ("a",)),), "dev", "again", 6)) == Done(False)
+    assert ledger.do(Close(((T, ("a", "x")),), "ops", "sold", 5)) == ApplyResult(True)
+    assert ledger.do(Close(((T, ("a",)),), "dev", "again", 6)) == ApplyResult(False)
     made = ledger.decision(T)
     assert made is not None
     assert (made.outstanding, made.closed) == (("b", "c"), (ClosedBranch("a", "ops", "sold", 5),))
@@ -357,7 +359,7 @@ def test_close_ignores_uncommitted_transactions(decided: Verdict | None) -> None
     if decided is not None:
         ledger.do(a_decide(T, decided, ["a"]))
     before = ledger.decision(T)
-    assert ledger.do(Close(((T, ("a",)),), "ops", "gone", 5)) == Done(False)
+    assert ledger.do(Close(((T, ("a",)),), "ops", "gone", 5)) == ApplyResult(False)
     assert ledger.decision(T) == before
     assert ledger.state(T) is (State.UNDECIDED if decided is None else State.ABORTED)
 
@@ -366,7 +368,7 @@ def test_close_ignores_complete_decision() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Complete(((T, ("a",)),)))
-    assert ledger.do(Close(((T, ("a",)),), "ops", "gone", 5)) == Done(False)
+    assert ledger.do(Close(((T, ("a",)),), "ops", "gone", 5)) == ApplyResult(False)
     ledger.do(AdvanceHorizon(T.ms + 1))
     assert ledger.state(T) is State.FORGOTTEN
 
@@ -388,10 +390,10 @@ def test_settled_damage_closes_branch_and_expires() -> None:
     for txid in (T, other):
         ledger.do(a_decide(txid, COMMIT, ["a", "b"]))
         ledger.do(Heuristic(txid, "a", "rolled back by hand", 5))
-    assert ledger.damages_unseen == 2
-    assert ledger.do(Settle(((T, ("a", "b")),), "ops", 7)) == Done(True)
-    assert ledger.do(Settle(((T, ("a", "b")),), "dev", 8)) == Done(False)
-    assert ledger.damages_unseen == 1
+    assert ledger.unacknowledged_damage_count == 2
+    assert ledger.do(Settle(((T, ("a", "b")),), "ops", 7)) == ApplyResult(True)
+    assert ledger.do(Settle(((T, ("a", "b")),), "dev", 8)) == ApplyResult(False)
+    assert ledger.unacknowledged_damage_count == 1
     assert ledger.damage(T, "a") == Damage(T, "a", "rolled back by hand", 5, "ops", 7)
     assert ledger.decision(T).outstanding == ("b",)  # type: ignore[union-attr]
     assert ledger.decision(T).closed == (ClosedBranch("a", "ops", SETTLED_REASON, 7),)  # type: ignore[union-attr]
@@ -423,7 +425,7 @@ def test_settling_abort_damage_completes_branch() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, ABORT, ["a"]))
     ledger.do(Heuristic(T, "a", "it was committed by hand", 5))
-    assert ledger.do(Settle(((T, ("a",)),), "ops", 7)) == Done(True)
+    assert ledger.do(Settle(((T, ("a",)),), "ops", 7)) == ApplyResult(True)
     assert ledger.open_count == 0
     assert ledger.state(T) is State.ABORTED
     ledger.do(AdvanceHorizon(T.ms + 1))
@@ -490,7 +492,11 @@ def same(one: Ledger, other: Ledger) -> None:
     assert one.open_count == other.open_count
     assert (one.cluster, one.horizon_ms, one.enrolled) == (other.cluster, other.horizon_ms, other.enrolled)
     assert set(one.damages()) == set(other.damages())
-    assert one.damages_unseen == other.damages_unseen == sum(not damage.acknowledged_by for damage in other.damages())
+    assert (
+        one.unacknowledged_damage_count
+        == other.unacknowledged_damage_count
+        == sum(not damage.acknowledged_by for damage in other.damages())
+    )
     assert sorted(one.open_since(0)) == sorted(one.open_decisions())
     assert one.participants == other.participants
 
@@ -514,7 +520,7 @@ def test_results_are_independent_of_eviction_and_restarts(
             changes, upto = waiting.pop()
             disk.write(changes, upto)
             same(ledger, model)
-            ledger.stored(changes)
+            ledger.on_stored(changes)
             same(ledger, model)
         if rng.random() < 0.3:
             ledger[Decisions].keep_newest(keep, disk.index)
@@ -552,7 +558,7 @@ def test_eviction_waits_until_decisions_are_stored() -> None:
     ledger[Decisions].keep_newest(1, ledger.last_index - 2)
     assert ledger.memory_count == 4, "one that would go is not stored"
     disk.write(changes, ledger.last_index)
-    ledger.stored(changes)
+    ledger.on_stored(changes)
     ledger[Decisions].keep_newest(1, ledger.last_index)
     assert (ledger.memory_count, ledger[Decisions].floor) == (1, POOL[3])
     ledger[Decisions].keep_newest(0, ledger.last_index)
@@ -571,7 +577,7 @@ def test_decision_changed_during_flush_keeps_newest_state() -> None:
     taken = ledger.take_changes()
     ledger.apply(Complete(((T, ("b",)),)), 1, 5)
     disk.write(taken, 4)
-    ledger.stored(taken)
+    ledger.on_stored(taken)
     known = ledger.decision(T)
     assert known is not None
     assert known.outstanding == ()

@@ -14,7 +14,7 @@ from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import LostRange, RecordLostOutcome
-from raftcoord.core.tables.table import Command, Part
+from raftcoord.core.tables.table import Command, TableContent
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.tools.sim.models import LedgerModel
 from raftcoord.types import TicketState, TxId, Verdict
@@ -23,7 +23,7 @@ LEASES = [f"{number:032x}" for number in range(4)]
 TXIDS = [TxId.new(1000 + number, bytes(10)) for number in range(30)]
 ANY = 1 << 40
 """Larger than any token."""
-FOUNDED = {"version": Part({"version": NEWEST})}
+FOUNDED = {"version": TableContent({"version": NEWEST})}
 
 
 def acquire(number: int, *names: str, lease: str = LEASES[0], shared: bool = False, flow: int = 1) -> Acquire:
@@ -101,7 +101,7 @@ def test_lock_table_matches_model_across_restarts(seeds: int) -> None:
             command = a_command(rng, ledger[LockTable], number)
             ledger.apply(command, 1, index)
             model.apply(command, 1, index)
-            assert model.difference(ledger, ()) is None, (seed, number)
+            assert model.find_difference(ledger, ()) is None, (seed, number)
             reached |= {ticket.state for ticket in ledger[LockTable]}
             if rng.random() < 0.2 and (change := ledger.take_changes().get("locks")):
                 for key in change.deletes:
@@ -112,8 +112,13 @@ def test_lock_table_matches_model_across_restarts(seeds: int) -> None:
                     rows = [LockTable.rows.unpack(*LockTable.rows.pack(item)) for item in stored.values()]
                     rng.shuffle(rows)
                     decided = tuple(filter(None, map(ledger.decision, TXIDS)))
-                    parts = {"decisions": Part(rows=decided), "horizon": Part({"horizon_ms": ledger.horizon_ms})}
-                    ledger = Ledger({"locks": Part(fields, rows), "version": Part({"version": NEWEST}), **parts})
+                    parts = {
+                        "decisions": TableContent(rows=decided),
+                        "horizon": TableContent({"horizon_ms": ledger.horizon_ms}),
+                    }
+                    ledger = Ledger(
+                        {"locks": TableContent(fields, rows), "version": TableContent({"version": NEWEST}), **parts}
+                    )
     assert reached == set(TicketState) - {TicketState.GONE}
 
 
@@ -167,7 +172,7 @@ def test_abort_includes_all_possibly_prepared_branches() -> None:
 
 def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
     """Locks granted to a late request would never be released."""
-    gap = Ledger({**FOUNDED, "gap": Part({"gap": LostRange(1, 900, 2000)})})
+    gap = Ledger({**FOUNDED, "gap": TableContent({"gap": LostRange(1, 900, 2000)})})
     for ledger in (
         played(Decide(T, Verdict.ABORT, (), "", "", 0)),
         played(Decide(T, Verdict.COMMIT, ("a",), "", "", 0)),
@@ -181,7 +186,13 @@ def test_decided_or_forgotten_transaction_takes_no_locks() -> None:
 def recovered(ledger: Ledger) -> Ledger:
     """Return the ledger as it would be after recovering from a lost majority."""
     rows = list(ledger.take_changes()["locks"].puts.values())
-    return Ledger({**FOUNDED, "locks": Part({"lock_number": 100}, rows), "gap": Part({"gap": LostRange(1, 900, 2000)})})
+    return Ledger(
+        {
+            **FOUNDED,
+            "locks": TableContent({"lock_number": 100}, rows),
+            "gap": TableContent({"gap": LostRange(1, 900, 2000)}),
+        }
+    )
 
 
 def test_lost_range_keeps_locks_until_outcome_is_recorded() -> None:
@@ -199,7 +210,7 @@ def test_lost_range_keeps_locks_until_outcome_is_recorded() -> None:
         assert holder(ledger) == expected, command
     for ends in (Break("a", "ann", ANY), AdvanceHorizon(2000)):
         ledger = recovered(played(transaction(T)))
-        assert not ledger[LockTable].undecided("a")
+        assert not ledger[LockTable].undecided_holders("a")
         ledger.apply(ends, 1, 120)
         assert holder(ledger) == ""
 
@@ -295,7 +306,7 @@ def test_acquire_over_limit_is_rejected(
     monkeypatch.setattr(limits, bound, 5)
     ledger = Ledger(FOUNDED)
     assert [ledger.apply(given(number), 1, number) for number in range(1, 7)] == [(True,)] * 5 + [(False,)]
-    assert "5 " in ledger[LockTable].full(given(6))
+    assert "5 " in ledger[LockTable].capacity_error(given(6))
 
 
 def test_out_of_bounds_lock_commands_are_rejected() -> None:

@@ -86,8 +86,8 @@ def test_branch_in_lost_range_gets_no_outcome(here: Recovered, ask: Any) -> None
 
 def test_transaction_cannot_begin_in_lost_range(here: Recovered) -> None:
     with pytest.raises(InDoubt, match="that decision is lost"):
-        outcome_queries.check_new(here, LAST, (), UNTIL_MS, limits.ClockBounds())
-    outcome_queries.check_new(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
+        outcome_queries.check_new_txid(here, LAST, (), UNTIL_MS, limits.ClockBounds())
+    outcome_queries.check_new_txid(here, AFTER, (), UNTIL_MS, limits.ClockBounds())
 
 
 def test_surviving_decision_is_still_reported() -> None:
@@ -120,7 +120,7 @@ def test_operator_commit_applies_to_unlisted_branch(here: Recovered) -> None:
         assert here.ask(ask).state is State.COMMITTED
     here.ask(outcome_queries.complete(here, LAST, ("bank-c",)))
     assert here.ledger.decision(LAST).outstanding == ("bank-b",)  # type: ignore[union-attr]
-    here.ask(repairs.report(here, LAST, "bank-c", "rolled back by hand", UNTIL_MS, 10))
+    here.ask(repairs.report_damage(here, LAST, "bank-c", "rolled back by hand", UNTIL_MS, 10))
     assert here.ledger.damage(LAST, "bank-c") is not None
 
 
@@ -148,7 +148,7 @@ def test_surviving_commit_aborts_unlisted_branch() -> None:
 
 def test_record_rejects_txid_outside_lost_range(here: Recovered) -> None:
     def record(txid: TxId, verdict: Verdict) -> Any:
-        return here.ask(outcome_queries.record(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
+        return here.ask(outcome_queries.record_lost_outcome(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
 
     assert record(FIRST, ABORT).state is State.ABORTED
     assert record(FIRST, COMMIT).state is State.ABORTED

@@ -14,9 +14,9 @@ from raftcoord.core.tables.members import (
     decode,
     encode,
     format_members,
-    founded,
     from_list,
     is_valid_successor,
+    make_initial_members,
     to_list,
 )
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -32,7 +32,9 @@ def data(number: int) -> str:
 
 
 def of(count: int) -> Members:
-    return founded({name(n): (n, data(n), f"h{n}:1", f"h{n}:2") for n in range(1, count + 1)}).confirmed()
+    return make_initial_members(
+        {name(n): (n, data(n), f"h{n}:1", f"h{n}:2") for n in range(1, count + 1)}
+    ).with_new_epoch()
 
 
 @pytest.mark.parametrize("count", [0, 2, 4, 6, 8])
@@ -44,30 +46,30 @@ def test_bootstrap_rejects_invalid_node_count(count: int) -> None:
 def test_member_ids_are_never_reused() -> None:
     three = of(3)
     assert (three.voters, three.next_id) == ({1, 2, 3}, 4)
-    four = three.added(name(4), data(4), "", "").removed(name(4)).added(name(4), data(5), "", "")
+    four = three.with_learner(name(4), data(4), "", "").without_member(name(4)).with_learner(name(4), data(5), "", "")
     assert [member.id for member in four.members] == [1, 2, 3, 5]
-    replaced = three.replaced(name(2), data(9), "", "")
-    assert (replaced.named("n2"), replaced.voters) == (Member(4, name(2), data(9), False, "", ""), {1, 3})
+    replaced = three.with_member_replaced(name(2), data(9), "", "")
+    assert (replaced.find_by_name("n2"), replaced.voters) == (Member(4, name(2), data(9), False, "", ""), {1, 3})
 
 
 def test_only_single_step_changes_are_valid() -> None:
     three = of(3)
-    added = three.added(name(4), data(4), "", "")
+    added = three.with_learner(name(4), data(4), "", "")
     steps = [
-        (three, three.confirmed()),
+        (three, three.with_new_epoch()),
         (three, added),
-        (added, added.promoted()),
-        (added, added.removed(name(4))),
-        (three, three.removed(name(3))),
-        (three, three.replaced(name(3), data(4), "", "")),
+        (added, added.with_learner_promoted()),
+        (added, added.without_member(name(4))),
+        (three, three.without_member(name(3))),
+        (three, three.with_member_replaced(name(3), data(4), "", "")),
     ]
     for before, after in steps:
         assert is_valid_successor(before, after)
         assert not is_valid_successor(after, before)
-        assert not is_valid_successor(before, after.confirmed()), "an epoch is left out"
-    two_less = three.removed(name(3)).removed(name(2))._replace(epoch=three.epoch + 1)
+        assert not is_valid_successor(before, after.with_new_epoch()), "an epoch is left out"
+    two_less = three.without_member(name(3)).without_member(name(2))._replace(epoch=three.epoch + 1)
     assert not is_valid_successor(three, two_less)
-    assert not is_valid_successor(three, added.promoted()._replace(epoch=three.epoch + 1)), (
+    assert not is_valid_successor(three, added.with_learner_promoted()._replace(epoch=three.epoch + 1)), (
         "a new voter that never caught up"
     )
     assert not is_valid_successor(three, three._replace(epoch=three.epoch + 1, next_id=9))
@@ -77,15 +79,15 @@ def test_only_single_step_changes_are_valid() -> None:
 
 def test_invalid_membership_steps_are_refused() -> None:
     three = of(3)
-    four = three.added(name(4), data(4), "", "")
+    four = three.with_learner(name(4), data(4), "", "")
     for step, why in (
-        (lambda: three.added(name(3), data(4), "", ""), "n3 is a member already"),
-        (lambda: three.added(name(4), data(3), "", ""), "belongs to another member"),
-        (lambda: four.added(name(5), data(5), "", ""), "n4 is still catching up"),
-        (lambda: three.removed(name(9)), "n9 is not a member; the members are n1, n2, n3"),
-        (lambda: of(1).removed(name(1)), "the only voter"),
-        (lambda: three.promoted(), "no learner"),
-        (lambda: of(7).added(name(8), data(8), "", ""), "at most 7 are allowed"),
+        (lambda: three.with_learner(name(3), data(4), "", ""), "n3 is a member already"),
+        (lambda: three.with_learner(name(4), data(3), "", ""), "belongs to another member"),
+        (lambda: four.with_learner(name(5), data(5), "", ""), "n4 is still catching up"),
+        (lambda: three.without_member(name(9)), "n9 is not a member; the members are n1, n2, n3"),
+        (lambda: of(1).without_member(name(1)), "the only voter"),
+        (lambda: three.with_learner_promoted(), "no learner"),
+        (lambda: of(7).with_learner(name(8), data(8), "", ""), "at most 7 are allowed"),
     ):
         with pytest.raises(LocalProtocolError, match=why):
             step()
@@ -94,14 +96,14 @@ def test_invalid_membership_steps_are_refused() -> None:
 def test_membership_history_is_bounded() -> None:
     members = of(3)
     for number in range(limits.MEMBERS_PAST_MAX):
-        members = members.added(name(4), data(10 + number), "", "").removed(name(4))
+        members = members.with_learner(name(4), data(10 + number), "", "").without_member(name(4))
     assert members.past[-1] == (*of(3).names, name(4))
     assert len(members.past) == limits.MEMBERS_PAST_MAX
-    assert of(3).replaced(name(3), data(9), "", "").past == (), "the names are the same"
+    assert of(3).with_member_replaced(name(3), data(9), "", "").past == (), "the names are the same"
 
 
 def test_membership_round_trips() -> None:
-    members = of(3).added(name(4), data(4), "h4:1", "h4:2")
+    members = of(3).with_learner(name(4), data(4), "h4:1", "h4:2")
     assert decode(encode(members)) == from_list(to_list(members)) == members
     assert format_members(members) == "n1, n2, n3, n4 (learner)"
 

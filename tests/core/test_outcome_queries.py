@@ -84,7 +84,7 @@ def complete(*branches: str) -> Callable[[Here], Query[Any]]:
 
 
 def report(branch: str = "a") -> Callable[[Here], Query[Any]]:
-    return lambda here: repairs.report(here, T, branch, "gone", NOW_MS, 10_000)
+    return lambda here: repairs.report_damage(here, T, branch, "gone", NOW_MS, 10_000)
 
 
 def acknowledge(branch: str = "a") -> Callable[[Here], Query[Any]]:
@@ -92,7 +92,9 @@ def acknowledge(branch: str = "a") -> Callable[[Here], Query[Any]]:
 
 
 def close(*connected: str) -> Callable[[Here], Query[Any]]:
-    return lambda here: repairs.close(here, ((T, ("a",)),), "ann", "sold", NOW_MS, lambda name: name in connected)
+    return lambda here: repairs.close_branches(
+        here, ((T, ("a",)),), "ann", "sold", NOW_MS, lambda name: name in connected
+    )
 
 
 MAJORITY, NOBODY = (3, 9), Unavailable("no majority")
@@ -234,22 +236,22 @@ CLOCKS = limits.ClockBounds()
 
 def test_check_new_rejects_used_old_and_future_txids() -> None:
     here = Here()
-    outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
-    outcome_queries.check_new(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)
+    outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
+    outcome_queries.check_new_txid(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)
     for running, now_ms, refusal in (
         ((T,), NOW_MS, TxidUsed),
         ((), NOW_MS - limits.ClockBounds.future_ms_max - 1, FutureTxid),
     ):
         with pytest.raises(refusal):
-            outcome_queries.check_new(here, T, running, now_ms, CLOCKS)
+            outcome_queries.check_new_txid(here, T, running, now_ms, CLOCKS)
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed) as caught:
-        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
     assert caught.value.recorded == (COMMITTED, "", "", 3, 1, None, None)
     for command in (Complete(((T, ("a",)),)), AdvanceHorizon(NOW_MS + 1)):
         here.apply(command)
     with pytest.raises(ForgottenTxid):
-        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
 
 
 def test_txid_used_error_warns_of_possible_commit() -> None:
@@ -257,13 +259,13 @@ def test_txid_used_error_warns_of_possible_commit() -> None:
     here = Here()
     here.apply(decide(COMMIT, "a"))
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):
-        outcome_queries.check_new(here, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
     other = Here()
     other.apply(decide(COMMIT, "a")._replace(digest="1" * 16))
     with pytest.raises(TxidUsed, match="by another transaction"):
-        outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS, "2" * 16)
+        outcome_queries.check_new_txid(other, T, (), NOW_MS, CLOCKS, "2" * 16)
     with pytest.raises(TxidUsed, match="If that was this very transaction, it is done"):
-        outcome_queries.check_new(other, T, (), NOW_MS, CLOCKS)
+        outcome_queries.check_new_txid(other, T, (), NOW_MS, CLOCKS)
 
 
 def test_resolve_rejects_far_future_txid() -> None:

@@ -12,9 +12,9 @@ from raftcoord.core.commands import (
     KINDS,
     MIN_VERSION_BY_COMMAND,
     check_version,
+    decode_entry_header,
     encode_command,
     encode_entry,
-    open_entry,
 )
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.outcome_queries import Propose
@@ -23,9 +23,9 @@ from raftcoord.core.releases import (
     NodeRelease,
     check_release_compatible,
     highest_common_version,
+    make_own_release,
     parse_release,
     raise_version,
-    release_of,
 )
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.lost_range import RecordLostOutcome
@@ -85,10 +85,10 @@ def test_releases_must_both_support_cluster_version(theirs: NodeRelease, own: No
 
 def test_node_reports_version_after_bootstrap() -> None:
     ledger = Ledger()
-    assert release_of("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
+    assert make_own_release("x", ledger) == NodeRelease("x", OLDEST, NEWEST, 0)
     ledger.apply(SetClusterId("ab" * 8), 1, 2)
     ledger.apply(RaiseVersion(NEWEST), 1, 3)
-    assert parse_release(list(release_of("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
+    assert parse_release(list(make_own_release("x", ledger))) == NodeRelease("x", OLDEST, NEWEST, NEWEST)
     assert parse_release(None) == UNREPORTED_RELEASE
 
 
@@ -119,7 +119,7 @@ def test_unknown_cluster_version_halts_node() -> None:
     with pytest.raises(
         Halt, match=r"version 7 of the cluster, and this release knows 6\. The log was written by a newer"
     ):
-        open_entry(entry).commands()
+        decode_entry_header(entry).commands()
 
 
 def test_cluster_version_never_decreases() -> None:
@@ -155,7 +155,7 @@ def asked(
 
 
 def test_upgrade_requires_support_from_all_members() -> None:
-    own = release_of("this", Ledger())
+    own = make_own_release("this", Ledger())
     later = NodeRelease("next", NEWEST, NEWEST + 1, NEWEST)
     assert asked({N2: own, N3: later}, 3) == ([RaiseVersion(NEWEST)], {"was": 3, "version": NEWEST})
     assert asked({N2: own, N3: own}, NEWEST) == ([], {"was": NEWEST, "version": NEWEST})

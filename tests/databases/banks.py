@@ -18,7 +18,7 @@ import pymysql
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import BranchStatus, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -45,11 +45,11 @@ class Bank:
         self.sql(CREATE)
         self.sql("INSERT INTO accounts VALUES ('alice', 100)")
         if marks:
-            self.other.run(self.dialect.create_marks())
+            self.other.run(self.dialect.create_marker_table())
 
     def _open(self, url: str) -> None:
         self.url = url
-        self.dialect = named(self.kind).dialect
+        self.dialect = get_database(self.kind).dialect
         self.other = drivers.connect(url)
 
     def sql(self, text: str) -> list[tuple[Any, ...]]:
@@ -170,7 +170,7 @@ class PostgreSqlBank(Bank):
             "WHERE datname = current_database() AND pid <> pg_backend_pid()"
         )
         self.sql("DELETE FROM accounts; DELETE FROM raftcoord.marks; INSERT INTO accounts VALUES ('alice', 100)")
-        self.other.run(self.dialect.create_marks())
+        self.other.run(self.dialect.create_marker_table())
 
     def _drop(self) -> None:
         """Drop the database. PostgreSQL refuses that while a branch is prepared in it."""

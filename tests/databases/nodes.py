@@ -52,7 +52,7 @@ class Nodes:
         return list(self._served.consensus.ledger.damages())
 
     def queue(self, name: str) -> int:
-        return self._served.node.queues()[name][0]
+        return self._served.node.queue_usage()[name][0]
 
     def state(self, txid: TxId) -> str:
         return str(self.client.status(txid).state)

@@ -8,7 +8,7 @@ import subprocess
 import psycopg
 
 from raftcoord.databases.database import ServerNotInstalled
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 
 SESSIONS = 5
@@ -25,7 +25,7 @@ class Pooler:
         binary = shutil.which("pgbouncer") or shutil.which("pgbouncer", path="/usr/sbin")
         if binary is None:
             raise ServerNotInstalled("no pgbouncer was found (apt-get install pgbouncer)", "PgBouncer")
-        (self.port,) = free_ports(1)
+        (self.port,) = find_free_ports(1)
         users, settings, self.log = (  # parallel tests share the server's directory
             server.directory / f"pgbouncer-{self.port}.{suffix}" for suffix in ("users", "ini", "log")
         )
@@ -41,7 +41,7 @@ class Pooler:
                 [binary, str(settings)], user=server.recipe.user, stdin=subprocess.DEVNULL, stderr=log, cwd="/"
             )
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         """Return whether PgBouncer accepts connections. If it has exited, raise AssertionError with its output."""
         assert self._process.poll() is None, f"PgBouncer has ended: {self.log.read_text()}"
         psycopg.connect(self.url("postgres")).close()

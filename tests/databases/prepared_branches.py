@@ -30,7 +30,7 @@ def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
     """Prepare a branch that adds ``amount`` to alice's account, or locks nothing if it is 0. The session stays open."""
     session = drivers.session(bank.connect(), gid.branch)
     session.enter()
-    marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.owners()) is not None
+    marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.read_owners()) is not None
     session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite"))
     if amount:
         bank.add(session.given, amount)

@@ -16,7 +16,7 @@ from mysql.connector.pooling import MySQLConnectionPool
 from raftcoord import Aborted, AsyncClient, Client, LocalProtocolError, outbox
 from raftcoord.config import Config
 from raftcoord.databases.timeouts import borrow_socket
-from raftcoord.outbox.messages import all_messages, ensure_tables
+from raftcoord.outbox.messages import ensure_tables, read_unsent_messages
 from tests.databases import connections
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import SYNC, Made, add, async_drivers, connected, maybe_await
@@ -46,7 +46,7 @@ def test_autocommit_is_suspended_during_block(client: Client, driver: Made, bank
                 if amount == 10:
                     raise KeyError
         bank.add(connection, 1000)
-        assert (bank.balance(), other.balance(), len(all_messages(bank.other))) == (1201, 201, 2)
+        assert (bank.balance(), other.balance(), len(read_unsent_messages(bank.other))) == (1201, 201, 2)
 
         connection.cursor().execute("BEGIN")
         bank.add(connection, 5)
@@ -123,7 +123,7 @@ def test_fts5_file_commits_but_rejects_index_writes(client: Client, other: Sqlit
     other.sql("CREATE TABLE search_history (word)")
     other.sql("INSERT INTO search VALUES ('alice')")
     other.sql("CREATE TRIGGER renamed AFTER UPDATE OF name ON accounts BEGIN INSERT INTO search VALUES (NEW.name); END")
-    other.other.run(other.dialect.create_marks())
+    other.other.run(other.dialect.create_marker_table())
     with closing(other.connect()) as connection, client.transaction() as tx:
         _, branch = tx.txid, tx.enlist(connection, "other")
         other.add(branch, 1)
@@ -138,7 +138,7 @@ def test_fts5_file_commits_but_rejects_index_writes(client: Client, other: Sqlit
 def test_table_named_like_shadow_table_commits(client: Client, other: SqliteBank) -> None:
     other.sql("CREATE TABLE pages_content (body)")
     other.sql("CREATE VIRTUAL TABLE pages USING fts5(body, content='pages_content')")
-    other.other.run(other.dialect.create_marks())
+    other.other.run(other.dialect.create_marker_table())
     with closing(other.connect()) as connection, client.transaction() as tx:
         _ = tx.txid, tx.enlist(connection, "other").execute("INSERT INTO pages_content VALUES ('text')")
     assert other.sql("SELECT * FROM pages_content") == [("text",)]

@@ -14,7 +14,7 @@ from raftcoord import AbortCause, LocalProtocolError, TxId
 from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Occupied, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.errors import RaftcoordError
 from raftcoord.types import Branch
 from tests.databases.banks import CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
@@ -47,7 +47,7 @@ def test_postgresql_deferred_violation_has_cause_refused(pg: PostgreSqlBank, nam
 
 def test_sqlite_deferred_violation_has_cause_refused(other: SqliteBank) -> None:
     other.sql("CREATE TABLE cards (owner REFERENCES accounts DEFERRABLE INITIALLY DEFERRED)")
-    other.other.run(other.dialect.create_marks())
+    other.other.run(other.dialect.create_marker_table())
     connection = other.connect()
     connection.execute("PRAGMA foreign_keys = ON")
     error = refusal(other, connection, "INSERT INTO cards VALUES ('nobody')", alone=True)
@@ -86,7 +86,9 @@ def test_statement_timeout_at_prepare_is_transient(pg: PostgreSqlBank) -> None:
     ],
 )
 def test_only_permanent_errors_are_not_retryable(kind: str, passing: str, final: str) -> None:
-    causes = {code: named(kind).dialect.cause_of(SqlError(code, "")) for code in f"{passing} {final}".split()}
+    causes = {
+        code: get_database(kind).dialect.classify_error(SqlError(code, "")) for code in f"{passing} {final}".split()
+    }
     assert [code for code, cause in causes.items() if not cause.retryable] == final.split()
     assert Occupied("another writer").cause.retryable
 

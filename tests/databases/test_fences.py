@@ -13,7 +13,7 @@ from raftcoord import AbortCause, Aborted, AsyncClient, Client, LocalProtocolErr
 from raftcoord.client.txn import fences as block_fences
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.fences import advance_fence, make_table
+from raftcoord.databases.fences import advance_fence, ensure_table
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import CannotPrepare, Result, SqlError, SqlProgram, Statement
 from raftcoord.types import Branch
@@ -33,8 +33,8 @@ def driver(request: pytest.FixtureRequest) -> Made:
 def fenced(bank: Bank) -> Iterator[Bank]:
     """A bank that has the fence table."""
     with contextlib.closing(drivers.connect(bank.url)) as session:
-        make_table(session)
-        make_table(session)
+        ensure_table(session)
+        ensure_table(session)
     yield bank
     bank.sql(f"DROP TABLE {bank.dialect.home}rc_fences")
 
@@ -241,7 +241,7 @@ def test_stale_holder_cannot_use_other_database_fence(client: Client, my: MariaD
     """The connection has switched to the other database, through USE or a pool."""
     elsewhere = MariaDbBank(my.server)
     for bank in (my, elsewhere):
-        make_table(bank.other)
+        ensure_table(bank.other)
     first, second = tokens(client)
     with contextlib.closing(my.connect()) as connection, contextlib.closing(my.connect()) as late:
         work(client, connection, second, 1)
@@ -291,7 +291,7 @@ def test_concurrently_created_fence_is_not_bypassed(
 )
 def test_conflict_on_new_fence_is_transient(kind: str, code: str, cause: AbortCause) -> None:
     """In MariaDB two transactions that find no row lock the same gap, and both want to insert there."""
-    steps = advance_fence(registry.named(kind), "alice", 2, 2)
+    steps = advance_fence(registry.get_database(kind), "alice", 2, 2)
     next(steps)
     assert "INSERT" in steps.send(Result([], None, 0)).sql
     with pytest.raises(CannotPrepare) as refused:
@@ -302,7 +302,7 @@ def test_conflict_on_new_fence_is_transient(kind: str, code: str, cause: AbortCa
 @pytest.mark.parametrize(("kind", "code"), [("postgresql", "23505"), ("mariadb", "1062")])
 def test_duplicate_fence_creation_is_transient(kind: str, code: str) -> None:
     """The newest holder may be the one that is refused."""
-    steps, nothing = advance_fence(registry.named(kind), "alice", 2, 2), Result([], None, 0)
+    steps, nothing = advance_fence(registry.get_database(kind), "alice", 2, 2), Result([], None, 0)
     assert "UPDATE" in next(steps).sql
     assert "INSERT" in steps.send(nothing).sql
     with pytest.raises(CannotPrepare, match="try again") as refused:

@@ -20,7 +20,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import BranchStatus, Result, SqlProgram, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.drivers import SqliteSession
 from raftcoord.types import Branch
@@ -39,7 +39,7 @@ from tests.databases.connections import (
     sync_drivers,
 )
 
-LITE = named("sqlite").dialect
+LITE = get_database("sqlite").dialect
 ADD = "UPDATE accounts SET amount = amount + 1 WHERE name = 'alice'"
 
 
@@ -89,7 +89,7 @@ PROTOCOLS: dict[str, Callable[[Gid], SqlProgram[Any]]] = {
     "commit": LITE.commit_prepared_here,
     "commit from another session": LITE.commit_prepared,
     "roll back": lambda made: LITE.rollback(made, touched=True),
-    "make marks": lambda made: LITE.create_marks(),
+    "make marks": lambda made: LITE.create_marker_table(),
 }
 
 

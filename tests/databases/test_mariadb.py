@@ -14,12 +14,12 @@ from pymysql.constants import COMMAND
 
 from raftcoord import Aborted, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.databases.gid import XA_PART_BYTES_MAX, Gid
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.mariadb.server import BINLOG_SETTINGS
 from raftcoord.databases.programs import BranchStatus, CannotPrepare, Result, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.outbox.messages import ensure_tables
 from raftcoord.participants.records import Records
@@ -27,7 +27,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, MariaDbBank, SqliteBank
 from tests.databases.connections import nightly
 
-MY = named("mariadb").dialect
+MY = get_database("mariadb").dialect
 
 
 @pytest.fixture
@@ -59,9 +59,9 @@ def test_read_uncommitted_server_default_is_overridden(bank: MariaDbBank) -> Non
     finally:
         bank.sql("SET GLOBAL TRANSACTION ISOLATION LEVEL REPEATABLE READ")
     made, session = prepare(bank)
-    assert not resolver.run(MY.marked([made]))
+    assert not resolver.run(MY.find_marked_gids([made]))
     assert session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED
-    assert resolver.run(MY.marked([made])) == {str(made)}
+    assert resolver.run(MY.find_marked_gids([made])) == {str(made)}
     resolver.close()
 
 
@@ -266,7 +266,7 @@ def test_tables_use_innodb_regardless_of_default_engine(bank: MariaDbBank) -> No
     finally:
         bank.sql(f"SET GLOBAL default_storage_engine = {before}")
     with contextlib.closing(session):
-        make_table(session)
+        ensure_table(session)
         ensure_tables(session)
         execute(session, *session.database.statements.own.settings)
         Records("till").create(session)
@@ -403,7 +403,7 @@ def test_prepare_rejects_switched_database(bank: MariaDbBank, sql_mode: str) -> 
     made = gid.make(CLUSTER, TxId.new(), "bank")
     session = drivers.session(bank.connect(), made.branch)
     session.connection.query(f"SET sql_mode = '{sql_mode}'")
-    place = session.run(MY.place())
+    place = session.run(MY.read_current_prefix())
     session.run(MY.begin(made, checked=True))
     bank.add(session.connection, 1)
     session.connection.select_db("information_schema")
@@ -457,13 +457,13 @@ async def test_database_name_may_contain_special_characters(own_mariadb: Databas
         cursor = admin.connection.cursor()
         cursor.execute(f"CREATE DATABASE `{quoted}`")
         cursor.execute(f"USE `{quoted}`")
-        admin.run(MY.create_marks())
+        admin.run(MY.create_marker_table())
         connect = pytest.importorskip(driver).connect
         session = drivers.async_session(
             await connect(host="127.0.0.1", port=own_mariadb.port, user="root", db=name), made.branch
         )
-        place = await session.run(MY.place())
-        assert place == admin.run(MY.place())
+        place = await session.run(MY.read_current_prefix())
+        assert place == admin.run(MY.read_current_prefix())
         await session.run(MY.begin(made, checked=True))
         await session.run(MY.prepare(made, marks=True, place=place))
         assert await session.run(MY.commit_prepared_here(made)) is BranchStatus.COMMITTED

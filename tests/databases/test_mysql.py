@@ -76,4 +76,4 @@ def test_messages_name_mysql_and_doctor_accepts_it(client: Client, bank: MariaDb
     ],
 )
 def test_drill_passes_with_mysql_kills(mysql: DatabaseServer, drill: str, options: DrillOptions) -> None:
-    assert catalog.run(drill, options).held
+    assert catalog.run_drill(drill, options).held

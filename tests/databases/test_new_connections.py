@@ -154,7 +154,7 @@ def test_former_reader_is_prepared_when_it_writes(warm: Client, pg: PostgreSqlBa
 
 def test_pooled_sessions_keep_their_timeouts(warm: Client, pg: PostgreSqlBank) -> None:
     with closing(Pooler(pg.server)) as pooler:
-        until(pooler.answers, "a connection through PgBouncer")
+        until(pooler.is_ready, "a connection through PgBouncer")
         url = pooler.url(pg.database)
         with ExitStack() as stack:
             for own_s in (20, 21, 22):

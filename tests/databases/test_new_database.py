@@ -76,7 +76,7 @@ class BoxDialect(Dialect):
         yield Statement(f"DROP {gid}")
         return BranchStatus.ABSENT
 
-    def create_marks(self) -> Any:
+    def create_marker_table(self) -> Any:
         yield Statement("CARD since")
 
     def add_owner(self, owner: Owner) -> Any:
@@ -168,9 +168,9 @@ def command(*arguments: str) -> dict[str, Any]:
 
 def test_resource_init_supports_custom_database(boxed: Config, client: Client) -> None:
     (resource,) = boxed.resources
-    assert [row.what for row in databases.look(resource, lambda: 0).rows if row.verdict is Severity.ERROR] == [
-        "there are no cards"
-    ]
+    assert [
+        row.what for row in databases.check_database(resource, lambda: 0).rows if row.verdict is Severity.ERROR
+    ] == ["there are no cards"]
     assert command("resource", "init", "letters", "-c", str(boxed.path)) == {
         "resources": [{"name": "letters", "named": True, "findings": []}]
     }
@@ -182,7 +182,7 @@ def test_doctor_and_resolver_support_custom_database(boxed: Config, client: Clie
     listing.make_marks(boxed, resource, client.cluster_id())
     gid = gids.make(client.cluster_id(), TxId.new(), "letters")
     Box.prepared.add(str(gid))
-    looked = databases.look(resource, lambda: int(time.time() * 1000))
+    looked = databases.check_database(resource, lambda: int(time.time() * 1000))
     assert [row.what for row in looked.rows if row.check == REACHABLE] == [f"{resource.shown()}, Shoebox 7"]
     assert looked.found is not None
     assert [each.gid for each, _ in looked.found.ours] == [gid]

@@ -42,7 +42,7 @@ def pooler(postgresql: DatabaseServer) -> Iterator[Pooler]:
             "ALTER ROLE pooled_app SET role = 'pooled_owner'",
         ):
             admin.execute(sql)
-    until(made.answers, "a connection through PgBouncer")
+    until(made.is_ready, "a connection through PgBouncer")
     yield made
     made.close()
 

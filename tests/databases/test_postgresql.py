@@ -28,13 +28,13 @@ from raftcoord.databases.programs import (
     SqlProgram,
     Statement,
 )
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, PostgreSqlBank, SqliteBank
 from tests.databases.connections import ASYNC, SYNC, add, connected, execute_sql, nightly
 from tests.support.until import until
 
-PG = named("postgresql").dialect
+PG = get_database("postgresql").dialect
 
 
 @pytest.fixture
@@ -206,7 +206,7 @@ def test_disabled_prepare_is_reported_with_fix(client: Client) -> None:
         server.start()
         connection = psycopg.connect(server.url())
         session = drivers.connect(server.url())
-        session.run(session.dialect.create_marks())
+        session.run(session.dialect.create_marker_table())
         session.close()
 
         def write(tx: Any) -> None:
@@ -297,7 +297,7 @@ def test_markers_are_deleted_by_age_and_cluster(bank: PostgreSqlBank) -> None:
     assert bank.other.run(PG.delete_old_markers(OTHER_CLUSTER, later)) == 0
     assert bank.other.run(PG.delete_old_markers(CLUSTER, TxId.new(made.txid.ms - 1000))) == 0
     assert bank.other.run(PG.delete_old_markers(CLUSTER, later)) == 1
-    assert bank.other.run(PG.proof(made)) is BranchStatus.ABSENT
+    assert bank.other.run(PG.read_branch_status(made)) is BranchStatus.ABSENT
 
 
 def test_search_path_does_not_hide_marker_table(client: Client, bank: PostgreSqlBank, other: SqliteBank) -> None:
@@ -307,7 +307,9 @@ def test_search_path_does_not_hide_marker_table(client: Client, bank: PostgreSql
         bank.add(tx.enlist(connection, "bank"), 1)
         other.add(tx.enlist(other.connect(), "other"), -1)
         connection.execute("SET search_path = tenant")
-    assert bank.other.run(PG.proof(gid.make(client.cluster_id(), tx.txid, "bank"))) is BranchStatus.COMMITTED
+    assert (
+        bank.other.run(PG.read_branch_status(gid.make(client.cluster_id(), tx.txid, "bank"))) is BranchStatus.COMMITTED
+    )
     connection.close()
 
 
@@ -320,7 +322,7 @@ def test_server_without_libxml_is_supported(client: Client, bank: PostgreSqlBank
     owner, url = Owner(client.cluster_id(), "bank"), login(bank, "clerk")
     bank.other.run(PG.add_owner(owner))
     session = drivers.connect(url)
-    assert session.run(PG.owners()) == {owner}
+    assert session.run(PG.read_owners()) == {owner}
     session.close()
     with psycopg.connect(url) as connection, client.transaction() as tx:
         bank.add(tx.enlist(connection, "bank"), 1)
@@ -471,7 +473,7 @@ def test_busy_branch_error_is_explained(counting: DatabaseServer) -> None:
         bank.sql("SELECT pg_reload_conf()")
         ending.join()
     assert raised.value.code == "55000"
-    assert "another session is finishing the branch" in named("postgresql").format_error(raised.value)
+    assert "another session is finishing the branch" in get_database("postgresql").format_error(raised.value)
     assert bank.balance() == 101
     other.close()
     bank.close()
@@ -486,13 +488,13 @@ def test_dropped_database_counts_as_connection_lost() -> None:
 def test_repeated_init_needs_no_create_privilege(bank: PostgreSqlBank) -> None:
     """CREATE SCHEMA IF NOT EXISTS needs permission to create schemas even if the schema exists."""
     session = drivers.connect(login(bank, "clerk"))
-    session.run(PG.create_marks())
+    session.run(PG.create_marker_table())
     assert "lacks privileges on raftcoord.marks: DELETE" in " ".join(
         each.what for each in session.run(session.database.checks.check())
     )
     bank.sql("DROP TABLE raftcoord.marks")
     with pytest.raises(SqlError) as raised:
-        session.run(PG.create_marks())
+        session.run(PG.create_marker_table())
     assert raised.value.code == "42501"
     session.close()
 
@@ -522,7 +524,7 @@ def test_only_owner_or_superuser_can_finish_branch(bank: PostgreSqlBank) -> None
     with pytest.raises(SqlError) as raised:
         clerk.run(PG.commit_prepared(mine))
     assert raised.value.code == "42501"
-    assert bank.other.run(PG.proof(mine)) is BranchStatus.PREPARED
+    assert bank.other.run(PG.read_branch_status(mine)) is BranchStatus.PREPARED
     theirs = new_gid()
     for sql in ("BEGIN", f"PREPARE TRANSACTION '{theirs}'"):
         clerk.execute(Statement(sql))

@@ -24,7 +24,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb.drivers import PyMySqlSession
 from raftcoord.databases.programs import BranchStatus, Result, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.limits import ResolverBounds
@@ -38,7 +38,7 @@ from tests.databases.connections import nightly
 from tests.databases.nodes import Nodes, running
 from tests.databases.prepared_branches import leave
 
-MY = named("mariadb").dialect
+MY = get_database("mariadb").dialect
 LOOKS_MAX = 500
 
 

@@ -52,7 +52,7 @@ def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
     for sql in said:
         execute_sql(given, sql)
     session.check_changes_recorded()
-    found = session.run(bank.dialect.has_only_read(made))
+    found = session.run(bank.dialect.has_no_writes(made))
     session.run(bank.dialect.rollback(made, touched=False))
     session.close()
     return found
@@ -70,7 +70,7 @@ def test_ended_branch_is_not_read_only(bank: Bank) -> None:
     execute_sql(given, LOOK)
     session.connection.commit()
     with pytest.raises(BranchEnded):
-        session.run(bank.dialect.has_only_read(made))
+        session.run(bank.dialect.has_no_writes(made))
     session.close()
 
 
@@ -115,7 +115,7 @@ def test_failed_branch_is_not_read_only(pg: PostgreSqlBank) -> None:
     with pytest.raises(psycopg.Error):
         execute_sql(given, "SELECT 1/0")
     with pytest.raises(CannotPrepare, match="one of its statements failed"):
-        session.run(pg.dialect.has_only_read(made))
+        session.run(pg.dialect.has_no_writes(made))
     session.close()
 
 

@@ -12,9 +12,9 @@ import pytest
 from raftcoord import AsyncClient, Client, ConfigError, LocalProtocolError, TxId
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
-from raftcoord.databases.owners import MarkerTableState, Owner, check, claim, read
+from raftcoord.databases.owners import MarkerTableState, Owner, check, claim, parse_rows
 from raftcoord.databases.programs import Result
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
@@ -187,7 +187,7 @@ async def test_async_drivers_reject_swapped_connections(
 
 def test_mariadb_owner_check_takes_one_query() -> None:
     gid = gids.make(OTHER_CLUSTER, TxId.new(), "ledger")
-    steps = named("mariadb").dialect.begin(gid, checked=False)
+    steps = get_database("mariadb").dialect.begin(gid, checked=False)
     next(steps)
     steps.send(Result([], None, 0))
     with pytest.raises(StopIteration) as ended:
@@ -209,7 +209,7 @@ def sweep_once(bank: Bank, client: Client, name: str, elsewhere: frozenset[str] 
 def test_resolver_claims_unowned_marker_table(client: Client, pair: Pair) -> None:
     assert not sweep_once(pair.ledger, client, "ledger").trouble
     bank = pair.ledger
-    assert bank.other.run(bank.dialect.owners()) == {Owner(pair.cluster, "ledger")}
+    assert bank.other.run(bank.dialect.read_owners()) == {Owner(pair.cluster, "ledger")}
     assert not sweep_once(pair.ledger, client, "ledger").trouble
 
     def block() -> None:
@@ -226,7 +226,7 @@ def test_resolver_refuses_database_of_another_resource(client: Client, pair: Pai
     assert "points to the database of resource 'orders'" in found.trouble
     shared = sweep_once(pair.orders, client, "ledger")  # the urls of both resources lead there
     assert not shared.trouble
-    assert pair.orders.other.run(pair.orders.dialect.owners()) == {
+    assert pair.orders.other.run(pair.orders.dialect.read_owners()) == {
         Owner(pair.cluster, "ledger"),
         Owner(pair.cluster, "orders"),
     }
@@ -255,7 +255,7 @@ def test_marker_cleanup_keeps_owner_rows(pair: Pair) -> None:
     pair.name()
     bank = pair.ledger
     bank.other.run(bank.dialect.delete_old_markers(pair.cluster, TxId.new((1 << 48) - 1, bytes(10))))
-    assert bank.other.run(bank.dialect.owners()) == {Owner(pair.cluster, "ledger")}
+    assert bank.other.run(bank.dialect.read_owners()) == {Owner(pair.cluster, "ledger")}
     assert not claim(bank.other, Owner(pair.cluster, "ledger"), {"ledger"})  # it has that name already
 
 
@@ -263,6 +263,6 @@ def test_malformed_owner_rows_are_ignored() -> None:
     gid = gids.make(OTHER_CLUSTER, TxId.new(), "ledger")
     good = Owner(OTHER_CLUSTER, "ledger")
     rows: list[tuple[Any, ...]] = [("is.x.ledger",), ("is.",), ("rc1.",), (f"is.{OTHER_CLUSTER}.",), (str(good),)]
-    assert read(rows) == {good}
-    assert check(read(rows), gid) is MarkerTableState.NAMED
+    assert parse_rows(rows) == {good}
+    assert check(parse_rows(rows), gid) is MarkerTableState.NAMED
     assert check(frozenset(), gid) is MarkerTableState.UNNAMED

@@ -103,7 +103,7 @@ def test_outage_messages_hide_password(
     with pytest.raises(Unavailable) as raised:
         listing.make_marks(config, away, "")
     shown.append(str(raised.value))
-    shown += [str(row) for row in databases.look(away, lambda: 0).rows]
+    shown += [str(row) for row in databases.check_database(away, lambda: 0).rows]
     with caplog.at_level(logging.DEBUG):
         looked = Resource(away, frozenset({"ledger"}), client, safety_s=0.0)
         assert looked.look() is None
@@ -159,7 +159,7 @@ def test_special_password_works_and_wrong_one_is_reported(
     monkeypatch.setenv("HARD_PASSWORD", f"{HARD}-not")
     with pytest.raises(LoginRefused):
         drivers.connect(made.url())
-    (row,) = databases.look(made, lambda: 0).rows
+    (row,) = databases.check_database(made, lambda: 0).rows
     assert (row.check, row.verdict) == (databases.LOGIN, Severity.ERROR)
     assert "refuses the login" in row.what
     assert "correct the user, password and database" in row.fix

@@ -106,7 +106,7 @@ def test_transaction_completed_between_reads_is_detected(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Only the second side shows it, and it is no longer open when the nodes are asked again."""
-    see, looks = SnapshotCoordinator._see, []
+    see, looks = SnapshotCoordinator._begin_snapshot, []
 
     async def between(self: SnapshotCoordinator, session: Any) -> None:
         looks.append(session)
@@ -115,7 +115,7 @@ def test_transaction_completed_between_reads_is_detected(
                 end()
         await see(self, session)
 
-    monkeypatch.setattr(SnapshotCoordinator, "_see", between)
+    monkeypatch.setattr(SnapshotCoordinator, "_begin_snapshot", between)
     assert read(nodes.client, pair) == (90, 110)
     assert len(looks) == 4
 
@@ -124,13 +124,13 @@ def test_transaction_completed_between_reads_is_detected(
 def test_disconnect_during_comparison_raises_unavailable(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    see = SnapshotCoordinator._see
+    see = SnapshotCoordinator._begin_snapshot
 
     async def lost(self: SnapshotCoordinator, session: Any) -> None:
         await see(self, session)
         session.given.close()
 
-    monkeypatch.setattr(SnapshotCoordinator, "_see", lost)
+    monkeypatch.setattr(SnapshotCoordinator, "_begin_snapshot", lost)
     ends = prepared(nodes, pair)
     with pytest.raises(Unavailable, match="no snapshot was taken of 'ledger'"):
         read(nodes.client, pair)

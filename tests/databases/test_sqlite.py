@@ -16,12 +16,12 @@ from raftcoord import Client, LocalProtocolError, TxId, Unavailable
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import BranchStatus, ConnectionLost, SqlError
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.rows import REPLAY_FAILED
 from tests.databases.banks import SqliteBank
 
-LITE = named("sqlite").dialect
+LITE = get_database("sqlite").dialect
 CLUSTER = "00000000000000aa"
 
 
@@ -85,7 +85,7 @@ def test_commit_fails_if_prepared_rows_changed(bank: SqliteBank) -> None:
         bank.other.run(LITE.commit_prepared(made))
     assert raised.value.code == REPLAY_FAILED
     assert bank.balance() == 50
-    assert bank.other.run(LITE.proof(made)) is BranchStatus.PREPARED
+    assert bank.other.run(LITE.read_branch_status(made)) is BranchStatus.PREPARED
 
 
 def test_another_program_can_commit_branch_once(bank: SqliteBank) -> None:
@@ -110,7 +110,7 @@ def test_crash_before_prepare_leaves_no_changes(bank: SqliteBank) -> None:
     session.given.execute("UPDATE accounts SET amount = 0")
     session.close()
     assert bank.balance() == 100
-    assert bank.other.run(LITE.proof(made)) in (BranchStatus.ABSENT, BranchStatus.UNKNOWN)
+    assert bank.other.run(LITE.read_branch_status(made)) in (BranchStatus.ABSENT, BranchStatus.UNKNOWN)
 
 
 def test_commit_applies_exact_changes(client: Client, bank: SqliteBank, other: SqliteBank) -> None:
@@ -237,7 +237,7 @@ def test_in_memory_database_is_rejected(client: Client) -> None:
 
 
 def test_prepare_also_freezes_new_tables(bank: SqliteBank) -> None:
-    bank.other.run(LITE.create_marks())
+    bank.other.run(LITE.create_marker_table())
     bank.sql('CREATE TABLE "odd ""name" (x)')
     made = prepare(bank)
     with pytest.raises(SqlError, match="frozen"):

@@ -22,7 +22,7 @@ from raftcoord import LocalProtocolError, TxId
 from raftcoord.databases import drivers, gid
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import BranchEnded, BranchStatus, CannotPrepare, Result, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.sqlite.dialect import Sqlite
 from raftcoord.databases.sqlite.drivers import SqliteSession
@@ -30,7 +30,7 @@ from raftcoord.databases.sqlite.rows import REPLAY_FAILED
 from tests.support import forking
 from tests.support.effort import examples
 
-LITE = named("sqlite").dialect
+LITE = get_database("sqlite").dialect
 CLUSTER = "00000000000000aa"
 FAST = "/dev/shm" if Path("/dev/shm").is_dir() else None
 """The files can be in memory, because a killed process, unlike a power failure, loses no written data."""
@@ -355,7 +355,7 @@ def kill_everywhere(tmp_path: Path, journal: str, behind: bool, every: int) -> N
         path = tmp_path / f"{at}.db"
         create(path, f"PRAGMA journal_mode = {journal};" + SCHEMA)
         bank = drivers.connect(f"sqlite:///{path}")
-        bank.run(LITE.create_marks())
+        bank.run(LITE.create_marker_table())
         bank.close()
         before = dump(sqlite3.connect(path))
         made = gid.make(CLUSTER, TxId.new(), "bank")
@@ -483,7 +483,7 @@ def test_prepare_rejects_rows_that_cannot_be_replayed(path: Path, schema: str, s
     connection.create_collation("ours", lambda one, two: (one > two) - (one < two))
     connection.create_function("mine", 1, lambda value: value, deterministic=True)
     connection.executescript(schema)
-    drivers.session(connection, gid.make(CLUSTER, TxId.new(), "bank").branch).run(LITE.create_marks())
+    drivers.session(connection, gid.make(CLUSTER, TxId.new(), "bank").branch).run(LITE.create_marker_table())
     connection.execute("INSERT INTO raftcoord_marks VALUES ('of another transaction', 1)")
     connection.commit()
     before = dump(connection)
@@ -688,7 +688,7 @@ def test_commit_fails_atomically_if_table_was_dropped(path: Path) -> None:
             drivers.session(connection, made.branch).run(LITE.commit_prepared(made))
         assert raised.value.code == REPLAY_FAILED
         assert connection.execute("SELECT name FROM p WHERE id = 1").fetchone() == ("x",)
-        assert drivers.session(connection, made.branch).run(LITE.proof(made)) is BranchStatus.PREPARED
+        assert drivers.session(connection, made.branch).run(LITE.read_branch_status(made)) is BranchStatus.PREPARED
 
 
 def test_hard_linked_file_is_rejected(path: Path) -> None:

@@ -13,7 +13,7 @@ import pytest
 
 from raftcoord import Client, LockLost
 from raftcoord.databases import drivers
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.outbox import OutboxMessage, OutboxRelay, put
 from raftcoord.outbox.messages import ensure_tables
 from tests.databases.banks import PostgreSqlBank
@@ -73,7 +73,7 @@ def test_stale_holder_cannot_use_fence_in_other_schema(
     for schema in made:
         for sql in FENCES_OF_2EAD508:
             bank.sql(sql.format(f"{schema}."))
-    make_table(bank.other)
+    ensure_table(bank.other)
     assert tables(bank, "rc_fences") == [*(made or ["raftcoord"])]
     with connect_with_search_path(bank, "north") as holder, connect_with_search_path(bank, "south") as late:
         work(client, holder, 9)
@@ -151,7 +151,7 @@ def test_tables_in_fallback_schema_are_found(bank: PostgreSqlBank) -> None:
     for sql in (f"CREATE ROLE {user} LOGIN", f"CREATE SCHEMA {user} AUTHORIZATION {user}"):
         bank.sql(sql)
     with contextlib.closing(drivers.connect(bank.url.replace("postgres@", f"{user}@"))) as session:
-        make_table(session)
+        ensure_table(session)
         ensure_tables(session)
     assert (tables(bank, "rc_fences"), tables(bank, "rc_outbox")) == ([user], [user])
     with connect_with_search_path(bank, "north") as connection:

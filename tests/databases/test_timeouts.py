@@ -283,9 +283,9 @@ class FakeSession:
 
 def test_watchdog_closes_only_overdue_connection() -> None:
     quick, slow = FakeSession(), FakeSession()
-    with timeouts.within(quick, 0.05):
+    with timeouts.statement_timeout(quick, 0.05):
         pass
-    with timeouts.within(slow, 0.05):
+    with timeouts.statement_timeout(slow, 0.05):
         assert slow.hung_up()
     quick.far.setblocking(False)
     with pytest.raises(BlockingIOError):
@@ -296,11 +296,11 @@ def test_watchdog_does_not_keep_closed_socket_open() -> None:
     line, other = FakeSession(), FakeSession()
     one = timeouts.StatementWatchdog()
     for _ in range(3):
-        with one.within(line, 60):
+        with one.timeout(line, 60):
             pass
-    with pytest.raises(ConnectionLost, match=r"did not answer within 0\.05 s"), one.within(line, 0.05):
+    with pytest.raises(ConnectionLost, match=r"did not answer within 0\.05 s"), one.timeout(line, 0.05):
         raise ConnectionLost(f"as the driver says it: {line.hung_up()}")
-    with one.within(other, 60):
+    with one.timeout(other, 60):
         pass
     other._near.close()
     assert other.hung_up(), "a connection that was closed stays open"
@@ -309,9 +309,9 @@ def test_watchdog_does_not_keep_closed_socket_open() -> None:
 def test_timed_out_connection_is_not_reused() -> None:
     """The program was suspended after the response, for longer than the limit."""
     line, one = FakeSession(), timeouts.StatementWatchdog()
-    with one.within(line, 0.05):
+    with one.timeout(line, 0.05):
         assert line.hung_up()
-    with pytest.raises(ConnectionLost, match="the connection was closed"), one.within(line, 60):
+    with pytest.raises(ConnectionLost, match="the connection was closed"), one.timeout(line, 60):
         pass
 
 
@@ -326,9 +326,9 @@ def test_interrupted_statement_spares_other_connections(end: str, monkeypatch: p
 
     monkeypatch.setattr(timeouts._StatementTimeout, "__exit__", interrupted)
     line = FakeSession()
-    with pytest.raises(KeyboardInterrupt), one.within(line, 0.1):
+    with pytest.raises(KeyboardInterrupt), one.timeout(line, 0.1):
         pass
-    one.release_all() if end == "let_go" else one.forget(line)
+    one.release_all() if end == "let_go" else one.unwatch(line)
     line._near.close()
     others = [FakeSession() for _ in range(3)]  # one of them gets the number of the socket that was closed
     assert FakeSession().is_left_alone_for(0.5)
@@ -341,7 +341,7 @@ def test_response_at_deadline_keeps_connection() -> None:
     wait = timeouts._StatementTimeout(line, 60)
     with wait:
         pass
-    watch._hang_up(wait, time.monotonic() + 120)
+    watch._shut_down_socket(wait, time.monotonic() + 120)
     assert not wait.hung_up
     assert line.is_left_alone_for(0)
 
@@ -371,13 +371,13 @@ def test_watchdog_is_reentrant_from_finalizer(where: str, monkeypatch: pytest.Mo
     if where == "in the thread that speaks":
         watch._waits = FinalizingSet(speak)
     else:
-        shut_down = timeouts.shut_down
+        shut_down = timeouts.shut_down_socket
 
         def finalizing(fileno: int) -> None:
-            monkeypatch.setattr(timeouts, "shut_down", shut_down)
+            monkeypatch.setattr(timeouts, "shut_down_socket", shut_down)
             speak()
 
-        monkeypatch.setattr(timeouts, "shut_down", finalizing)
+        monkeypatch.setattr(timeouts, "shut_down_socket", finalizing)
     threading.Thread(target=first.__enter__, daemon=True).start()
     assert slow.hung_up()
 
@@ -386,7 +386,7 @@ def test_watchdog_does_not_keep_session_alive(monkeypatch: pytest.MonkeyPatch) -
     """Otherwise a session that a program drops keeps its connection, its transaction and its locks."""
     monkeypatch.setattr(timeouts, "_watch", timeouts._WatchdogThread())
     slow = FakeSession()
-    with timeouts.within(slow, 0.05):
+    with timeouts.statement_timeout(slow, 0.05):
         assert slow.hung_up()  # so the thread has seen it
     dropped = weakref.ref(slow)
     del slow
@@ -394,19 +394,19 @@ def test_watchdog_does_not_keep_session_alive(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_timeout_does_not_mask_other_errors() -> None:
-    with pytest.raises(ConnectionLost, match="by itself"), timeouts.within(FakeSession(), 60):
+    with pytest.raises(ConnectionLost, match="by itself"), timeouts.statement_timeout(FakeSession(), 60):
         raise ConnectionLost("by itself")
-    with pytest.raises(ZeroDivisionError), timeouts.within(FakeSession(), 60):
+    with pytest.raises(ZeroDivisionError), timeouts.statement_timeout(FakeSession(), 60):
         raise ZeroDivisionError
 
 
 def test_timeouts_work_after_fork() -> None:
-    with timeouts.within(FakeSession(), 60):
+    with timeouts.statement_timeout(FakeSession(), 60):
         pass  # to start the thread, which the child does not inherit
     child = forking.fork()
     if not child:
         slow = FakeSession()
-        with timeouts.within(slow, 0.05):
+        with timeouts.statement_timeout(slow, 0.05):
             os._exit(0 if slow.hung_up() else 1)
     assert os.waitstatus_to_exitcode(forking.wait(child)) == 0
 

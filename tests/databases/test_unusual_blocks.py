@@ -221,7 +221,7 @@ def test_sql_ascii_database_is_supported(client: Client, postgresql: DatabaseSer
     url = postgresql.url("old")
     resolver = drivers.connect(url)
     dialect = resolver.dialect
-    resolver.run(dialect.create_marks())
+    resolver.run(dialect.create_marker_table())
     resolver.run(dialect.add_owner(Owner(client.cluster_id(), "old")))
     with psycopg.connect(url, autocommit=True) as admin:
         admin.execute("CREATE TABLE t (a int)")
@@ -237,7 +237,7 @@ def test_sql_ascii_database_is_supported(client: Client, postgresql: DatabaseSer
     session.close()
     assert [each.gid for each in resolver.run(dialect.list_prepared(None)) if each.here] == [made]
     assert resolver.run(dialect.commit_prepared(made)) is BranchStatus.COMMITTED
-    assert resolver.run(dialect.marked([made])) == {str(made)}
+    assert resolver.run(dialect.find_marked_gids([made])) == {str(made)}
     resolver.close()
 
 

@@ -117,7 +117,9 @@ class TestMariaDb:
         by_number = tls_mariadb.url()
         by_name = by_number.replace("127.0.0.1", "localhost")
         cipher, ca = "SHOW SESSION STATUS LIKE 'Ssl_cipher'", f"ssl_ca={files}/ca.pem"
-        if registry.named(kind).drivers[0].name == "pymysql":  # the C library takes localhost for its Unix socket
+        if (
+            registry.get_database(kind).drivers[0].name == "pymysql"
+        ):  # the C library takes localhost for its Unix socket
             assert query_row(f"{by_name}?{ca}&ssl_verify_identity=true", cipher)[1]
             assert query_row(f"{by_number}?{ca}", cipher)[1]
         assert query_row(f"{by_number}?ssl_ca={files}/other.pem&ssl_verify_cert=false", cipher)[1]
@@ -240,5 +242,7 @@ def test_legacy_file_name_with_options_still_opens(tmp_path: Path) -> None:
 def test_doctor_reports_unknown_option(tmp_path: Path) -> None:
     (tmp_path / "a.db").touch()
     for name, severity in (("colour", Severity.WARNING), ("cipher", Severity.ERROR)):
-        rows = doctor.look(ResourceConfig(Branch("audit"), f"sqlite:///{tmp_path}/a.db?{name}=1"), lambda: 0).rows
+        rows = doctor.check_database(
+            ResourceConfig(Branch("audit"), f"sqlite:///{tmp_path}/a.db?{name}=1"), lambda: 0
+        ).rows
         assert [row.verdict for row in rows if f"option {name}" in row.what] == [severity]

@@ -15,7 +15,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from raftcoord.processes.local_cluster import write_local_config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.deploy.files import documented_commands
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of
@@ -30,10 +30,12 @@ _ORDER_AND_CRASH: Final = f"""
 import os
 from django.test import RequestFactory
 from raftcoord.django import client
-from raftcoord.tools.drills.programs import Point, PointReporter
+from raftcoord.tools.drills.programs import ProgramCrashPoint, CrashPointReporter
 from shop.views import buy
 
-crash = PointReporter(lambda point, _, at=Point.AFTER_DECISION, end=os._exit: point is at and end({_CRASHED}))
+crash = CrashPointReporter(
+    lambda point, _, at=ProgramCrashPoint.AFTER_DECISION, end=os._exit: point is at and end({_CRASHED})
+)
 client().events.attach(crash, holds=True)
 form = "application/x-www-form-urlencoded"
 buy(RequestFactory().post("/orders", "item=tea&card=visa", form, HTTP_IDEMPOTENCY_KEY="{_KEY}", HTTP_HOST="{_HOST}"))
@@ -50,7 +52,7 @@ class Application:
         self.code = Mount(site.volume("application"), "/opt/shop")
         shutil.copytree(_SHOP / "shop", self.code.source / "shop")
         shutil.copy(_SHOP / "manage.py", self.code.source)
-        (self._port,) = free_ports(1)
+        (self._port,) = find_free_ports(1)
         _, self._log = site.spawn("provider", sys.executable, str(_SHOP / "mock_provider.py"), str(self._port), "0")
 
     def write_secrets(self, directory: Path, **more: str) -> None:
@@ -62,8 +64,8 @@ class Application:
         server = DatabaseServer("postgresql")
         self._site.stack.callback(server.stop)
         server.start()
-        server.make("orders")
-        user = str(urlsplit(server.make("stock")).username)
+        server.create_database("orders")
+        user = str(urlsplit(server.create_database("stock")).username)
         return {"PGHOST": "127.0.0.1", "PGPORT": str(server.port), "PGUSER": user, "PGPASSWORD": "p@ss/word"}
 
     def migrate(self, web: Sandbox, heading: str) -> None:

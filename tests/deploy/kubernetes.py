@@ -15,7 +15,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.deploy.application import http_status
 from tests.deploy.files import ENTRYPOINT, IMAGE_ENVIRONMENT
 from tests.deploy.sandbox import PATH, Mount, Sandbox, Site, output_of, skip_without
@@ -65,7 +65,7 @@ class Kubernetes:
 
     def _start_control_plane(self) -> None:
         directory, token = self._directory, secrets.token_hex()
-        client, peer, api = free_ports(3)
+        client, peer, api = find_free_ports(3)
         etcd, peers = f"http://127.0.0.1:{client}", f"http://127.0.0.1:{peer}"
         output_of(["openssl", "genrsa", "-out", directory / "key", "2048"])
         (directory / "tokens").write_text(f"{token},admin,1,system:masters\n")

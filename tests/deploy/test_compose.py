@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.deploy.application import Application, http_status, readable_keys
 from tests.deploy.files import DEPLOY, ENTRYPOINT, HEALTH_CHECK, IMAGE_ENVIRONMENT
 from tests.deploy.sandbox import Mount, Sandbox, Site, output_of, skip_without
@@ -105,7 +105,7 @@ def test_prometheus_scrapes_the_nodes_and_the_resolver(compose: Compose, site: S
     for name in ("authorities.crt", "observer.prometheus.pem"):
         shutil.copy(site.volume("authority") / name, directory / "certs")
     output_of(["promtool", "check", "config", "prometheus.yml", "prometheus-tls.yml"], directory)
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
     mounts = [Mount(directory, "/etc/prometheus"), Mount(Path(str(shutil.which("prometheus"))), "/prometheus")]
     command = ["/prometheus", "--config.file=/etc/prometheus/prometheus-tls.yml", f"--web.listen-address={address}"]
     site.start("prometheus", [*command, "--storage.tsdb.path=/tmp/data"], 0, {}, mounts)

@@ -17,7 +17,7 @@ import yaml
 from raftcoord.config import Address, Config
 from raftcoord.node.health import check_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.deploy.files import CONTAINERFILE, HEALTH_CHECK, IMAGE_ENVIRONMENT, MANIFESTS
 from tests.support.shell import raftcoord
 from tests.tls.world import with_certificates
@@ -137,7 +137,7 @@ def test_statefulset_uses_on_delete_updates() -> None:
 @pytest.mark.cluster
 def test_image_health_check_detects_paused_node(tmp_path: Path) -> None:
     made = with_certificates(tmp_path, 1)
-    port, unused = free_ports(2)
+    port, unused = find_free_ports(2)
     proxy = f"http://127.0.0.1:{unused}"  # containers inherit the host's proxy, which cannot reach the node
     (node,) = made.nodes
     config = replace(made, nodes=(replace(node, http=Address("127.0.0.1", port)),))

@@ -46,7 +46,7 @@ from raftcoord import Aborted, LocalProtocolError, Refused, Unavailable
 from raftcoord.client.txn.request import Request
 from raftcoord.django import atomic, conf, form_key, runtime, task, tx
 from raftcoord.integrations import django as integration
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.testing import receipt
 from tests.steps import provider as providers
 from tests.steps.provider import charge, fail_once
@@ -252,7 +252,7 @@ def test_handler_is_retried_only_after_read_only_dispatch(raftcoord_django: Any,
 @COMMITS
 def test_outage_during_handler_returns_503(raftcoord_django: Any, atomic_requests: None) -> None:
     def lose_database() -> None:
-        outage.setitem(connection.settings_dict, "PORT", free_ports(1)[0])
+        outage.setitem(connection.settings_dict, "PORT", find_free_ports(1)[0])
         run_sql("SELECT pg_terminate_backend(pg_backend_pid())")
 
     if connection.vendor == "postgresql":
@@ -319,8 +319,8 @@ def test_suppressed_database_error_raises_aborted() -> None:
 @COMMITS
 def test_double_click_waits_for_the_first_response(raftcoord_django: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
-    has_waited, in_progress = threading.Event(), Request.in_progress
-    monkeypatch.setattr(Request, "in_progress", lambda self: (has_waited.set(), in_progress(self))[1])
+    has_waited, in_progress = threading.Event(), Request.make_in_progress_error
+    monkeypatch.setattr(Request, "make_in_progress_error", lambda self: (has_waited.set(), in_progress(self))[1])
     providers.current.hooks["charge"] = lambda: has_waited.wait(50)
     serve(atomic(key=form_key, timeout=60)(checkout))
     form = {"card": "visa", "idempotency_key": "k"}
@@ -579,7 +579,7 @@ def test_duplicate_alias_error_names_databases_setting(raftcoord_django: Any, mo
 @ROLLS_BACK
 def test_urls_setting_is_ignored_for_test_database(settings: Any) -> None:
     settings.RAFTCOORD = {"URLS": {"default": "sqlite:///real.db"}}
-    assert conf.load().url("default") == conf.url_of("default")
+    assert conf.load().url("default") == conf.build_database_url("default")
 
 
 @ROLLS_BACK

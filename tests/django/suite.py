@@ -239,7 +239,7 @@ def test_settle_waits_for_participant(raftcoord_django: Any, tmp_path: Any) -> N
             threading.Event().wait(0.5)
             undone.append(result)
 
-    raftcoord_django.serve(Parcels("parcels", conf.url_of("stock")), "parcels")
+    raftcoord_django.serve(Parcels("parcels", conf.build_database_url("stock")), "parcels")
     with suppress(KeyError), atomic("default"):
         raise KeyError(tx.call("parcels", {}))
     raftcoord_django.settle()
@@ -324,7 +324,7 @@ def test_check_reports_invalid_setting(settings: Any, setting: Any, message: str
 def test_url_has_connection_settings(monkeypatch: Any, vendor: str, given: Any, url: str) -> None:
     entry = {"NAME": "a b", "USER": "u", "PASSWORD": "", "HOST": "h", "PORT": "", "OPTIONS": {}, **given}
     monkeypatch.setattr(conf, "connections", {"x": SimpleNamespace(vendor=vendor, settings_dict=entry)})
-    assert conf.url_of("x") == url
+    assert conf.build_database_url("x") == url
 
 
 @COMMITS

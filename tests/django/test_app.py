@@ -103,7 +103,7 @@ def test_after_commit_works_before_tables_exist(kind: str, tmp_path: Path, reque
     shop = Example(tmp_path, RAFTCOORD={"DATABASES": ["default"]})
     if kind != "sqlite":
         server: DatabaseServer = request.getfixturevalue(kind)
-        server.make(name := f"shop_{secrets.token_hex(4)}")
+        server.create_database(name := f"shop_{secrets.token_hex(4)}")
         shop.append("settings", "import pymysql\npymysql.install_as_MySQLdb()")
         shop.append("settings", f"DATABASES['default'] = {entry(server, name)!r}")
     (shop.path / "first_use.py").write_text(FIRST_USE)

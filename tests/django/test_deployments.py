@@ -71,7 +71,7 @@ def test_tenants_do_not_share_responses_across_releases(site: dict[str, Any], tm
 
 def test_steps_do_not_wait_for_full_pool(site: dict[str, Any], postgresql: DatabaseServer) -> None:
     with closing(Pooler(postgresql)) as pooler:
-        until(pooler.answers, "a connection through PgBouncer")
+        until(pooler.is_ready, "a connection through PgBouncer")
         database = site["DATABASES"]["default"]
         database["PORT"] = pooler.port
         site["RAFTCOORD"]["URLS"] = {"default": postgresql.url(database["NAME"])}

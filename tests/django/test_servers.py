@@ -15,7 +15,7 @@ from pathlib import Path
 import psycopg
 import pytest
 
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.django.example import Example, entry
 from tests.support.until import until
@@ -136,7 +136,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
 
 @contextmanager
 def serving(shop: Example, name: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     program, *arguments = SERVERS[name].format(port).split()
     environment = {**shop.environment, "HOME": str(shop.path)}  # gunicorn writes there
     with subprocess.Popen([BIN / program, *arguments], cwd=shop.path, env=environment, process_group=0) as server:

@@ -28,7 +28,7 @@ settings.configure(
     RAFTCOORD={options!r},
 )
 (stop := threading.Event()).set()
-daemon.stop_event = lambda: stop
+daemon.install_stop_handlers = lambda: stop
 execute_from_command_line(sys.argv)
 print(sys.modules["urls"].locks._settings.worker._threads)
 """

@@ -60,7 +60,7 @@ class Program:
     def __init__(self, case: Case, config: Path, urls: dict[str, str]) -> None:
         self.stack, self.outside_loop = AsyncExitStack(), ExitStack()
         self._case, self._config, self._urls = case, config, urls
-        self._driver = next(each for each in registry.named(case.kind).drivers if each.name == case.driver)
+        self._driver = next(each for each in registry.get_database(case.kind).drivers if each.name == case.driver)
         self._work = {name: {"r": READ, "w": WRITE}.get(each) for name, each in zip(NAMES, case.work, strict=False)}
         self._is_order, self._is_new = "order" in case.options, "new" in case.options
         self._open: dict[str, Any] = {}

@@ -110,7 +110,7 @@ def child(trips: SerialTrips) -> Iterator[Executor]:
 def test_request_takes_expected_round_trips(
     case: Case, child: Executor, trips: SerialTrips, banks: Banks, config: Config, request: pytest.FixtureRequest
 ) -> None:
-    driver = next(each for each in registry.named(case.kind).drivers if each.name == case.driver)
+    driver = next(each for each in registry.get_database(case.kind).drivers if each.name == case.driver)
     if not driver.installed:
         pytest.skip(f"NOT TESTED: the driver {driver.module}, which is not installed")
     server = request.getfixturevalue("own_postgresql" if case.kind == "postgresql" else case.kind)

@@ -10,8 +10,8 @@ from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 
 from raftcoord import limits
-from raftcoord.consensus.entries import acceptable
-from raftcoord.core.commands import KINDS, RawEntry, encode_command, encode_entry, open_entry
+from raftcoord.consensus.entries import decode_forwarded
+from raftcoord.core.commands import KINDS, RawEntry, decode_entry_header, encode_command, encode_entry
 from raftcoord.errors import Halt, RemoteProtocolError
 from tests.fuzz.shapes import altered, commands, damaged, fields, ints, packed, rows, wild
 from tests.support.effort import examples
@@ -49,7 +49,7 @@ def written_again(entry: RawEntry) -> bytes:
 def read(data: bytes) -> RawEntry | None:
     """Return the entry if it decodes completely."""
     try:
-        entry = open_entry(data)
+        entry = decode_entry_header(data)
         entry.commands()
     except Halt:
         return None
@@ -62,15 +62,15 @@ def test_any_entry_decodes_or_halts(data: bytes) -> None:
     entry = read(data)
     if entry is None:
         with pytest.raises(RemoteProtocolError):
-            acceptable(data)
+            decode_forwarded(data)
         return
     if any(command.bounds_error(limits.TIME_MS_MAX) for command in entry.commands()):
         with pytest.raises(RemoteProtocolError, match="an entry with"):
-            acceptable(data)
+            decode_forwarded(data)
     else:
-        assert acceptable(data) == entry.commands()
+        assert decode_forwarded(data) == entry.commands()
     # Not the same bytes: MessagePack writes one number in several ways, and nodes pass on what the proposer wrote.
-    again = open_entry(written_again(entry))
+    again = decode_entry_header(written_again(entry))
     assert again[:3] == entry[:3]
     assert again.commands() == entry.commands()
     assert written_again(again) == written_again(entry)

@@ -19,7 +19,7 @@ from raftcoord.consensus.group import Group, InitialState
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
-from raftcoord.core.tables.members import founded
+from raftcoord.core.tables.members import make_initial_members
 from raftcoord.errors import Halt, LocalProtocolError, RaftcoordError, RemoteProtocolError
 from raftcoord.limits import NodeBounds
 from raftcoord.types import NodeName
@@ -34,7 +34,7 @@ from tests.fuzz.shapes import altered, commands, ints, packed, values
 from tests.support.effort import examples
 
 TIMING = EngineTiming(0.05, 0.3, 0.6)
-FOUNDING: Final = founded({NodeName(f"n{n}"): (n, f"{n:032x}", "", "") for n in (1, 2, 3)})
+FOUNDING: Final = make_initial_members({NodeName(f"n{n}"): (n, f"{n:032x}", "", "") for n in (1, 2, 3)})
 
 
 @examples(300)
@@ -71,9 +71,9 @@ class Node:
                 except RemoteProtocolError:
                     self.refused += 1
             case ("link", peer, True):
-                replica.connected(peer, now)
+                replica.on_connected(peer, now)
             case ("link", peer, False):
-                replica.disconnected(peer, now)
+                replica.on_disconnected(peer, now)
             case ("wait", seconds):
                 self.now += seconds
             case ("propose", command):
@@ -96,11 +96,11 @@ class Node:
         for _, message in (*ready.at_once, *ready.after_sync):
             assert wire.decode(wire.encode(message)) == message
         if ready.write is not None:
-            replica.stored(ready.write, now)
+            replica.on_stored(ready.write, now)
         replica.apply(now)
-        ledger = replica.ledger_write(now)
+        ledger = replica.take_ledger_write(now)
         if ledger is not None:
-            replica.stored(ledger, now)
+            replica.on_stored(ledger, now)
         after = (replica.raft.term, replica.raft.commit_index, replica.applied_index)
         assert all(late >= early for early, late in zip(before, after, strict=True)), (before, after)
         assert replica.applied_index <= replica.raft.commit_index <= replica.log.last_index

@@ -40,9 +40,9 @@ def read(parts: list[bytes]) -> tuple[list[Any], str]:
         reader.feed(part)
         while (message := reader.next()) is not None:
             got.append(message)
-        assert reader.held_bytes < MAX_BYTES + 4
+        assert reader.buffered_bytes < MAX_BYTES + 4
         if reader.fault:
-            assert reader.held_bytes == 0
+            assert reader.buffered_bytes == 0
             return got, reader.fault
     return got, ""
 
@@ -62,5 +62,5 @@ def test_decoded_frames_round_trip(body: bytes) -> None:
         message = frames.decode(body)
     except RemoteProtocolError:
         return
-    written = frames.encode(message, frames.packer(), 1 << 20)
+    written = frames.encode(message, frames.get_packer(), 1 << 20)
     assert repr(frames.decode(written[4:])) == repr(message)

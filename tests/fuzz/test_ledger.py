@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftcoord.consensus.group import load_ledger
-from raftcoord.core.commands import encode_command, encode_entry, open_entry
+from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide, Decisions
@@ -34,7 +34,7 @@ KEPT = 2
 def _through_the_codec(command: Command) -> list[Command]:
     """Return the command as a node would decode it, or nothing if the node would halt."""
     try:
-        return list(open_entry(encode_entry(1, 1, 1, [encode_command(command)])).commands())
+        return list(decode_entry_header(encode_entry(1, 1, 1, [encode_command(command)])).commands())
     except Halt:
         return []
 
@@ -101,7 +101,7 @@ class Worn:
 
     def _confirm(self) -> None:
         for changes in self.taken:
-            self.ledger.stored(changes)
+            self.ledger.on_stored(changes)
         self.taken.clear()
 
 
@@ -164,5 +164,5 @@ def test_ledger_round_trips_through_node_db(batches: list[list[Command]]) -> Non
                 ledger.apply(command, TERM, index)
             changes = ledger.take_changes()
             db.write(write(changes=changes, applied=(index, TERM), synced=False))
-            ledger.stored(changes)
+            ledger.on_stored(changes)
             assert everything(load_ledger(db.load())) == everything(ledger)

@@ -183,7 +183,7 @@ def test_any_watermark_is_parsed_or_rejected(data: bytes) -> None:
     with tempfile.TemporaryDirectory() as scratch:
         (Path(scratch) / watermark.MARK_FILE).write_bytes(data)
         with suppress(ValueError):
-            assert watermark._encode(watermark.read_mark(Path(scratch)) or watermark.INITIAL_POSITION) == data
+            assert watermark._encode(watermark.read_watermark(Path(scratch)) or watermark.INITIAL_POSITION) == data
 
 
 # -- copies of the ledger ----------------------------------------------------------------------------------------------
@@ -242,7 +242,7 @@ def test_reordered_copy_steps_never_produce_wrong_file(scratch: Path, before: li
                 case "begin":
                     incoming.begin(sender, params, lambda *_: None)
                 case "chunk":
-                    incoming.chunk(sender, params)
+                    incoming.write_chunk(sender, params)
                 case "end":
                     path, info = incoming.end(sender)
                     event("whole")

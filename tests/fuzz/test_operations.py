@@ -76,7 +76,7 @@ def test_any_submit_file_parses_or_error_names_file(data: bytes) -> None:
         str(error).encode()
         return
     event("sent")
-    frames.encode((0, 1, "submit", [b"", checked, 1, "decided"]), frames.packer(), 1 << 21)
+    frames.encode((0, 1, "submit", [b"", checked, 1, "decided"]), frames.get_packer(), 1 << 21)
 
 
 @examples(300)

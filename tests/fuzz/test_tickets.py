@@ -11,7 +11,9 @@ import pytest
 from raftcoord import TxId, limits
 from raftcoord.api.tickets import Receipt, ReceiptState, Ticket
 
-TICKET = Ticket("a" * 16, TxId.new(1, bytes(10)), "b" * 16, "stock", 10**14, 600_000, ("a-1", "b")).signed("key")
+TICKET = Ticket("a" * 16, TxId.new(1, bytes(10)), "b" * 16, "stock", 10**14, 600_000, ("a-1", "b")).with_signature(
+    "key"
+)
 RECEIPT = Receipt("b" * 16, ReceiptState.PREPARED, ("stock", "a-1"))
 PIECES = [*"01afAZ.+- ,\n\r\0\u0663\ud800", "", "..", "9" * 5000, "+a" * 40, " a" * 40, "a-" * 600]
 

@@ -56,8 +56,8 @@ def client() -> Keyring:
 
 def first_words() -> bytes:
     session: TlsSession = client().dial("n1")
-    session.begin()
-    return session.take()
+    session.start_handshake()
+    return session.take_output()
 
 
 hellos = st.builds(first_words)
@@ -98,9 +98,9 @@ class Speaker:
     def __init__(self, raw: memory.Raw) -> None:
         self.raw = raw
         self.session = client().dial("n1")
-        self.session.begin()
+        self.session.start_handshake()
         raw.on_data = self._hear
-        raw.write(self.session.take())
+        raw.write(self.session.take_output())
 
     @classmethod
     async def dialed(cls, port: int) -> Self:
@@ -114,8 +114,8 @@ class Speaker:
         heard, raw.heard = bytes(raw.heard), bytearray()
         with suppress(NotTrusted):
             self.session.receive(heard)
-        if self.session.has_more:
-            raw.write(self.session.take())
+        if self.session.has_pending_output:
+            raw.write(self.session.take_output())
 
 
 async def greeted(port: int) -> None:
@@ -135,7 +135,7 @@ def test_garbage_after_handshake_closes_one_connection(stream: bytes, sealed: bo
         async with serving(Log("n1"), clock=Clock(), certificates=certificates()) as (served,):
             speaker = await Speaker.dialed(served.node.client_port)
             if stream:
-                speaker.raw.write(speaker.session.seal(stream) if sealed else stream)
+                speaker.raw.write(speaker.session.encrypt(stream) if sealed else stream)
             await asyncio.sleep(10)
             speaker.raw.close()
             await greeted(served.node.client_port)
@@ -180,9 +180,9 @@ def test_frame_flood_does_not_grow_memory() -> None:
                         raw.close()
                     sent += 4
                     speaker = await Speaker.dialed(port)
-                    speaker.raw.write(speaker.session.seal(HELLO))
+                    speaker.raw.write(speaker.session.encrypt(HELLO))
                     while not speaker.raw.ended.is_set() and sent < frames:
-                        speaker.raw.write(speaker.session.seal(b"".join(invented(rng) for _ in range(20))))
+                        speaker.raw.write(speaker.session.encrypt(b"".join(invented(rng) for _ in range(20))))
                         sent += 20
                         await asyncio.sleep(0.01)
                     speaker.raw.close()

@@ -72,11 +72,11 @@ def fetch(directory: Path) -> Path | None:
 
 def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *options: str) -> Results:
     """Return the results of the tests, which get their own database."""
-    url = server.make(name)
+    url = server.create_database(name)
     session = drivers.connect(url)
     for sql in ("CREATE SCHEMA test_schema", "CREATE SCHEMA test_schema_2"):
         session.execute(Statement(sql, outside=True))
-    session.run(server.database.dialect.create_marks())
+    session.run(server.database.dialect.create_marker_table())
     session.close()
     report = source / f"{name}.xml"
     command = [

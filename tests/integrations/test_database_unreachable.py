@@ -16,7 +16,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Driver
 from raftcoord.databases.programs import ConnectionLost, LoginRefused
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.integrations.http import answer
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.tools.database_servers import DatabaseServer
@@ -126,7 +126,7 @@ def bank(request: pytest.FixtureRequest) -> Iterator[Bank]:
 
 
 def test_stale_pooled_connection_raises_unavailable(bank: Bank, client: Client) -> None:
-    for driver in named(bank.kind).drivers:
+    for driver in get_database(bank.kind).drivers:
         if driver.asynchronous or not driver.installed:
             continue
         engine = attach(create_engine(url(bank, driver.sqlalchemy[0])), "bank")

@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, State, TxId, Unavailable
 from raftcoord.databases import drivers
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from tests.databases.prepared_branches import stranded
 from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.stop_points import STOPS
@@ -139,7 +139,7 @@ def test_rolled_back_fence_aborts_block(client: Client, site: Site) -> None:
 
     for bank in (site.ledger, site.orders):
         with contextlib.closing(drivers.connect(bank.url)) as session:
-            make_table(session)
+            ensure_table(session)
 
     def block(lock: Any, *inner: str) -> None:
         with atomic(client) as tx:

@@ -10,7 +10,7 @@ import pytest
 
 from raftcoord import LocalProtocolError
 from raftcoord._frameworks.fingerprints import URLENCODED, Upload, hash_body, hash_form, hash_query
-from raftcoord._frameworks.idempotency import Caller, key_options
+from raftcoord._frameworks.idempotency import Caller, build_key_options
 
 
 def hashed(body: str, kind: str = "application/json") -> str:
@@ -53,7 +53,9 @@ def test_multipart_is_compared_by_fields() -> None:
 
 def test_caller_is_compared_without_changing_scope() -> None:
     def options(host: str = "a.test", **caller: Any) -> Any:
-        return key_options("k", Caller(host, **caller), "POST", "/", [hash_query(b"a=1"), hashed('{"a":1.5}')], None)
+        return build_key_options(
+            "k", Caller(host, **caller), "POST", "/", [hash_query(b"a=1"), hashed('{"a":1.5}')], None
+        )
 
     first = options(user_id=1)
     assert first == options("A.test:8000", user_id=1)

@@ -19,7 +19,7 @@ from sqlalchemy.pool import StaticPool
 from raftcoord import Aborted, Client, ConfigError, InDoubt, LocalProtocolError, LockLost, State, TxId, Unavailable
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.integrations.sqlalchemy import Session, attach
 from tests.databases.stale_lock import StaleLock
 from tests.integrations import cookbook
@@ -523,7 +523,7 @@ def tokens(shop: Shop, client: Client) -> list[StaleLock]:
     found = []
     for bank in shop.all():
         with closing(drivers.connect(bank.url)) as session:
-            make_table(session)
+            ensure_table(session)
     for _ in range(2):
         with client.lock("sponge") as lock:
             found.append(StaleLock(lock.names, lock.token))

@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from raftcoord import ABORT, Aborted, Client, InDoubt, LocalProtocolError, LockLost, State, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers as databases
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.integrations.sqlalchemy import AsyncSession, attach
 from tests.databases.connections import nightly
 from tests.databases.proxy import proxied
@@ -331,7 +331,7 @@ async def test_async_session_handles_abort_and_in_doubt(
 async def test_async_session_supports_fences(shop: Shop, config: Config, client: Client) -> None:
     for bank in shop.all():
         with closing(databases.connect(bank.url)) as session:
-            make_table(session)
+            ensure_table(session)
     async with asynchronous(shop, config, FIRST) as (own, make):
         async with own.lock("sponge") as lock, make.begin() as session:
             await session.fence("orders", lock)

@@ -12,7 +12,7 @@ import pytest
 from raftcoord import Aborted, Client, InDoubt, LocalProtocolError, LockLost, Outcome, State, TxId
 from raftcoord.config import Config
 from raftcoord.databases import drivers
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import SqliteBank
 from tests.databases.stale_lock import StaleLock
@@ -272,7 +272,7 @@ def test_stale_lock_holder_commits_nothing(client: Client, world: World) -> None
             world.pay(client).fence("ledger", lock)
 
     with closing(drivers.connect(world.ledger.url)) as session:
-        make_table(session)
+        ensure_table(session)
     with client.lock("zope") as lock:
         late = StaleLock(lock.names, lock.token)
     with client.lock("zope") as lock:

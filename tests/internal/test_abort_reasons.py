@@ -6,11 +6,11 @@ import pytest
 
 from raftcoord import AbortCause, Aborted, Outcome, TxId
 from raftcoord._internal.abort_reasons import (
-    deadlock,
+    deadlock_reason,
     lock_timeout_reason,
     no_vote_reason,
     not_connected_reason,
-    presumed_abort,
+    presumed_abort_reason,
     retryable_reason,
     vote_timeout_reason,
 )
@@ -24,10 +24,10 @@ RECORDED = [
     ("the prepare came after its deadline; nothing was done", "bank", AbortCause.NO_ANSWER),
     (retryable_reason("the service is busy"), "bank", AbortCause.UNAVAILABLE),
     ("account 'alice' is locked by transaction 17: try again later", "bank", AbortCause.UNAVAILABLE),
-    (presumed_abort(), "", AbortCause.DECIDED_ELSEWHERE),
-    (presumed_abort("operator ann"), "", AbortCause.DECIDED_ELSEWHERE),
+    (presumed_abort_reason(), "", AbortCause.DECIDED_ELSEWHERE),
+    (presumed_abort_reason("operator ann"), "", AbortCause.DECIDED_ELSEWHERE),
     (lock_timeout_reason("a", "it is held"), "", AbortCause.LOCKED),
-    (deadlock("a, b", "it began last"), "", AbortCause.DEADLOCK),
+    (deadlock_reason("a, b", "it began last"), "", AbortCause.DEADLOCK),
     ("an operator has recorded it", "", AbortCause.OTHER),
     (f"resolved after n1 was lost (it hung up): {not_connected_reason('bank')}", "bank", AbortCause.NOT_CONNECTED),
     # As 4e3fdea has recorded them.

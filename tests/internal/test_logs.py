@@ -26,7 +26,7 @@ SMALL = 4_000
 WRITER = """
 import logging, os, sys
 from raftcoord._internal import logs
-logs.to_stderr("%(message)s", bytes_max={small})
+logs.log_to_stderr("%(message)s", bytes_max={small})
 print("raftcoord node x ready: here", flush=True)
 for number in range({lines}):
     logging.getLogger("x").info("{who} %06d", number)
@@ -44,7 +44,7 @@ def environment(log: Path) -> dict[str, str]:
 
 
 def written(log: Path) -> list[str]:
-    return [line for file in logs.files(log) for line in file.read_text().splitlines()]
+    return [line for file in logs.list_files(log) for line in file.read_text().splitlines()]
 
 
 def run(log: Path, who: str, lines: int) -> subprocess.Popen[bytes]:
@@ -55,14 +55,14 @@ def run(log: Path, who: str, lines: int) -> subprocess.Popen[bytes]:
 def test_rotation_bounds_size_and_loses_no_lines(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     assert run(log, "a", 5_000).wait() == 1
-    sizes = [file.stat().st_size for file in logs.files(log)]
+    sizes = [file.stat().st_size for file in logs.list_files(log)]
     assert len(sizes) == limits.LOG_FILES_KEPT + 1
     assert max(sizes) < SMALL + 200
     lines = written(log)
     assert lines[-1] == "a halted: a sentence that only stderr gets"
     numbers = [int(line.split()[1]) for line in lines[:-1]]
     assert numbers == list(range(numbers[0], 5_000))  # none is lost between two files
-    assert all(file.stat().st_mode & 0o077 == 0 for file in logs.files(log) if file != log)
+    assert all(file.stat().st_mode & 0o077 == 0 for file in logs.list_files(log) if file != log)
 
 
 def test_two_writers_share_rotation(tmp_path: Path) -> None:
@@ -75,7 +75,7 @@ def test_two_writers_share_rotation(tmp_path: Path) -> None:
         numbers = [int(line.split()[1]) for line in lines if line.startswith(f"{who} 0")]
         assert numbers == sorted(numbers)
         assert numbers[-1] == 299
-    assert all(file.stat().st_size < SMALL + 400 for file in logs.files(log))
+    assert all(file.stat().st_size < SMALL + 400 for file in logs.list_files(log))
 
 
 @pytest.mark.parametrize("goes_on", [True, False])
@@ -106,7 +106,7 @@ def test_rotation_requires_redirected_stderr(tmp_path: Path) -> None:
     log.write_text("x" * 2 * SMALL)
     done = subprocess.run(writer("a", 3), capture_output=True, text=True, env=environment(log), check=False)
     assert done.stderr.splitlines()[0] == "a 000000"
-    assert logs.files(log) == [log]
+    assert logs.list_files(log) == [log]
 
 
 @pytest.mark.parametrize(("size", "rotated"), [(SMALL - 1, False), (SMALL, True)])
@@ -114,13 +114,13 @@ def test_full_log_is_rotated_before_start(tmp_path: Path, size: int, rotated: bo
     log = tmp_path / "x.log"
     log.write_bytes(b"x" * size)
     logs.rotate_if_full(log, bytes_max=SMALL)
-    assert logs.files(log) == [tmp_path / "x.log.1" if rotated else log]
+    assert logs.list_files(log) == [tmp_path / "x.log.1" if rotated else log]
 
 
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[LocalProcess]:
     program = (
-        "import logging, signal; from raftcoord._internal import logs; logs.to_stderr('%(name)s: %(message)s')\n"
+        "import logging, signal; from raftcoord._internal import logs; logs.log_to_stderr('%(name)s: %(message)s')\n"
         "signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(lambda: exit(3)))\n"
         "print('raftcoord node x ready: here', flush=True)\n"
         "while True: signal.pause(); logging.getLogger('x').info('woken')\n"
@@ -145,7 +145,9 @@ def test_sighup_reopens_log_without_stopping(process: LocalProcess) -> None:
 
 
 def test_log_file_variable_is_not_inherited(process: LocalProcess, tmp_path: Path) -> None:
-    program = "import os; from raftcoord._internal import logs; logs.to_stderr('%(message)s'); print(dict(os.environ))"
+    program = (
+        "import os; from raftcoord._internal import logs; logs.log_to_stderr('%(message)s'); print(dict(os.environ))"
+    )
     log = tmp_path / "y.log"
     with log.open("ab") as file:
         subprocess.run([sys.executable, "-c", program], stdout=file, stderr=file, env=environment(log), check=True)
@@ -158,24 +160,24 @@ def test_follower_continues_across_rotation(tmp_path: Path) -> None:
     follow = logs.LogFollower(log)
     with log.open("a") as old:
         print("one", file=old, flush=True)
-        assert follow.new_lines() == ["one"]
+        assert follow.read_new_lines() == ["one"]
         log.rename(tmp_path / "x.log.1")
-        assert follow.new_lines() == []  # nothing has its name for a moment
+        assert follow.read_new_lines() == []  # nothing has its name for a moment
         print("two", file=old, flush=True)
         log.write_text("three\nfo")
-        assert follow.new_lines() == ["two", "three"]
-        assert follow.new_lines() == []
+        assert follow.read_new_lines() == ["two", "three"]
+        assert follow.read_new_lines() == []
     with log.open("a") as file:
         print("ur", file=file)
-    assert follow.new_lines() == ["four"]
+    assert follow.read_new_lines() == ["four"]
     follow.close()
 
 
 def test_follower_reads_new_log_from_start(tmp_path: Path) -> None:
     follow = logs.LogFollower(tmp_path / "x.log")
-    assert follow.new_lines() == []
+    assert follow.read_new_lines() == []
     (tmp_path / "x.log").write_text("first\n")
-    assert follow.new_lines() == ["first"]
+    assert follow.read_new_lines() == ["first"]
     follow.close()
 
 
@@ -184,14 +186,14 @@ def test_last_lines_include_rotated_files(tmp_path: Path) -> None:
     (tmp_path / "x.log.2").write_text("1\n2\n")
     (tmp_path / "x.log.1").write_text("3\n")
     log.write_text("4\n5\n")
-    assert logs.last_lines(log, 2) == ["4", "5"]
-    assert logs.last_lines(log, 4) == ["2", "3", "4", "5"]
-    assert logs.last_lines(log, 0) == []
+    assert logs.read_last_lines(log, 2) == ["4", "5"]
+    assert logs.read_last_lines(log, 4) == ["2", "3", "4", "5"]
+    assert logs.read_last_lines(log, 0) == []
 
 
 def test_json_log_includes_metadata_and_traceback(tmp_path: Path) -> None:
     program = (
-        "import logging; from raftcoord._internal import logs; logs.to_stderr('%(message)s', node='n1')\n"
+        "import logging; from raftcoord._internal import logs; logs.log_to_stderr('%(message)s', node='n1')\n"
         "log = logging.getLogger('raftcoord.node'); log.warning('%s says\\n\\x1b[2J\\u202e', 'bank-a')\n"
         "log.info('x' * 1_000_000)\n"
         "try: 1 / 0\n"
@@ -209,14 +211,14 @@ def test_json_log_includes_metadata_and_traceback(tmp_path: Path) -> None:
 
 
 def test_unknown_log_format_is_refused() -> None:
-    done = in_format("jsn", "from raftcoord._internal import logs; logs.to_stderr('%(message)s')")
+    done = in_format("jsn", "from raftcoord._internal import logs; logs.log_to_stderr('%(message)s')")
     assert done.stderr.endswith("ConfigError: RAFTCOORD_LOG_FORMAT is 'jsn'; set it to text or json\n")
 
 
 def test_log_level_does_not_hide_startup_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     program = (
         "import logging; from raftcoord._internal import logs; from raftcoord.processes import readiness as starting\n"
-        "logs.to_stderr('%(message)s')\n"
+        "logs.log_to_stderr('%(message)s')\n"
         "log = logging.getLogger('raftcoord.node'); log.info('a detail'); log.warning('a warning'); "
         "starting.log.info('reading')"
     )

@@ -67,7 +67,7 @@ def lock(path: Path) -> None:
 
 
 def opened_up(directory: Path) -> list[Path]:
-    return [path for path in (directory, *directory.rglob("*")) if permissions.mode_for_others(path)]
+    return [path for path in (directory, *directory.rglob("*")) if permissions.get_insecure_mode(path)]
 
 
 @contextmanager
@@ -106,7 +106,7 @@ def test_local_cluster_files_are_private(place: Path) -> None:
         names = {path.name for path in config.data_dir.iterdir()}
         assert names >= {"n1.log", "n1.pid", "participant.bank-a.log", "participant.bank-a.pid"}
         assert opened_up(config.data_dir) == []
-        assert [path for path in place.glob("a.db*") if permissions.mode_for_others(path)] == []
+        assert [path for path in place.glob("a.db*") if permissions.get_insecure_mode(path)] == []
     finally:
         cluster.stop_all()
 
@@ -157,7 +157,7 @@ def test_other_node_directory_keeps_its_mode(place: Path) -> None:
     directory.chmod(0o755)
     with pytest.raises(ConfigError, match="belongs to node 'n1' of cluster 'demo'"):
         NodeDb.open(directory, cluster_name="demo", node="n2")
-    assert permissions.mode_for_others(directory) == "0755"
+    assert permissions.get_insecure_mode(directory) == "0755"
 
 
 @as_root
@@ -180,10 +180,10 @@ def test_unfixable_permissions_suggest_chmod(place: Path) -> None:
 def test_participant_files_are_private(place: Path) -> None:
     path = place / "bank.db"
     SqliteParticipant(path).close()
-    assert [file for file in place.glob("bank.db*") if permissions.mode_for_others(file)] == []
+    assert [file for file in place.glob("bank.db*") if permissions.get_insecure_mode(file)] == []
     path.chmod(0o644)
     SqliteParticipant(path).close()
-    assert not permissions.mode_for_others(path)
+    assert not permissions.get_insecure_mode(path)
 
 
 def test_existing_directory_and_link_target_keep_modes(place: Path) -> None:
@@ -193,9 +193,9 @@ def test_existing_directory_and_link_target_keep_modes(place: Path) -> None:
     other.chmod(0o644)
     (there / "link").symlink_to(other)
     permissions.make_directory(there)
-    assert permissions.mode_for_others(there) == "0755"
+    assert permissions.get_insecure_mode(there) == "0755"
     assert permissions.restrict_directory(there) == [there]
-    assert permissions.mode_for_others(other) == "0644"
+    assert permissions.get_insecure_mode(other) == "0644"
 
 
 def test_locked_pid_file_is_reported(place: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from raftcoord import testing
 from raftcoord._internal import permissions
 from raftcoord.databases import drivers
 from raftcoord.databases.session import NO_BRANCH
-from raftcoord.node.main import raise_open_files
+from raftcoord.node.main import raise_open_file_limit
 from raftcoord.processes.local_process import _inspect_with_ps
 
 WINDOWS = """
@@ -104,7 +104,7 @@ def test_macos_open_file_limit_is_raised(monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(resource, "getrlimit", lambda _: (256, resource.RLIM_INFINITY))
     monkeypatch.setattr(resource, "setrlimit", set_limit)
-    raise_open_files()
+    raise_open_file_limit()
     assert granted == [10_240]
 
 
@@ -112,8 +112,8 @@ def test_macos_enables_keepalive() -> None:
     program = f"""
 import socket
 socket.TCP_KEEPALIVE = vars(socket).pop("TCP_KEEPIDLE")
-from raftcoord.rpc.sockets import keep_alive
-keep_alive(sock := socket.socket(), 9000)
+from raftcoord.rpc.sockets import enable_keepalive
+enable_keepalive(sock := socket.socket(), 9000)
 print(sock.getsockopt(socket.IPPROTO_TCP, {socket.TCP_KEEPIDLE}))
 """
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "3\n"

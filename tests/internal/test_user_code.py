@@ -18,9 +18,9 @@ from raftcoord._internal.user_code import (
     call,
     call_blocking,
     call_from_loop,
+    call_in_new_loop,
     check_signature,
     run_in_loop,
-    run_to_end,
     start_in_thread,
     use_runner,
 )
@@ -61,7 +61,7 @@ AWAITABLE = [asynchronous, without_await, Later, lambda number: asynchronous(num
 
 @pytest.mark.parametrize("function", [plain, *AWAITABLE])
 def test_awaitable_results_are_awaited(function: Callable[[int], Any]) -> None:
-    assert run_to_end(function, 1) == 2
+    assert call_in_new_loop(function, 1) == 2
     assert call(function, 1) == 2
     assert asyncio.run(call_from_loop(function, 1)) == 2
     assert asyncio.run(await_result(function, 1)) == 2
@@ -79,7 +79,7 @@ def test_generator_functions_are_refused(function: Callable[[int], Any]) -> None
     for calling in (
         lambda: call(function, 1),
         lambda: asyncio.run(call_from_loop(function, 1)),
-        lambda: run_to_end(function, 1),
+        lambda: call_in_new_loop(function, 1),
         lambda: asyncio.run(await_result(function, 1)),
         lambda: call_blocking(function, 1, advice=""),
         lambda: check_signature(function, ["number"]),
@@ -110,7 +110,7 @@ def test_call_reuses_one_loop() -> None:
 
 
 def test_run_to_end_uses_new_loop_in_calling_thread() -> None:
-    thread, loop = run_to_end(thread_and_loop)
+    thread, loop = call_in_new_loop(thread_and_loop)
     assert thread is threading.current_thread()
     assert loop.is_closed()
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord._internal import versions
-from raftcoord.admin.doctor.runner import examine
+from raftcoord.admin.doctor.runner import run_checks
 from raftcoord.processes.local_cluster import write_local_config
 from tests.support.paths import ROOT
 
@@ -31,4 +31,4 @@ def test_doctor_reports_untested_version(
     (installed := tmp_path / f"Django-{version}.dist-info").mkdir()
     (installed / "METADATA").write_text(f"Name: Django\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
-    assert sum(f"Django {version} is" in row.what for row in examine(write_local_config(tmp_path, 1)).rows) == count
+    assert sum(f"Django {version} is" in row.what for row in run_checks(write_local_config(tmp_path, 1)).rows) == count

@@ -21,7 +21,7 @@ from typing import Any
 
 from raftcoord import AsyncClient, Client, Config, InDoubt, Overloaded, TxId, Unavailable, Verdict
 from raftcoord.api.roster import NodeAddress
-from raftcoord.tls.keyring import keyring_for
+from raftcoord.tls.keyring import load_keyring
 
 
 class DecisionLoop:
@@ -66,7 +66,7 @@ def outcomes(path: str, txids: list[str]) -> dict[str, list[str]]:
     found, config = {}, Config.load(path)
     for node in config.nodes:
         only = [NodeAddress(node.client.host, node.client.port)]
-        with Client(AsyncClient(only, keyring=keyring_for(config.tls), learn_members=False)) as client:
+        with Client(AsyncClient(only, keyring=load_keyring(config.tls), learn_members=False)) as client:
             found[str(node.name)] = sorted({str(client.resolve(txid).state) for txid in txids})
     return found
 

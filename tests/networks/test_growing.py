@@ -25,7 +25,7 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.tools.database_servers import DatabaseServer, children_of
+from raftcoord.tools.database_servers import DatabaseServer, list_child_pids
 from tests.networks.machines import Machines, skip_without_machines
 from tests.operations.buyers import Buyers, is_healthy
 from tests.support.paths import ROOT
@@ -100,7 +100,7 @@ def hosts(tmp_path: Path) -> Iterator[Hosts]:
         stack.callback(server.stop)
         server.start()
         for name in ("orders", "stock"):
-            server.make(name)
+            server.create_database(name)
         machines = stack.enter_context(Machines([*HOSTS, "provider"]))
         made = Hosts(machines, server, tmp_path)
         for name in machines.addresses:
@@ -163,8 +163,8 @@ def test_shop_grows_to_three_hosts_and_survives_host_loss(hosts: Hosts) -> None:
         buyers.wait_for(10)
         resolver = LocalCluster(Config.load(hosts.home("host1") / "raftcoord-data")).resolver.pid
         assert resolver is not None
-        [survivor] = children_of(int(hosts.web("host2").with_suffix(".pid").read_text()))
-        pids = [*children_of(web.pid), resolver, survivor]
+        [survivor] = list_child_pids(int(hosts.web("host2").with_suffix(".pid").read_text()))
+        pids = [*list_child_pids(web.pid), resolver, survivor]
         left = until(lambda: freeze_with_branches(hosts, pids), "the program has prepared branches")
         hosts.machines.destroy("host1")
         shutil.rmtree(hosts.home("host1"))

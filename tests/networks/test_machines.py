@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.processes import commands
-from raftcoord.processes.certificates import prepare
+from raftcoord.processes.certificates import ensure_certificates
 from tests.networks.machines import Machines, skip_without_machines
 from tests.support.paths import ROOT
 from tests.support.until import until
@@ -45,7 +45,7 @@ class Cluster:
         opened = "tls: certs" if tls else "allow_remote: true"
         path.write_text(f"cluster: machines\ndata_dir: data\n{opened}\nnodes:\n{nodes}")
         if tls:
-            prepare(Config.load(path))
+            ensure_certificates(Config.load(path))
         for name in NODES:
             log = open_files.enter_context((directory / f"{name}.log").open("w"))
             machines.run(name, commands.node(path, name), log)

@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.processes import commands
-from raftcoord.processes.certificates import prepare
+from raftcoord.processes.certificates import ensure_certificates
 from tests.networks.machines import Machines, skip_without_machines
 from tests.support.paths import ROOT
 from tests.support.until import until
@@ -32,7 +32,7 @@ def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
     path, hosts = tmp_path / "cluster.yaml", tmp_path / "hosts"
     path.write_text(CLUSTER.read_text().replace("data_dir: /var/lib/raftcoord", "data_dir: data"))
     config = Config.load(path)
-    prepare(config)
+    ensure_certificates(config)
     pods = {f"pod{number}": node for number, node in enumerate(config.nodes)}
 
     with ExitStack() as open_files, Machines([*pods, "operator"]) as machines:

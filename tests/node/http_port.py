@@ -22,8 +22,8 @@ PATIENCE_S = 60
 
 
 class PatientGate(NodeLoopBridge):
-    async def ask(self, query: Callable[[Any], None], patience_s: float) -> Any:
-        return await super().ask(query, patience_s + PATIENCE_S)
+    async def call(self, query: Callable[[Any], None], patience_s: float) -> Any:
+        return await super().call(query, patience_s + PATIENCE_S)
 
 
 class World(NamedTuple):
@@ -34,7 +34,7 @@ class World(NamedTuple):
 
     def watchers(self) -> int:
         """Return the number of requests that wait for an outcome in the node."""
-        return self.served.node.queues()["watchers"][0]
+        return self.served.node.queue_usage()["watchers"][0]
 
     async def post(self, operation: str, **given: Any) -> httpx.Response:
         return await self.http.post(f"/v1/{operation}", json=given)

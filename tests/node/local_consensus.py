@@ -11,11 +11,11 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Any, cast
 
-from raftcoord.consensus.consensus import Position
+from raftcoord.consensus.consensus import RaftStatus
 from raftcoord.consensus.identity import MemberAddresses
-from raftcoord.core.commands import encode_command, encode_entry, open_entry
+from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import NodeRelease, release_of
+from raftcoord.core.releases import NodeRelease, make_own_release
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result
 from raftcoord.core.tables.members import Member, Members
@@ -34,7 +34,7 @@ CLUSTER = "00000000000000aa"
 
 def round_trip(command: Command) -> Command:
     """Return the command as other nodes would decode it."""
-    (read,) = open_entry(encode_entry(1, 1, 1, [encode_command(command)])).commands()
+    (read,) = decode_entry_header(encode_entry(1, 1, 1, [encode_command(command)])).commands()
     return read
 
 
@@ -79,7 +79,7 @@ class LocalConsensus:
         self.behind = False
         self.refusing: RaftcoordError | None = None
         self.offsets: dict[NodeName, int | None] = {}
-        self.others_run: NodeRelease | None = release_of("this", self.ledger)
+        self.others_run: NodeRelease | None = make_own_release("this", self.ledger)
         self.links: dict[NodeName, dict[str, Any]] = {}
         self.proposed: list[Command] = []
         self.changes: list[tuple[str, NodeName]] = []
@@ -118,9 +118,9 @@ class LocalConsensus:
     def proposals_open(self) -> int:
         return len(self.waiting)
 
-    def position(self) -> Position:
+    def position(self) -> RaftStatus:
         last = len(self.log.entries)
-        return Position(
+        return RaftStatus(
             "leader" if self.is_leader else "follower", self.leader, self.term, last, last, self.log.first, last
         )
 
@@ -163,7 +163,7 @@ class LocalConsensus:
         self.proposed.append(round_trip(command))
         self._hand_over(command, deadline, done, done)
 
-    def propose_together(
+    def propose_batch(
         self,
         commands: Sequence[Decide],
         deadline: float,
@@ -248,7 +248,7 @@ class LocalConsensus:
             if answer is not None:
                 answer(result)
             if self.events.wanted:
-                self.events.tell(Applied(index))
+                self.events.emit(Applied(index))
 
     # -- listing --------------------------------------------------------------------------------------------------
 

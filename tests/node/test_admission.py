@@ -50,7 +50,7 @@ async def test_first_identity_is_bound_on_all_nodes() -> None:
             assert ONE[:8] in said
             assert OTHER[:8] in said
             assert "raftcoord participant replace a" in said
-            assert len(node.node.sessions.of("a")) == 1
+            assert len(node.node.sessions.live_sessions("a")) == 1
 
 
 async def test_two_state_files_cannot_share_one_name(tmp_path: Path) -> None:
@@ -65,7 +65,7 @@ async def test_two_state_files_cannot_share_one_name(tmp_path: Path) -> None:
             serving_them = [asyncio.create_task(worker.run()) for worker in workers]
             try:
                 await async_until(lambda: any(worker.ready.is_set() for worker in workers))
-                await async_until(lambda: all(len(node.node.sessions.of("bank-a")) == 1 for node in nodes))
+                await async_until(lambda: all(len(node.node.sessions.live_sessions("bank-a")) == 1 for node in nodes))
                 loser = workers[0] if workers[1].ready.is_set() else workers[1]
                 await async_until(lambda: all("another state" in link._dialer.last_error for link in loser._links))
                 assert not loser.ready.is_set()
@@ -84,7 +84,7 @@ async def test_instances_sharing_state_are_all_admitted() -> None:
     async with serving_one() as served:
         await bank("a", ONE, 1).join(served)
         await bank("a", ONE, 2).join(served)
-        assert len(served.node.sessions.of("a")) == 2
+        assert len(served.node.sessions.live_sessions("a")) == 2
         assert len(served.proposed(Bind)) == 1
 
 
@@ -214,7 +214,7 @@ async def test_missing_identity_is_accepted_only_while_unbound(caplog: pytest.Lo
         said = [record.getMessage() for record in caplog.records if "has no identity" in record.getMessage()]
         assert len(said) == 1
         await bank("a", ONE, 3).join(served)
-        await async_until(lambda: len(served.node.sessions.of("a")) == 1)
+        await async_until(lambda: len(served.node.sessions.live_sessions("a")) == 1)
         assert old.conns[0].closed
         assert "has no identity" in await refused(bank("a", "", 4), served)
 

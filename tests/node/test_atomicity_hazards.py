@@ -73,7 +73,7 @@ async def test_5_leader_change_rolls_nothing_back() -> None:
         log.lead(None)
         assert (await client.refused("submit", new_txid(), {"a": 1}, 5000, "decided")).code == "unavailable"
         log.lead(n2.consensus)
-        await async_until(lambda: n2.node.recovery.leads)
+        await async_until(lambda: n2.node.recovery.is_ready_leader)
         bank.speak(YES)
         assert (await answer)[0] == State.COMMITTED
 

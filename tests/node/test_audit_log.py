@@ -11,7 +11,7 @@ from raftcoord.api.operations import CHANGE_MEMBERS, RECORD_OUTCOME
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.lost_range import RecordLostOutcome
-from raftcoord.core.tables.table import Command, Part
+from raftcoord.core.tables.table import Command, TableContent
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.errors import Unavailable
 from raftcoord.node.audit_log import get_audit_formatter
@@ -51,8 +51,8 @@ async def test_repeated_close_is_not_recorded() -> None:
 def test_conflicting_outcome_is_not_recorded() -> None:
     text = get_audit_formatter(RECORD_OUTCOME)
     txid = new_txid()
-    ann = RECORD_OUTCOME.given(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
-    bob = RECORD_OUTCOME.given(txid, Verdict.ABORT, [], "bob", "nobody has it")
+    ann = RECORD_OUTCOME.build_request(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")
+    bob = RECORD_OUTCOME.build_request(txid, Verdict.ABORT, [], "bob", "nobody has it")
     stands = TxnStatus(State.COMMITTED, RecordLostOutcome(*ann, 0).decision.reason, "", 1, 1)
     assert text is not None
     assert text(ann, stands, Ledger()) == f"outcome of {txid} recorded: COMMITTED"
@@ -61,9 +61,9 @@ def test_conflicting_outcome_is_not_recorded() -> None:
 
 def test_retried_membership_change_is_recorded_once() -> None:
     """An operator who removes the leader gets the reply from the next leader, which finds the change already made."""
-    text, ledger = get_audit_formatter(CHANGE_MEMBERS), Ledger({"version": Part({"version": NEWEST})})
+    text, ledger = get_audit_formatter(CHANGE_MEMBERS), Ledger({"version": TableContent({"version": NEWEST})})
     assert text is not None
-    asked, done = CHANGE_MEMBERS.given("remove", "n1", "it burnt"), {"epoch": 3}
+    asked, done = CHANGE_MEMBERS.build_request("remove", "n1", "it burnt"), {"epoch": 3}
     what = text(asked, done, ledger)
     assert what == "members: remove of node n1 (epoch 3)"
     ledger.apply(AuditEntry(new_txid(), "ann", what, "it burnt"), 1, 1)

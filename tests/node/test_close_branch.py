@@ -76,7 +76,7 @@ async def test_closing_aborted_branch_releases_locks() -> None:
         assert locks.holders("order")
         assert await client.ask("close", [[txid, ["gone"]]], "ops", "it burnt") == {"closed": 1}
         assert not locks.holders("order")
-        (act,) = served.consensus.ledger[AuditLog].newest()
+        (act,) = served.consensus.ledger[AuditLog].iter_newest_first()
         assert (act.who, act.what, act.why) == ("ops", f"closed: gone of {txid}", "it burnt")
         assert await client.ask("close", [[txid, ["gone"]]], "ops", "again") == {"closed": 0}
         back = await Bank("gone").join(served)

@@ -126,7 +126,7 @@ class _ManualClock:
     def time(self) -> float:
         return self.now
 
-    def at(self, when: float, ring: Callable[[], None]) -> object:
+    def call_at(self, when: float, ring: Callable[[], None]) -> object:
         alarm = object()
         self._due[alarm] = when, ring
         return alarm
@@ -161,7 +161,9 @@ def pauses(
 
     def ask(reader: str, *databases: str) -> int:
         answers: list[int] = []
-        made.ask(operations.PauseCommitsRequest(reader, databases), cast("callers.Caller", None), answers.append)
+        made.handle_request(
+            operations.PauseCommitsRequest(reader, databases), cast("callers.Caller", None), answers.append
+        )
         (answer,) = answers
         return answer
 

@@ -67,7 +67,7 @@ async def test_batched_and_single_decisions_give_same_results(seed: int) -> None
     together, alone = [], []
     async with serving_one() as served:
         caller, consensus = await Caller.of(served), served.consensus
-        with mock.patch.object(consensus, "propose_together", wraps=consensus.propose_together) as proposed:
+        with mock.patch.object(consensus, "propose_batch", wraps=consensus.propose_batch) as proposed:
             for requests in rounds:
                 sent = [caller.begin("decide", *request) for request in requests]
                 together += [summarize(answer) for answer in await asyncio.gather(*sent, return_exceptions=True)]
@@ -87,7 +87,7 @@ async def test_observer_does_not_disable_batching() -> None:
     async with serving_one() as served:
         served.node.events.attach(seen.append)
         caller, consensus, txids = await Caller.of(served), served.consensus, [new_txid() for _ in range(5)]
-        with mock.patch.object(consensus, "propose_together", wraps=consensus.propose_together) as proposed:
+        with mock.patch.object(consensus, "propose_batch", wraps=consensus.propose_batch) as proposed:
             await asyncio.gather(*[caller.begin("decide", txid, 1, [], "", 5000) for txid in (*txids, txids[-1])])
     assert proposed.called
     assert [event for event in seen if type(event) is Decided] == [
@@ -130,7 +130,7 @@ async def test_batch_over_proposal_limit_is_partly_accepted() -> None:
 
         with (
             mock.patch.object(consensus, "propose", bounded),
-            mock.patch.object(consensus, "propose_together", side_effect=Overloaded("no room for all")),
+            mock.patch.object(consensus, "propose_batch", side_effect=Overloaded("no room for all")),
         ):
             sent = [caller.begin("decide", new_txid(), 1, [], "", 5000) for _ in range(9)]
             answers = await asyncio.gather(*sent, return_exceptions=True)

@@ -113,11 +113,11 @@ async def test_outcomes_over_limit_are_left_to_leader() -> None:
         delivery, txids = served.node.delivery, [new_txid() for _ in range(3)]
         for txid in txids[:2]:
             delivery.deliver(txid, Verdict.ABORT, "a")
-        assert delivery.pending("a") == 2
+        assert delivery.count_pending("a") == 2
         delivery.deliver(txids[2], Verdict.ABORT, "a")
-        assert delivery.pending("a") == 2
+        assert delivery.count_pending("a") == 2
         bank = await Bank("a").join(served)
-        await async_until(lambda: delivery.pending("a") == 0)
+        await async_until(lambda: delivery.count_pending("a") == 0)
         assert {txid for _, txid in bank.heard} == set(txids[1:])
 
 
@@ -128,7 +128,7 @@ async def test_concurrent_deliveries_are_deduplicated() -> None:
             served.node.delivery.deliver(txid, Verdict.ABORT, "a")
         await bank.hears("abort", txid)
         bank.speak(True)
-        await async_until(lambda: served.node.delivery.pending("a") == 0)
+        await async_until(lambda: served.node.delivery.count_pending("a") == 0)
         assert bank.told(txid) == ["abort"]
 
 
@@ -138,7 +138,7 @@ async def test_delivery_stops_when_another_node_completes_branch() -> None:
         await client.submit(txid, "a")
         await bank.hears("commit", txid, times=2)
         n1.consensus.log.append(Complete(((txid, ("a",)),)))
-        await async_until(lambda: n1.node.delivery.pending("a") == 0)
+        await async_until(lambda: n1.node.delivery.count_pending("a") == 0)
 
 
 # -- damage -------------------------------------------------------------------------------------------------------
@@ -215,7 +215,7 @@ async def test_abort_of_forgotten_commit_is_not_damage(
             served.consensus.log.append(AdvanceHorizon(txid.ms + 1))
             refusing.speak([0, "it was finished here"])
             await committed.hears("abort", txid)
-            await async_until(lambda: served.node.delivery.pending("a") == 0)
+            await async_until(lambda: served.node.delivery.count_pending("a") == 0)
             assert (await asked).code == "in_doubt"
         assert not list(served.consensus.ledger.damages())
         assert not [record for record in caplog.records if record.levelno >= logging.CRITICAL]
@@ -246,7 +246,7 @@ async def test_acknowledgements_survive_leader_loss(monkeypatch: pytest.MonkeyPa
         await bank.hears("commit", txid)
         served.consensus.refusing = Unavailable("no leader")
         bank.speak(True)
-        await async_until(lambda: served.node.completion.waiting)
+        await async_until(lambda: served.node.completion.pending_count)
         served.consensus.refusing = None
         await async_until(lambda: outstanding(served, txid) == ())
 
@@ -281,9 +281,9 @@ async def test_full_ack_buffer_drops_oldest() -> None:
             served.consensus.log.append(Decide(txid, Verdict.COMMIT, ("a",), "", "", 0))
         for txid in txids[:2]:
             served.node.completion.add(txid, "a")
-        assert served.node.completion.waiting == 2
+        assert served.node.completion.pending_count == 2
         served.node.completion.add(txids[2], "a")
-        assert served.node.completion.waiting == 2
+        assert served.node.completion.pending_count == 2
 
 
 async def test_unneeded_acknowledgement_is_not_proposed() -> None:
@@ -292,7 +292,7 @@ async def test_unneeded_acknowledgement_is_not_proposed() -> None:
         served.consensus.log.append(Decide(known, Verdict.COMMIT, ("a",), "", "", 0))
         served.node.completion.add(known, "stranger")
         served.node.completion.add(unknown, "a")
-        assert served.node.completion.waiting == 0
+        assert served.node.completion.pending_count == 0
 
 
 # -- sessions -----------------------------------------------------------------------------------------------------

@@ -190,7 +190,7 @@ async def test_stopping_node_refuses_queued_requests() -> None:
         await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(SHARE + 1)]
         await async_until(lambda: list_tenants(served)[0].waiting)
-        served.node._port.leave()
+        served.node._port.start_draining()
         assert (await refusal_of(asked[-1])).code == codes.UNAVAILABLE
         bank.speak(YES)
         await asyncio.gather(*asked[:-1])

@@ -19,7 +19,7 @@ from tests.node.world import Bank, Caller, new_txid, serving_one
 async def test_operations_are_restricted_by_role() -> None:
     async with serving_one() as served:
         for role in Role:
-            methods = served.node.handlers.methods(role)
+            methods = served.node.handlers.methods_for_role(role)
             assert {each.operation for each in methods.values()} == {
                 each for each in OPERATIONS if each.method_for(role)
             }

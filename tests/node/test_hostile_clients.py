@@ -20,7 +20,7 @@ import msgpack
 import pytest
 
 from raftcoord import AsyncClient, Verdict
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import TxId
 from tests.node.process_config import write_config
 from tests.support.until import Stopwatch
@@ -77,7 +77,7 @@ class Node:
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
     """Share one node between all cases, so that leaks accumulate."""
-    peer, client = free_ports(2)
+    peer, client = find_free_ports(2)
     node = Node(write_config(tmp_path_factory.mktemp("node"), peer, client), peer, client)
     yield node
     node.process.terminate()

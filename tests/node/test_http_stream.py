@@ -22,7 +22,7 @@ from raftcoord import limits
 from raftcoord.api.watches import WatchedOutcome, WatchPage, WatchPosition
 from raftcoord.errors import Unavailable
 from raftcoord.node.http import app
-from raftcoord.node.http.stream import _events, format_events
+from raftcoord.node.http.stream import _stream_events, format_events
 from raftcoord.types import State, TxId, Verdict
 from tests.node.decisions import decided
 from tests.node.http_port import World, served_over_http
@@ -113,7 +113,7 @@ async def test_stream_error_is_sent_as_failed_event() -> None:
     async def ask(_: int) -> WatchPage:
         raise Unavailable("no node leads")
 
-    told = "".join([text async for text in _events("c", WatchPage(2, 5, []), WatchPosition(2), ask)])
+    told = "".join([text async for text in _stream_events("c", WatchPage(2, 5, []), WatchPosition(2), ask)])
     names = [line for line in told.splitlines() if line.startswith("event: ")]
     assert names == ["event: failed", "event: error"], "the second is for earlier readers"
     assert told.count("no node leads") == 2

@@ -32,7 +32,7 @@ class HintRecorder(End):
 
 def test_hint_round_trips() -> None:
     for hint in (LeaderHint(None), LeaderHint(Leader("n1", 7)), LeaderHint(Leader("n1", 7), is_full=True)):
-        assert read_hint(hint.write()) == hint
+        assert read_hint(hint.encode()) == hint
 
 
 def test_only_subscribers_are_notified_of_new_leader() -> None:

@@ -10,7 +10,7 @@ from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import LostRange
-from raftcoord.core.tables.table import Part
+from raftcoord.core.tables.table import TableContent
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.limits import NodeBounds
 from raftcoord.node.locks import LeaseExpiry
@@ -24,7 +24,7 @@ class Leader:
     """A fake ReplicatedLedger and TimerQueue with a manual clock. Commands in ``proposed`` are not applied."""
 
     def __init__(self) -> None:
-        self.ledger = Ledger({"version": Part({"version": NEWEST})})
+        self.ledger = Ledger({"version": TableContent({"version": NEWEST})})
         self.is_leader = True
         self.term = 1
         self.proposed: list[Any] = []
@@ -44,7 +44,7 @@ class Leader:
     def time(self) -> float:
         return self.now
 
-    def after(self, delay_ms: float, ring: Callable[[], None]) -> None:
+    def call_after(self, delay_ms: float, ring: Callable[[], None]) -> None:
         self._ring = ring
 
     def passes(self, seconds: float) -> None:
@@ -111,8 +111,8 @@ def test_possibly_lost_decision_is_not_aborted() -> None:
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
     leader.apply(Release(LEASE, (1,)))
     rows = list(leader.ledger.take_changes()["locks"].puts.values())
-    gap = Part({"gap": LostRange(1, txid.ms, txid.ms + 1)})
-    leader.ledger = Ledger({"version": Part({"version": NEWEST}), "locks": Part(rows=rows), "gap": gap})
+    gap = TableContent({"gap": LostRange(1, txid.ms, txid.ms + 1)})
+    leader.ledger = Ledger({"version": TableContent({"version": NEWEST}), "locks": TableContent(rows=rows), "gap": gap})
     leader.passes(2 * TTL_S)
     assert not leader.proposed
 

@@ -7,7 +7,7 @@ from typing import Any
 
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.locks import Acquire
-from raftcoord.core.tables.table import Part
+from raftcoord.core.tables.table import TableContent
 from raftcoord.core.tables.version import NEWEST
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.telemetry.events import Observers
@@ -18,7 +18,7 @@ class ManualLedger:
     """A fake ReplicatedLedger and TimerQueue. The test advances the clock and applies the proposals."""
 
     def __init__(self) -> None:
-        self.ledger = Ledger({"version": Part({"version": NEWEST})})
+        self.ledger = Ledger({"version": TableContent({"version": NEWEST})})
         self.events = Observers(self.time)
         self.now = 100.0
         self.alarms: list[tuple[float, Callable[[], None]]] = []
@@ -27,11 +27,11 @@ class ManualLedger:
     def time(self) -> float:
         return self.now
 
-    def at(self, when: float, ring: Callable[[], None]) -> None:
+    def call_at(self, when: float, ring: Callable[[], None]) -> None:
         self.alarms.append((when, ring))
 
-    def after(self, delay_ms: float, ring: Callable[[], None]) -> None:
-        self.at(self.now + delay_ms / 1000, ring)
+    def call_after(self, delay_ms: float, ring: Callable[[], None]) -> None:
+        self.call_at(self.now + delay_ms / 1000, ring)
 
     def cancel(self, alarm: Any) -> None:
         """Ignore the cancellation of a timer that has fired."""
@@ -49,7 +49,7 @@ def test_election_time_counts_towards_lock_timeout() -> None:
     node = ManualLedger()
     node.ledger.apply(wanted("0" * 32), 1, 5)
     answers: list[Any] = []
-    LockQueue(node, node).take(wanted("a" * 32), 3250, 3000, answers.append)  # type: ignore[arg-type]
+    LockQueue(node, node).acquire(wanted("a" * 32), 3250, 3000, answers.append)  # type: ignore[arg-type]
     node.now += 2.0
     ((command, done),) = node.proposed
     done(node.ledger.apply(command, 1, 6))

@@ -41,7 +41,7 @@ def tally() -> BranchTally:
     """Return the metrics of a failed branch that belongs to both a participant and a resource."""
     made = BranchTally("a", list, lambda: 0)
     made.nodes, made.reachable = (lambda: 1), True
-    made.failed("unreachable")
+    made.record_failure("unreachable")
     return made
 
 

@@ -12,7 +12,7 @@ from raftcoord.core.tables.damages import Damage
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.limits import NodeBounds
-from raftcoord.node.listings import PageBuilder, row
+from raftcoord.node.listings import PageBuilder, decision_row
 from raftcoord.rpc import frames
 from raftcoord.types import Verdict
 from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving_one
@@ -40,8 +40,8 @@ async def test_listing_larger_than_frame_is_paged() -> None:
 
 
 def test_page_size_limit_is_exact() -> None:
-    each = row(LARGEST)
-    fitting = NodeBounds.listing_bytes_max // len(frames.packer()(each))
+    each = decision_row(LARGEST)
+    fitting = NodeBounds.listing_bytes_max // len(frames.get_packer()(each))
     page: PageBuilder[Any] = PageBuilder(lambda made: made, NodeBounds.listing_bytes_max)
     for _ in range(fitting):
         assert page.add(each)
@@ -52,7 +52,7 @@ def test_page_size_limit_is_exact() -> None:
 
 
 def test_page_with_largest_row_fits_in_frame() -> None:
-    size = len(frames.packer()(row(LARGEST)))
+    size = len(frames.get_packer()(decision_row(LARGEST)))
     assert 6_000 < size <= 7_000
     assert NodeBounds.listing_bytes_max + size <= limits.CLIENT_FRAME_BYTES_MAX
 
@@ -86,4 +86,7 @@ def test_largest_damage_listing_fits_in_frame() -> None:
     widest = "\N{GRINNING FACE}"
     largest = Damage(new_txid(), NAMES[0], widest * limits.REASON_LENGTH_MAX, 1 << 47, widest * limits.WHO_LENGTH_MAX)
     rows = [largest._asdict()] * limits.DAMAGES_MAX
-    assert len(frames.packer()({"damages": rows, "pending": 1 << 40, "total": 1 << 40})) < limits.CLIENT_FRAME_BYTES_MAX
+    assert (
+        len(frames.get_packer()({"damages": rows, "pending": 1 << 40, "total": 1 << 40}))
+        < limits.CLIENT_FRAME_BYTES_MAX
+    )

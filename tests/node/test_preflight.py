@@ -85,7 +85,7 @@ def test_other_addresses_are_accepted(
 def test_network_file_system_requires_opt_in(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(preflight, "kind_of", lambda _: "nfs4")
+    monkeypatch.setattr(preflight, "file_system_type", lambda _: "nfs4")
     local = NAMES.replace("n1:", "127.0.0.1:").replace("n2:", "127.0.0.2:").replace("n3:", "127.0.0.3:")
     assert main([str(write_config(tmp_path, local)), "n1"]) == 2
     assert "is on a network file system (nfs4)" in capsys.readouterr().err
@@ -93,6 +93,6 @@ def test_network_file_system_requires_opt_in(
     allowed = Config.load(write_config(tmp_path, f"{local}allow_network_disk: true\n"))
     check_machine(allowed, allowed.node("n1"))
     assert Config.parse(allowed.to_yaml()).allow_network_disk
-    monkeypatch.setattr(preflight, "kind_of", lambda _: "ext4")
+    monkeypatch.setattr(preflight, "file_system_type", lambda _: "ext4")
     config = Config.load(write_config(tmp_path, local))
     check_machine(config, config.node("n1"))

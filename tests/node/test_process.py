@@ -16,14 +16,14 @@ import pytest
 
 from raftcoord.config import Address, NodeConfig
 from raftcoord.node.main import main, warn_of_open_ports
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import NodeName
 from tests.node.process_config import write_config
 
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
-    return write_config(tmp_path, *free_ports(2))
+    return write_config(tmp_path, *find_free_ports(2))
 
 
 def run(*arguments: object) -> subprocess.CompletedProcess[str]:
@@ -65,7 +65,7 @@ def test_node_starts_stops_on_sigterm_and_restarts(config: Path) -> None:
 @pytest.mark.parametrize("name", ["PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"])
 def test_node_ignores_prometheus_multiproc_dir(name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(name, str(tmp_path / "missing"))
-    peer, client, http = free_ports(3)
+    peer, client, http = find_free_ports(3)
     config = write_config(tmp_path, peer, client)
     config.write_text(config.read_text().replace('"}', f'", http: "127.0.0.1:{http}"}}'))
     with running(config):
@@ -74,9 +74,9 @@ def test_node_ignores_prometheus_multiproc_dir(name: str, tmp_path: Path, monkey
 
 def test_node_raises_open_file_limit() -> None:
     code = (
-        "import resource as r; from raftcoord.node.main import raise_open_files\n"
+        "import resource as r; from raftcoord.node.main import raise_open_file_limit\n"
         "hard = r.getrlimit(r.RLIMIT_NOFILE)[1]; r.setrlimit(r.RLIMIT_NOFILE, (64, hard))\n"
-        "raise_open_files(); print(r.getrlimit(r.RLIMIT_NOFILE) == (hard, hard))"
+        "raise_open_file_limit(); print(r.getrlimit(r.RLIMIT_NOFILE) == (hard, hard))"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert done.stdout == "True\n"
@@ -102,7 +102,7 @@ def test_port_in_use_prints_one_line_error(tmp_path: Path) -> None:
         owner.bind(("127.0.0.1", 0))
         owner.listen()
         taken = owner.getsockname()[1]
-        (free,) = free_ports(1)
+        (free,) = find_free_ports(1)
         for peer, client in ((free, taken), (taken, free)):
             assert_one_sentence(run(write_config(tmp_path, peer, client), "n1"), f"{taken} is in use")
 

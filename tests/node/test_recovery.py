@@ -48,7 +48,7 @@ async def test_new_leader_catches_up_before_delivering() -> None:
         log.lead(n2.consensus)
         log.append(late)
         await async_until(lambda: not n2.consensus.waiting)
-        assert not n2.node.recovery.leads
+        assert not n2.node.recovery.is_ready_leader
         assert bank.heard == []
         n2.consensus.behind = False
         n2.consensus.catch_up()
@@ -74,7 +74,7 @@ async def test_failed_barrier_is_retried(how: str) -> None:
 async def test_connecting_participant_gets_its_open_decisions() -> None:
     log = Log("n1")
     async with serving(log) as (n1,):
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         made = [committed("a", "b") for _ in range(3)]
         for command in made:
             log.append(command)
@@ -101,7 +101,7 @@ async def test_open_decision_is_redelivered_within_two_periods() -> None:
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=10)) as (n1,):
         bank = await Bank("a").join(n1)
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         made = committed("a")  # its coordinator died after the decision
         log.append(made)
         await bank.hears("commit", made.txid)
@@ -112,7 +112,7 @@ async def test_recent_decision_is_left_to_its_coordinator() -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         bank, client, txid = await Bank("a", commit=SILENCE).join(n1, n2), await Caller.of(n2), new_txid()
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         assert (await client.submit(txid, "a"))[0] == State.COMMITTED
         await bank.hears("commit", txid)
         n1.node.recovery._run_periodic_sweep()
@@ -161,7 +161,7 @@ async def test_leader_change_keeps_undecided_transactions() -> None:
         answer = client.submit(txid, "a")
         await bank.hears("prepare", txid)
         log.lead(n2.consensus)
-        await async_until(lambda: n2.node.recovery.leads)
+        await async_until(lambda: n2.node.recovery.is_ready_leader)
         bank.speak([1, ""])
         assert (await answer)[0] == State.COMMITTED
         await bank.hears("commit", txid)
@@ -177,7 +177,7 @@ async def test_backlog_leaves_room_for_new_deliveries() -> None:
         log.lead(n2.consensus)
         await async_until(lambda: len(bank.silent) == 4)
         await (await Caller.of(n2)).ask("node")
-        assert n2.node.delivery.pending("a") == 4
+        assert n2.node.delivery.count_pending("a") == 4
         bank.script["commit"] = True
         bank.speak(True)
         await async_until(lambda: n2.consensus.ledger.open_count == 0)
@@ -188,15 +188,17 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
     """20,000 open decisions of 64 participants that never came back made every transaction 30 times slower."""
     log = Log("n1")
     async with serving(log) as (n1,):
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         for _ in range(300):
             log.append(committed("gone-1", "gone-2"))
         for _ in range(2):
             n1.node.recovery._run_periodic_sweep()
         await async_until(lambda: n1.node.recovery._sweep is None)
         looked: list[object] = []
-        outstanding = n1.node.recovery._outstanding
-        monkeypatch.setattr(n1.node.recovery, "_outstanding", lambda *of: (looked.append(of), outstanding(*of))[1])
+        outstanding = n1.node.recovery._find_outstanding_decision
+        monkeypatch.setattr(
+            n1.node.recovery, "_find_outstanding_decision", lambda *of: (looked.append(of), outstanding(*of))[1]
+        )
         monkeypatch.setattr(n1.node.recovery, "_park", looked.append)
         bank = await Bank("a").join(n1)
         for _ in range(3):
@@ -215,7 +217,7 @@ async def test_sweep_skips_decisions_of_disconnected_participants(monkeypatch: p
 async def test_connecting_participant_gets_recent_decisions() -> None:
     log = Log("n1")
     async with serving(log) as (n1,):
-        await async_until(lambda: n1.node.recovery.leads and n1.node.recovery._sweep is None)
+        await async_until(lambda: n1.node.recovery.is_ready_leader and n1.node.recovery._sweep is None)
         n1.node.recovery._timers.cancel(n1.node.recovery._timer)  # no period passes
         made = committed("a")
         log.append(made)
@@ -228,7 +230,7 @@ async def test_dropped_delivery_is_retried() -> None:
     log = Log("n1")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5)) as (n1,):
         bank = await Bank("a").join(n1)
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         n1.node.completion.add = lambda txid, branch: None  # type: ignore[method-assign]  # the acknowledgement is lost
         made = committed("a")
         log.append(made)
@@ -243,7 +245,7 @@ async def test_completed_decisions_are_purged(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr("raftcoord.node.recovery._PURGE_SLACK", 10)
     log = Log("n1")
     async with serving(log) as (n1,):
-        await async_until(lambda: n1.node.recovery.leads)
+        await async_until(lambda: n1.node.recovery.is_ready_leader)
         still_open = committed("db")
         log.append(still_open)
         for _ in range(100):

@@ -8,7 +8,7 @@ import pytest
 
 from raftcoord import limits
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import UNREPORTED_RELEASE, NodeRelease, release_of
+from raftcoord.core.releases import UNREPORTED_RELEASE, NodeRelease, make_own_release
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import LostRange
@@ -48,7 +48,7 @@ async def test_horizon_moves_only_if_most_clocks_agree(peers: list[int | None], 
     log = Log("n1")
     log.nodes[0].offsets = offsets(*peers)
     async with serving(log, bounds=NodeBounds(retire_every_ms=5)) as (served,):
-        assert served.node.retirement.clock_agrees() is (ahead_ms is not None)
+        assert served.node.retirement.is_clock_in_sync() is (ahead_ms is not None)
         if ahead_ms is not None:
             latest_ms = NOW_MS + ahead_ms - limits.RETENTION_MS_DEFAULT
             await async_until(lambda: served.consensus.ledger.horizon_ms == latest_ms)
@@ -152,7 +152,7 @@ async def test_first_leader_founds_cluster_once() -> None:
         assert n2.proposed(SetClusterId) == []
 
 
-@pytest.mark.parametrize("others_run", [release_of("this", Ledger()), UNREPORTED_RELEASE, None])
+@pytest.mark.parametrize("others_run", [make_own_release("this", Ledger()), UNREPORTED_RELEASE, None])
 async def test_new_cluster_uses_newest_common_version(others_run: NodeRelease | None) -> None:
     """A node of the previous release would halt on the command that raises the version."""
     log = Log("n1", "n2", founded=False)

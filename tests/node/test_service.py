@@ -12,7 +12,7 @@ from raftcoord.core.protocols.two_phase import BranchAcknowledged
 from raftcoord.core.tables.audit_log import AuditEntry
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.members import founded
+from raftcoord.core.tables.members import make_initial_members
 from raftcoord.errors import LocalProtocolError, NotKnown, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.transactions import RunningTransaction
@@ -351,7 +351,7 @@ async def test_unattempted_complete_is_unavailable() -> None:
 # -- showing ------------------------------------------------------------------------------------------------------
 
 
-FOUNDING = founded({NodeName(f"n{n}"): (n, f"{n:032x}", f"h{n}:1", f"h{n}:2") for n in (1, 2, 3)})
+FOUNDING = make_initial_members({NodeName(f"n{n}"): (n, f"{n:032x}", f"h{n}:1", f"h{n}:2") for n in (1, 2, 3)})
 
 
 @pytest.mark.parametrize("step", ["add", "remove", "replace"])
@@ -414,7 +414,7 @@ async def test_failed_membership_change_reports_reason(result: Any, code: str, w
 async def test_self_removed_leader_returns_unavailable() -> None:
     """It can no longer propose the audit log entry, so the next leader must respond."""
     async with serving(Log("n1", "n2")) as (n1, _):
-        n1.consensus.changed = FOUNDING.confirmed().removed(NodeName("n1"))
+        n1.consensus.changed = FOUNDING.with_new_epoch().without_member(NodeName("n1"))
         error = await (await Caller.of(n1)).refused("change_members", "remove", "n1")
         assert (error.code, error.message) == ("unavailable", "node n1 is no longer a member; ask another one")
         assert n1.proposed(AuditEntry) == []

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord.node.main import Supervisor
+from raftcoord.node.main import SystemdNotifier
 from raftcoord.processes import readiness
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 
@@ -44,7 +44,7 @@ def test_startup_progress_extends_timeout(
     tmp_path: Path, manager: socket.socket, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(readiness, "EVERY_S", 0.01)
-    with manager, readiness.ProgressReporter(Supervisor(str(tmp_path / "notify")).starting) as start:
+    with manager, readiness.ProgressReporter(SystemdNotifier(str(tmp_path / "notify")).notify_starting) as start:
         start.reading.begin("decisions", 10)
         assert manager.recv(500) == b"STATUS=reading decisions: 0 of 10\nEXTEND_TIMEOUT_USEC=60000000"
         start.reading.done = 7
@@ -60,15 +60,15 @@ async def test_watchdog_is_off_unless_set_for_this_process(tmp_path: Path, manag
             {"NOTIFY_SOCKET": address, "WATCHDOG_USEC": "soon"},
             {"NOTIFY_SOCKET": address},
         ):
-            Supervisor.of(environment, os.getpid()).ready("here")
+            SystemdNotifier.from_environment(environment, os.getpid()).notify_ready("here")
             assert manager.recv(500) == b"READY=1\nSTATUS=here"
         await asyncio.sleep(0.02)
         manager.setblocking(False)
         with pytest.raises(BlockingIOError):
             manager.recv(500)
-    Supervisor("").ready("nobody listens")
+    SystemdNotifier("").notify_ready("nobody listens")
 
 
 def test_unreachable_service_manager_is_only_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    Supervisor(str(tmp_path / "gone")).ready("here")
+    SystemdNotifier(str(tmp_path / "gone")).notify_ready("here")
     assert "cannot report 'READY=1'" in caplog.text

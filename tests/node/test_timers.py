@@ -14,7 +14,7 @@ async def test_timers_fire_by_deadline_then_creation_order() -> None:
     timers, rung = TimerQueue(), []
     now = timers.time()
     for name, when in [("c", 0.003), ("a", 0.001), ("b", 0.002), ("c2", 0.003)]:
-        timers.at(now + when, lambda name=name: rung.append(name))
+        timers.call_at(now + when, lambda name=name: rung.append(name))
     await async_until(lambda: len(rung) == 4)
     assert rung == ["a", "b", "c", "c2"]
     assert len(timers) == 0
@@ -22,8 +22,8 @@ async def test_timers_fire_by_deadline_then_creation_order() -> None:
 
 async def test_cancel_is_effective_and_idempotent() -> None:
     timers, rung = TimerQueue(), []
-    first = timers.after(1, lambda: rung.append("first"))
-    timers.after(2, lambda: rung.append("second"))
+    first = timers.call_after(1, lambda: rung.append("first"))
+    timers.call_after(2, lambda: rung.append("second"))
     timers.cancel(first)
     timers.cancel(first)
     timers.cancel(None)
@@ -42,11 +42,11 @@ async def test_callback_can_set_and_cancel_timers() -> None:
     def ring() -> None:
         rung.append("first")
         timers.cancel(victim)
-        timers.after(0, lambda: rung.append("next"))
+        timers.call_after(0, lambda: rung.append("next"))
 
-    timers.at(at, ring)
-    victim = timers.at(at, lambda: rung.append("victim"))
-    timers.after(60_000, lambda: rung.append("far"))
+    timers.call_at(at, ring)
+    victim = timers.call_at(at, lambda: rung.append("victim"))
+    timers.call_after(60_000, lambda: rung.append("far"))
     await async_until(lambda: len(rung) == 2)
     assert rung == ["first", "next"]
     assert len(timers) == 1
@@ -56,15 +56,15 @@ async def test_failing_callback_does_not_block_other_timers() -> None:
     seen: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: seen.append(context))
     timers, rung = TimerQueue(), []
-    timers.after(0, lambda: 1 // 0)
-    timers.after(0, lambda: rung.append("other"))
+    timers.call_after(0, lambda: 1 // 0)
+    timers.call_after(0, lambda: rung.append("other"))
     await async_until(lambda: rung)
     assert [type(context["exception"]) for context in seen] == [ZeroDivisionError]
 
 
 async def test_cancelled_timers_are_purged() -> None:
     timers = TimerQueue()
-    made = [timers.after(60_000, lambda: None) for _ in range(4 * module._SWEEP_MIN)]
+    made = [timers.call_after(60_000, lambda: None) for _ in range(4 * module._SWEEP_MIN)]
     for timer in made[1:]:
         timers.cancel(timer)
     assert len(timers) == 1
@@ -73,9 +73,9 @@ async def test_cancelled_timers_are_purged() -> None:
 
 async def test_no_timer_fires_after_close() -> None:
     timers, rung = TimerQueue(), []
-    timers.after(0, lambda: rung.append("late"))
+    timers.call_after(0, lambda: rung.append("late"))
     timers.close()
     other = TimerQueue()
-    other.after(1, lambda: rung.append("other"))
+    other.call_after(1, lambda: rung.append("other"))
     await async_until(lambda: rung)
     assert rung == ["other"]

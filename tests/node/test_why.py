@@ -142,7 +142,7 @@ async def test_why_reports_damage_with_advice() -> None:
         await Bank("bank-a", commit=RpcError("not_prepared", "nothing is prepared")).join(*nodes)
         txid = new_txid()
         await client.submit({"bank-a": 1}, txid=txid)
-        await async_until(lambda: nodes[0].consensus.ledger.damages_unseen)
+        await async_until(lambda: nodes[0].consensus.ledger.unacknowledged_damage_count)
         why = await client.why(txid)
     assert "bank-a cannot carry it out: told to commit, it answered not_prepared: nothing is prepared" in said(why)
     assert f"raftcoord txn acknowledge {txid} bank-a --as" in said(why)

@@ -18,7 +18,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.node import Node
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import connect
@@ -69,7 +69,7 @@ class Served:
         databases = tuple(ResourceConfig(Branch(each), "postgresql://127.0.0.1/shop") for each in resources)
         config = Config("test", (address,), resources=databases)
         env = Env(clock, random.Random(7), busy_s=busy_s)
-        trust = None if certificates is None else Trust(certificates, config, name)
+        trust = None if certificates is None else Authenticator(certificates, config, name)
         self.node = Node(
             config, name, consensus, consensus, env, on_halt=self.halted.append, bounds=bounds, trust=trust
         )

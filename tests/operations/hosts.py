@@ -25,7 +25,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from raftcoord import Client, TxId
 from raftcoord.errors import ConfigError
 from raftcoord.processes.local_process import LocalProcess
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.operations.buyers import Buyers, is_healthy
 from tests.support.paths import ROOT
@@ -67,7 +67,7 @@ class Hosts:
         self.addresses = {host: f"{network}.{host[-1]}" for host in HOSTS}
         self.started: list[Started] = []
         self.orders: list[int] = []
-        [port] = free_ports(1)
+        [port] = find_free_ports(1)
         self.variables = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "COLUMNS": "1000",
@@ -211,7 +211,7 @@ def with_shop(root: Path, **variables: str) -> Iterator[Hosts]:
         stack.callback(server.stop)
         server.start()
         for name in ("orders", "stock"):
-            server.make(name)
+            server.create_database(name)
         hosts = Hosts(root, server)
         stack.callback(hosts.power_off, *HOSTS, "provider")
         hosts.variables |= variables

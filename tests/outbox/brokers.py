@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import unquote
 
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.support.until import until
 
 KAFKA_LIBS: Final = Path(os.environ.get("RAFTCOORD_KAFKA_LIBS", Path.home() / ".cache/raftcoord/kafka"))
@@ -110,7 +110,7 @@ class Redis(Broker):
 
     def __init__(self, directory: Path, topic: str) -> None:
         super().__init__(directory, topic)
-        (self.port,) = free_ports(1)
+        (self.port,) = find_free_ports(1)
 
     @classmethod
     def missing(cls) -> str:
@@ -143,7 +143,7 @@ class Nats(Broker):
 
     def __init__(self, directory: Path, topic: str) -> None:
         super().__init__(directory, topic)
-        (self.port,) = free_ports(1)
+        (self.port,) = find_free_ports(1)
 
     @classmethod
     def missing(cls) -> str:
@@ -194,7 +194,7 @@ class RabbitMq(Broker):
 
     def __init__(self, directory: Path, topic: str) -> None:
         super().__init__(directory, topic)
-        self.port, self._peer_port, self._epmd_port = free_ports(3)
+        self.port, self._peer_port, self._epmd_port = find_free_ports(3)
         (directory / "plugins").write_text("[].")
         self._helpers: list[subprocess.Popen[bytes]] = []
 
@@ -273,7 +273,7 @@ class Kafka(Broker):
 
     def __init__(self, directory: Path, topic: str) -> None:
         super().__init__(directory, topic)
-        self.port, controller = free_ports(2)
+        self.port, controller = find_free_ports(2)
         self._file = directory / "server.properties"
         self._file.write_text(
             "process.roles=broker,controller\nnode.id=1\n"

@@ -24,7 +24,7 @@ from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
 from raftcoord.outbox import put
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
 
@@ -45,7 +45,7 @@ def sell(directory: Path) -> None:
                 with ExitStack() as closing_both:
                     ledger = closing_both.enter_context(closing(psycopg.connect(ledger_url, connect_timeout=3)))
                     orders = closing_both.enter_context(
-                        closing(drivers.registry.named("mariadb").drivers[0].connect(orders_url))
+                        closing(drivers.registry.get_database("mariadb").drivers[0].connect(orders_url))
                     )
                     with client.transaction(timeout=3) as tx:
                         tx.enlist(ledger, "ledger")
@@ -101,7 +101,7 @@ class World(Victims):
                 "CREATE TABLE got (arrival INTEGER PRIMARY KEY, id TEXT UNIQUE, name TEXT, n INTEGER, cents INTEGER)"
             )
         self.command("outbox", "init", "ledger")
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         (directory / "port").write_text(str(port))
         self.start_role("program", __spec__.name)
         self.start_role("another program", __spec__.name, "program")

@@ -22,7 +22,7 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import OutboxMessage, put
 from raftcoord.outbox.adapters import RedisStream, Webhook
 from raftcoord.outbox.relay import NotDelivered
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal
 from tests.outbox.programs import program
@@ -140,7 +140,7 @@ def redis_server(tmp_path: Path) -> Iterator[str]:
     server = shutil.which("redis-server")
     if server is None:
         pytest.skip("NOT TESTED: messages to Redis: redis-server is not installed")
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     command = [server, "--port", str(port), "--bind", "127.0.0.1", "--save", "", "--dir", str(tmp_path)]
     with subprocess.Popen(command, stdout=subprocess.DEVNULL) as process:
         yield f"redis://127.0.0.1:{port}/0"
@@ -185,7 +185,7 @@ def test_rediss_checks_host_in_certificate(tmp_path: Path, host: str, options: s
     if server is None:
         pytest.skip("NOT TESTED: messages to Redis: redis-server is not installed")
     pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=[host])
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     command = [server, "--port", "0", "--bind", "127.0.0.1", "--save", "", "--dir", tmp_path, "--tls-port", str(port)]
     command += ["--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no"]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:

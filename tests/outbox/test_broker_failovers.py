@@ -12,7 +12,7 @@ import redis
 from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import broker_for
 from raftcoord.outbox.targets import common
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.databases.proxy import Proxy
 from tests.outbox.brokers import BROKERS, Broker, Kafka, Nats, RabbitMq, Redis, Start
 from tests.outbox.targets import message
@@ -83,7 +83,7 @@ def test_timeout_closes_connection(kind: type[Broker], start: Start, monkeypatch
 
 @pytest.mark.parametrize("fault", [Broker.kill, Broker.suspend])
 def test_nats_fails_over_to_announced_server(start: Start, fault: Any) -> None:
-    routes = [f"nats://127.0.0.1:{port}" for port in free_ports(3)]
+    routes = [f"nats://127.0.0.1:{port}" for port in find_free_ports(3)]
     first, second, _ = (
         start(
             Nats,
@@ -150,7 +150,7 @@ def test_redis_follows_sentinel_failover(start: Start) -> None:
 
 
 def test_redis_cluster_is_detected_and_followed(start: Start) -> None:
-    buses = free_ports(3)
+    buses = find_free_ports(3)
     entry, owner, replica = nodes = [start(Redis, "--cluster-enabled", "yes", "--cluster-port", bus) for bus in buses]
     command(entry, "CLUSTER", "ADDSLOTS", 0)
     command(owner, "CLUSTER", "ADDSLOTSRANGE", 1, 16383)

@@ -16,7 +16,7 @@ import pytest
 
 from raftcoord.outbox import NotDelivered
 from raftcoord.outbox.adapters import broker_for
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.principals import Principal
 from tests.outbox.brokers import Kafka, Nats, RabbitMq, Redis, Start
@@ -100,7 +100,7 @@ def test_nats_logs_in_with_credentials_file(option: str, start: Start, tmp_path:
 def test_certificate_for_another_host_is_refused(url: str, why: str, start: Start, tmp_path: Path) -> None:
     """The handshake fails before the protocol matters, so Redis serves as the TLS server."""
     pem = Authority.init(tmp_path / "certs", "test").issue(Principal.parse("node:n1"), hosts=["other.example"])
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     start(Redis, "--tls-port", port, "--tls-cert-file", pem, "--tls-key-file", pem, "--tls-auth-clients", "no")
     refused(url.format(f"127.0.0.1:{port}", pem), why)
 

@@ -167,11 +167,15 @@ def test_prepared_message_keeps_order_after_crash(kind: str, monkeypatch: pytest
     The previous transaction used the same key in the same millisecond.
     """
     monkeypatch.setattr(messages, "time", SimpleNamespace(time_ns=lambda: 1_750_000_000_000_000_000))
-    server, words, target = DatabaseServer(kind, durable=True), registry.named(kind).statements.by_hand, Remembering()
+    server, words, target = (
+        DatabaseServer(kind, durable=True),
+        registry.get_database(kind).statements.by_hand,
+        Remembering(),
+    )
     assert words is not None
     try:
         server.start()
-        url = server.make("shop")
+        url = server.create_database("shop")
         with speaking(url), closing(program(url)) as first, closing(first.cursor()) as cursor:
             put(first, "orders", "alice", "first")
             first.commit()
@@ -206,7 +210,7 @@ def test_writer_with_another_key_does_not_wait(kind: str, request: pytest.Fixtur
     url = made(request, kind, tmp_path)
     with speaking(url), closing(program(url)) as first, closing(program(url)) as second:
         with closing(second.cursor()) as cursor:
-            cursor.execute(registry.named(kind).statements.lock_wait(1_000))
+            cursor.execute(registry.get_database(kind).statements.lock_wait(1_000))
             second.commit()
         for key in ("b", "d"):
             put(first, "orders", key, 1)
@@ -569,7 +573,7 @@ def test_key_pruning_does_not_block_writers(
     url, real, wrote = made(request, "mariadb", tmp_path), messages.execute, list[str]()
     with speaking(url) as other, closing(program(url)) as connection:
         with closing(connection.cursor()) as cursor:
-            cursor.execute(registry.named("mariadb").statements.lock_wait(1_000))
+            cursor.execute(registry.get_database("mariadb").statements.lock_wait(1_000))
         for key in ("a", "b", "c"):
             put(connection, "orders", key, 1)
         connection.commit()

@@ -23,7 +23,7 @@ from raftcoord.databases.session import execute
 from raftcoord.integrations import sqlalchemy as atomic
 from raftcoord.outbox import is_new, is_new_async, put, put_async
 from raftcoord.outbox.inbox import ensure_inbox
-from raftcoord.outbox.messages import all_messages
+from raftcoord.outbox.messages import read_unsent_messages
 from raftcoord.tools.bench.round_trips import CountingProxy
 from tests.outbox.programs import made, program
 from tests.outbox.targets import speaking
@@ -44,7 +44,7 @@ def url(scheme: str, request: pytest.FixtureRequest, tmp_path: Path) -> str:
 
 def bodies(url: str) -> list[str]:
     with speaking(url) as session:
-        return [each.body for each in all_messages(session)]
+        return [each.body for each in read_unsent_messages(session)]
 
 
 @pytest.mark.parametrize("scheme", ["postgresql", "mariadb"])

@@ -19,7 +19,7 @@ from raftcoord.limits import OutboxBounds
 from raftcoord.outbox import NotDelivered, OutboxMessage, TargetBusy, last_errors
 from raftcoord.outbox.adapters import KafkaTopic
 from raftcoord.outbox.interface import BatchAdapter
-from raftcoord.outbox.messages import all_messages
+from raftcoord.outbox.messages import read_unsent_messages
 from raftcoord.outbox.pages import MessagePager
 from raftcoord.outbox.sender import THREADS
 from tests.databases.proxy import Proxy
@@ -175,7 +175,7 @@ def test_reused_message_number_keeps_order(url: str, monkeypatch: pytest.MonkeyP
     write(url, ["held", "gap", "gap", "a"])
     with speaking(url) as session:
         execute(session, "DELETE FROM rc_outbox WHERE message_key = 'gap'")
-        poisoned = all_messages(session)[-1].id
+        poisoned = read_unsent_messages(session)[-1].id
     with relaying(url, target):
         until(lambda: 3 in target.bodies("a"))
     assert target.bodies("a") == [0, 1, 2, 3]

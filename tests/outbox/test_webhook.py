@@ -16,7 +16,7 @@ import standardwebhooks
 from raftcoord.errors import ConfigError
 from raftcoord.outbox import NotDelivered, TargetBusy
 from raftcoord.outbox.adapters import Webhook
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.outbox.programs import made, write
 from tests.outbox.targets import Hook, message, speaking
 from tests.support.kill_harness import RAFTCOORD
@@ -101,7 +101,7 @@ def test_header_option_applies_globally_or_per_topic(
     command: str, hook: Hook, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TOKEN", "ab+c/d==")
-    url, (peer, client) = made(request, "sqlite", tmp_path), free_ports(2)
+    url, (peer, client) = made(request, "sqlite", tmp_path), find_free_ports(2)
     node = {"name": "n1", "peer": f"127.0.0.1:{peer}", "client": f"127.0.0.1:{client}"}
     config = {"cluster": "t", "data_dir": "data", "nodes": [node], "resources": [{"name": "shop", "url": url}]}
     (tmp_path / "cluster.yaml").write_text(json.dumps(config))

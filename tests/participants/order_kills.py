@@ -23,7 +23,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.participants.shop_service import EXAMPLES
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
 from tests.support.until import until
@@ -45,7 +45,7 @@ def order(directory: Path) -> None:
                 with ExitStack() as connected:
                     ledger = connected.enter_context(closing(psycopg.connect(ledger_url, connect_timeout=3)))
                     orders = connected.enter_context(
-                        closing(drivers.registry.named("mariadb").drivers[0].connect(orders_url))
+                        closing(drivers.registry.get_database("mariadb").drivers[0].connect(orders_url))
                     )
                     for _ in range(20):
                         with client.transaction(timeout=3) as tx:
@@ -76,7 +76,7 @@ class World(Victims):
         self.rows("ledger", "CREATE TABLE accounts (id INT PRIMARY KEY, paid BIGINT)")
         self.rows("ledger", "INSERT INTO accounts SELECT id, 0 FROM generate_series(0, 19) id")
         self.rows("orders", "CREATE TABLE orders (parcel BIGINT PRIMARY KEY, account INT, cents BIGINT)")
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         self._url = f"http://127.0.0.1:{port}"
         self.start("service", "node", str(EXAMPLES / "stock.mjs"), str(port), "stock.log")
         self.start("its adapter", RAFTCOORD, "participant", "http", "stock", "--url", f"{self._url}/tcc")

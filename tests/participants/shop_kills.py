@@ -27,7 +27,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import Client, InDoubt, Overloaded, State, TxId, Unavailable
 from raftcoord.config import Config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.participants.seat_participant import written
 from tests.participants.shop_service import EXAMPLES
 from tests.support.kill_harness import RAFTCOORD, SETTLE_S, Tell, Victims, main
@@ -46,7 +46,7 @@ class Shop(Victims):
         for known, other in instead.items():
             assert known in text
             text = text.replace(known, other)
-        for known, port in zip(("8081", "8082", "8083"), free_ports(3), strict=True):
+        for known, port in zip(("8081", "8082", "8083"), find_free_ports(3), strict=True):
             text = text.replace(known, str(port))
         lines = [line.removesuffix(" &") for line in text.splitlines()]
         self.urls = dict(zip(PLACES, [shlex.split(line)[-1] for line in lines[3:]], strict=True))

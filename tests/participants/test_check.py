@@ -14,7 +14,7 @@ from click.testing import CliRunner, Result
 
 from raftcoord.participants.http.checks import OBLIGATIONS, check_all
 from raftcoord.participants.http.service_under_test import ServiceUnderTest
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.http_service import SECRET_ENV_VAR, Service
 from raftcoord_cli.main import main
 from tests.participants.shop_service import EXAMPLES, ShopService, answer, liar
@@ -26,7 +26,7 @@ TEA = '{"name": "tea", "amount": 1}'
 
 def check(command: str, payload: str, *more: str) -> Result:
     """Run ``command`` with {port} in it, like a reader of the page."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     url = f"http://127.0.0.1:{port}"
     arguments = ["--run", command.format(port=port), "--payload", payload, "--watch", f"{url}/report", *more]
     return CliRunner().invoke(main, ["participant", "check", f"{url}/tcc", *arguments], prog_name="raftcoord")
@@ -34,7 +34,7 @@ def check(command: str, payload: str, *more: str) -> Result:
 
 def must_pass(command: str, payload: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv(SECRET_ENV_VAR, SECRET)
-    (nobody,) = free_ports(1)
+    (nobody,) = find_free_ports(1)
     monkeypatch.setenv("http_proxy", f"http://127.0.0.1:{nobody}")  # a proxy must not be used for a local service
     result = check(command, payload)
     assert (result.exit_code, result.output.count("held    ")) == (0, len(OBLIGATIONS)), result.output
@@ -147,7 +147,7 @@ def test_every_obligation_has_failing_example() -> None:
 
 
 def test_check_without_run_skips_kills(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     url = f"http://127.0.0.1:{port}/tcc"
     command = [sys.executable, str(EXAMPLES / "shop.py"), "stock", str(port), f"{tmp_path}/state"]
     with subprocess.Popen(command) as service:

@@ -297,15 +297,15 @@ def test_call_interrupted_by_close_is_not_retried() -> None:
 
     with liar(say) as url, ThreadPoolExecutor(1) as thread:
         service = Service(url, b"")
-        assert thread.submit(service.ask, "GET", "first").result() == {}
-        waiting = thread.submit(service.ask, "GET", "second", None, 5.0)
+        assert thread.submit(service.request_json, "GET", "first").result() == {}
+        waiting = thread.submit(service.request_json, "GET", "second", None, 5.0)
         assert asked.wait(60)
         service.close()
         with pytest.raises(ServiceFailed):
             waiting.result()
         assert len(requests) == 2
         with pytest.raises(ServiceFailed):
-            thread.submit(service.ask, "GET", "third").result()
+            thread.submit(service.request_json, "GET", "third").result()
         release.set()
 
 
@@ -472,7 +472,7 @@ def test_openapi_spec_lists_all_paths(tmp_path: Path) -> None:
     described = yaml.safe_load(YAML.read_text())
     asked: set[tuple[str, str]] = set()
     participant = Served(tmp_path / "stock.db")
-    ask = participant._service.ask
+    ask = participant._service.request_json
 
     def noted(method: str, verb: str, *rest: Any) -> dict[str, Any]:
         answered = ask(method, verb, *rest)
@@ -484,7 +484,7 @@ def test_openapi_spec_lists_all_paths(tmp_path: Path) -> None:
         assert answered.keys() >= set(schema.get("required", ()))
         return answered
 
-    participant._service.ask = noted  # type: ignore[method-assign]
+    participant._service.request_json = noted  # type: ignore[method-assign]
     done, undone = TxId.new(), TxId.new()
     participant.identity()
     for txid, outcome in ((done, Commit(done)), (undone, Abort(undone))):

@@ -26,28 +26,28 @@ def doubts() -> InDoubtBranches:
 
 def test_status_queries_precede_resolve(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], resolve_at=10.0, query_at=1.0, coordinator="n1")
-    assert doubts.take(0.9) == []
-    assert doubts.next_at() == 1.0
-    assert doubts.take(1.0) == [OutcomeQuery(T[0], resolve=False, number=1)]
+    assert doubts.take_due_queries(0.9) == []
+    assert doubts.next_query_at() == 1.0
+    assert doubts.take_due_queries(1.0) == [OutcomeQuery(T[0], resolve=False, number=1)]
     doubts.retry(T[0], 9.9)
-    assert doubts.next_at() == 10.0
-    assert doubts.take(10.0) == [OutcomeQuery(T[0], resolve=True, number=2)]
+    assert doubts.next_query_at() == 10.0
+    assert doubts.take_due_queries(10.0) == [OutcomeQuery(T[0], resolve=True, number=2)]
 
 
 def test_unanswered_query_is_retried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
-    assert len(doubts.take(1.0)) == 1
-    assert doubts.take(1.0 + QUERY_TIMEOUT_S - 0.01) == []
-    assert len(doubts.take(1.0 + QUERY_TIMEOUT_S)) == 1
+    assert len(doubts.take_due_queries(1.0)) == 1
+    assert doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S - 0.01) == []
+    assert len(doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S)) == 1
 
 
 def test_backoff_is_capped_and_retries_continue(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 0.0, 0.0)
     now, pauses = 0.0, []
     for _ in range(40):
-        assert len(doubts.take(now)) == 1
+        assert len(doubts.take_due_queries(now)) == 1
         doubts.retry(T[0], now)
-        at = doubts.next_at()
+        at = doubts.next_query_at()
         assert at is not None
         pauses.append(at - now)
         now = at
@@ -60,40 +60,40 @@ def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 1.0, 1.0)
     doubts.drop(T[0])
     doubts.drop(T[1])
-    assert doubts.next_at() is None
-    assert doubts.take(2.0) == []
+    assert doubts.next_query_at() is None
+    assert doubts.take_due_queries(2.0) == []
     assert T[0] not in doubts
 
 
 def test_add_is_idempotent(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 5.0, 1.0, "n1")
     doubts.add(T[0], 50.0, 50.0)
-    assert doubts.take(5.0) == [OutcomeQuery(T[0], resolve=True, number=1)]
+    assert doubts.take_due_queries(5.0) == [OutcomeQuery(T[0], resolve=True, number=1)]
 
 
 def test_concurrent_queries_are_limited(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
-    first = doubts.take(1.0)
+    first = doubts.take_due_queries(1.0)
     assert len(first) == CONCURRENT_QUERIES_MAX
-    assert doubts.take(1.0) == []
-    assert doubts.next_at() == 1.0 + QUERY_TIMEOUT_S  # nothing to do before an answer or its absence
+    assert doubts.take_due_queries(1.0) == []
+    assert doubts.next_query_at() == 1.0 + QUERY_TIMEOUT_S  # nothing to do before an answer or its absence
     doubts.drop(first[0].txid)
     doubts.retry(first[1].txid, 1.0)
-    assert doubts.next_at() == 0.0
-    assert len(doubts.take(1.0)) == 2
+    assert doubts.next_query_at() == 0.0
+    assert len(doubts.take_due_queries(1.0)) == 2
 
 
 def test_unanswered_queries_do_not_block_others(doubts: InDoubtBranches) -> None:
     for txid in T:
         doubts.add(txid, 1.0, 1.0)
-    doubts.take(1.0)
-    assert len(doubts.take(1.0 + QUERY_TIMEOUT_S)) == CONCURRENT_QUERIES_MAX
+    doubts.take_due_queries(1.0)
+    assert len(doubts.take_due_queries(1.0 + QUERY_TIMEOUT_S)) == CONCURRENT_QUERIES_MAX
     asked = 0
-    for query in doubts.take(1.0 + 2 * QUERY_TIMEOUT_S):
+    for query in doubts.take_due_queries(1.0 + 2 * QUERY_TIMEOUT_S):
         doubts.drop(query.txid)
     while doubts:
-        for query in doubts.take(20.0):
+        for query in doubts.take_due_queries(20.0):
             asked += 1
             doubts.drop(query.txid)
     assert asked == len(T) - CONCURRENT_QUERIES_MAX
@@ -112,10 +112,10 @@ def test_disconnect_resolves_only_that_nodes_branches(doubts: InDoubtBranches) -
     lost, other = object(), object()
     doubts.add(T[0], 100.0, 100.0, lost)
     doubts.add(T[1], 100.0, 100.0, other)
-    doubts.coordinator_lost(lost, 1.0)
-    assert doubts.next_at() == 1.0
-    assert [(query.txid, query.resolve) for query in doubts.take(1.0)] == [(T[0], True)]
-    assert doubts.next_at() != 100.0 or doubts.take(99.0) == []
+    doubts.on_coordinator_lost(lost, 1.0)
+    assert doubts.next_query_at() == 1.0
+    assert [(query.txid, query.resolve) for query in doubts.take_due_queries(1.0)] == [(T[0], True)]
+    assert doubts.next_query_at() != 100.0 or doubts.take_due_queries(99.0) == []
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -127,12 +127,12 @@ def test_every_node_is_queried_before_resolve(seed: int) -> None:
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
     asked = []
     while not asked or not asked[-1].resolve:
-        now = doubts.next_at()
+        now = doubts.next_query_at()
         assert now is not None
-        asked += doubts.take(now)
+        asked += doubts.take_due_queries(now)
         doubts.retry(T[0], now + 0.05)
     assert len(asked) > limits.MEMBERS_MAX
-    assert doubts.next_at() is not None
+    assert doubts.next_query_at() is not None
     assert now < 2 * worker.RESTORED_GRACE_S, "its locks are held"
 
 
@@ -140,8 +140,8 @@ def test_query_timeout_does_not_trigger_resolve() -> None:
     """The first node is paused, and the next one runs the transaction, so it must not be aborted."""
     doubts = InDoubtBranches(random.Random(1))
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
-    assert [query.resolve for query in doubts.take(0.0)] == [False]
-    assert [query.resolve for query in doubts.take(QUERY_TIMEOUT_S)] == [False]
+    assert [query.resolve for query in doubts.take_due_queries(0.0)] == [False]
+    assert [query.resolve for query in doubts.take_due_queries(QUERY_TIMEOUT_S)] == [False]
 
 
 @pytest.mark.parametrize("answers_s", [0.0, 1_000.0])
@@ -152,13 +152,13 @@ def test_branch_stops_waiting_for_hung_coordinator(
     doubts, now, node = InDoubtBranches(random.Random(1)), 0.0, object()
     doubts.add(T[0], resolve_at=worker.RESTORED_GRACE_S, query_at=0.0)
     while True:
-        at = doubts.next_at()
+        at = doubts.next_query_at()
         assert at is not None
         now = at
-        if doubts.take(now)[0].resolve:
+        if doubts.take_due_queries(now)[0].resolve:
             break
         if now <= answers_s:
-            doubts.coordinator_found(T[0], node, now)
+            doubts.on_coordinator_found(T[0], node, now)
         doubts.retry(T[0], now)
     assert answers_s + COORDINATOR_TIMEOUT_S - BACKOFF_S_MAX <= now <= answers_s + COORDINATOR_TIMEOUT_S + BACKOFF_S_MAX
 
@@ -166,9 +166,9 @@ def test_branch_stops_waiting_for_hung_coordinator(
 def test_running_transaction_polls_five_nodes_in_5_s() -> None:
     doubts, txid, now, times = InDoubtBranches(random.Random(1)), TxId.new(), 0.0, []
     doubts.add(txid, 5.0, now)
-    doubts.coordinator_found(txid, "n2", now)
+    doubts.on_coordinator_found(txid, "n2", now)
     for _ in range(12):
-        assert [query.resolve for query in doubts.take(now)] == [False]
+        assert [query.resolve for query in doubts.take_due_queries(now)] == [False]
         doubts.retry(txid, now)
-        times.append(now := doubts.next_at())
+        times.append(now := doubts.next_query_at())
     assert times[-1] - times[-6] <= 5

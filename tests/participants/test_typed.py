@@ -11,7 +11,7 @@ import pydantic
 import pytest
 
 from raftcoord.errors import LocalProtocolError
-from raftcoord.participants.typed import VoteNo, reader_of
+from raftcoord.participants.typed import VoteNo, make_payload_reader
 
 
 @dataclass
@@ -37,7 +37,7 @@ GOOD = {"customer": "alice", "lines": [{"item": "tea"}, {"item": "cup", "count":
 
 
 def test_payload_is_converted_to_its_class() -> None:
-    made = reader_of(Cart)({**GOOD, "discount": 1, "notes": {"gift": True}})
+    made = make_payload_reader(Cart)({**GOOD, "discount": 1, "notes": {"gift": True}})
     assert made == Cart("alice", [Line("tea"), Line("cup", 2)], 1, "EUR", {"gift": True})
 
 
@@ -60,7 +60,7 @@ def test_payload_is_converted_to_its_class() -> None:
 )
 def test_no_vote_names_invalid_field(changes: dict[str, Any], words: str) -> None:
     with pytest.raises(VoteNo) as refused:
-        reader_of(Cart)({**GOOD, **changes})
+        make_payload_reader(Cart)({**GOOD, **changes})
     assert str(refused.value) == words
 
 
@@ -71,7 +71,7 @@ class Part:
 
 
 def test_recursive_types_are_supported() -> None:
-    read = reader_of(Part)
+    read = make_payload_reader(Part)
     assert read({"name": "cart", "parts": [{"name": "wheel"}]}) == Part("cart", [Part("wheel")])
     with pytest.raises(VoteNo, match=r"the field 'parts\[0\].name' is missing"):
         read({"name": "cart", "parts": [{}]})
@@ -80,7 +80,7 @@ def test_recursive_types_are_supported() -> None:
 @pytest.mark.parametrize("payload", [None, 7, "junk", b"\x00", [], [GOOD], {}, {"": {}}, {"customer": "alice"}])
 def test_malformed_payload_votes_no(payload: Any) -> None:
     with pytest.raises(VoteNo):
-        reader_of(Cart)(payload)
+        make_payload_reader(Cart)(payload)
 
 
 @dataclass
@@ -93,9 +93,9 @@ def test_unsupported_field_type_is_refused() -> None:
         LocalProtocolError,
         match=r"Impossible.when has the type <class 'complex'>, which is not supported in a payload;",
     ):
-        reader_of(Impossible)
+        make_payload_reader(Impossible)
     with pytest.raises(LocalProtocolError, match="decorate the class with @dataclass"):
-        reader_of(int)
+        make_payload_reader(int)
 
 
 class Size(Enum):
@@ -114,7 +114,9 @@ OFFER = {"price": "1.50", "until": "2030-01-02T00:00:00+00:00", "size": "L", "pl
 
 
 def test_decimal_datetime_enum_and_tuple_are_parsed() -> None:
-    assert reader_of(Offer)(OFFER) == Offer(Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), Size.LARGE, (1, "a"))
+    assert make_payload_reader(Offer)(OFFER) == Offer(
+        Decimal("1.50"), datetime(2030, 1, 2, tzinfo=UTC), Size.LARGE, (1, "a")
+    )
 
 
 @pytest.mark.parametrize(
@@ -122,7 +124,7 @@ def test_decimal_datetime_enum_and_tuple_are_parsed() -> None:
 )
 def test_invalid_encoded_value_is_refused(name: str, value: Any) -> None:
     with pytest.raises(VoteNo, match=f"^{name} must be "):
-        reader_of(Offer)({**OFFER, name: value})
+        make_payload_reader(Offer)({**OFFER, name: value})
 
 
 # -- classes of others
@@ -158,7 +160,7 @@ class LooseStruct(msgspec.Struct):
     ],
 )
 def test_pydantic_and_msgspec_payloads_are_validated(kind: Any, payload: Any, field: str) -> None:
-    read = reader_of(kind)
+    read = make_payload_reader(kind)
     assert read({"seat": "A1"}) == kind(seat="A1", count=1)
     with pytest.raises(VoteNo, match=field):
         read(payload)
@@ -167,4 +169,4 @@ def test_pydantic_and_msgspec_payloads_are_validated(kind: Any, payload: Any, fi
 @pytest.mark.parametrize("kind", [LooseModel, LooseStruct])
 def test_class_that_ignores_unknown_fields_is_refused(kind: Any) -> None:
     with pytest.raises(LocalProtocolError, match="must reject unknown fields"):
-        reader_of(kind)
+        make_payload_reader(kind)

@@ -22,7 +22,7 @@ from raftcoord.participants import in_doubt, worker
 from raftcoord.participants.interface import Participant, Reply, Request, WrongCluster
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.codes import RpcError
 from raftcoord.types import Payload, State, TxId, Verdict, Vote, VoteKind
 from tests.participants.fake_node import CLUSTER, SILENCE, FakeNode, listening, serving
@@ -348,7 +348,7 @@ def test_disconnected_participant_logs_warning(
     bank: SqliteParticipant, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftcoord.participants.worker.DISCONNECT_WARNING_S", 0.05)
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
 
     async def test() -> None:
         worker = Worker(bank, "bank-a", [Address("127.0.0.1", port)], Env.real())

@@ -14,7 +14,7 @@ import pytest
 from raftcoord import Client, ConfigError
 from raftcoord.config import Config
 from raftcoord.processes import commands
-from raftcoord.processes.data_directory import locate_data
+from raftcoord.processes.data_directory import update_data_dir
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage import started
 from tests.support.shell import raftcoord
@@ -79,7 +79,7 @@ def test_copy_of_running_node_does_not_take_over(tmp_path: Path, caplog: pytest.
 def test_0_3_directory_can_be_moved(tmp_path: Path) -> None:
     moved = as_in_0_3(tmp_path / "it's $old").parent.rename(tmp_path / "new")
     assert Config.load(moved).data_dir == moved / "data"
-    locate_data(moved / "cluster.yaml")
+    update_data_dir(moved / "cluster.yaml")
     assert "data_dir: 'data'\n" in (moved / "cluster.yaml").read_text()
 
 
@@ -87,7 +87,7 @@ def test_0_3_directory_can_be_moved(tmp_path: Path) -> None:
 def test_local_client_refuses_missing_data(tmp_path: Path, is_upgraded: bool) -> None:
     file = as_in_0_3(tmp_path)
     if is_upgraded:
-        locate_data(file)
+        update_data_dir(file)
     shutil.rmtree(tmp_path / "data")
     with pytest.raises(ConfigError, match="its data is missing") as refused:
         Client.local(tmp_path)
@@ -107,7 +107,7 @@ def test_moved_edited_0_3_directory_gets_no_new_ledger(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("left", ["LOCK", ".gitkeep"])
 def test_leftover_file_does_not_count_as_data(tmp_path: Path, left: str) -> None:
-    locate_data(as_in_0_3(tmp_path))
+    update_data_dir(as_in_0_3(tmp_path))
     (tmp_path / "data/n1/node.db").rename(tmp_path / "data/n1" / left)
     with pytest.raises(ConfigError, match="its data is missing"):  # the check of `raftcoord node run`
         started.check_data(Config.load(tmp_path / "cluster.yaml"))

@@ -48,18 +48,18 @@ def sql(url: str, text: str) -> list[Any]:
 
 def with_marks(url: str) -> str:
     with closing(drivers.connect(url)) as session:
-        schema.create_marks(session)
+        schema.create_marker_table(session)
     return url
 
 
 def doctor_warns(url: str) -> bool:
-    return any("ledgers" in row for row in doctor.look(ResourceConfig.from_url("a", url), wall_ms).rows)
+    return any("ledgers" in row for row in doctor.check_database(ResourceConfig.from_url("a", url), wall_ms).rows)
 
 
 def test_shared_single_database_warns_only_for_locks(
     tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
-    url = with_marks(postgresql.make(f"d{secrets.token_hex(6)}"))
+    url = with_marks(postgresql.create_database(f"d{secrets.token_hex(6)}"))
     sql(
         url,
         "INSERT INTO raftcoord.marks SELECT 'is.' || left(md5(n::text), 16) || '.a' FROM generate_series(1, 5000) n",
@@ -88,22 +88,22 @@ def test_competing_ledgers_warn_until_one_expires(
     url = (
         f"sqlite:///{tmp_path}/a"
         if kind == "sqlite"
-        else request.getfixturevalue(kind).make(f"d{secrets.token_hex(6)}")
+        else request.getfixturevalue(kind).create_database(f"d{secrets.token_hex(6)}")
     )
     both = [ResourceConfig.from_url("a", with_marks(url)), ResourceConfig.from_url("b", f"sqlite:///{tmp_path}/b")]
     config = write_local_config(tmp_path, 1)
-    SharedDatabaseMonitor(config, both, lambda: ONE).look(is_new=True)
+    SharedDatabaseMonitor(config, both, lambda: ONE).check_databases(is_new=True)
     assert not caplog.text
     assert not doctor_warns(url)
     second = SharedDatabaseMonitor(config, both, lambda: TWO)
-    second.look()
-    second.look()
+    second.check_databases()
+    second.check_databases()
     assert caplog.text.count(f"another local node (cluster {ONE})") == 1
     assert doctor_warns(url)
     with closing(drivers.connect(url)) as session:
         local_ledgers.renew(session, TWO, wall_ms() + 2 * local_ledgers.RECENT_MS)
     assert not doctor_warns(url)
-    SharedDatabaseMonitor(config, both, lambda: TWO).look(is_new=True)
+    SharedDatabaseMonitor(config, both, lambda: TWO).check_databases(is_new=True)
     assert "is new, but the database 'a' was used with another one" in caplog.text
 
 

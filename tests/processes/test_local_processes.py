@@ -209,9 +209,9 @@ def test_paused_process_is_detected_and_stoppable(room: Room) -> None:
     process = room.process(READY)
     process.start()
     process.wait_ready()
-    assert not process.paused
+    assert not process.is_paused
     assert process.pause()
-    assert process.paused
+    assert process.is_paused
     assert process.pid is not None
     assert process.stop()
     assert process.pid is None
@@ -264,7 +264,7 @@ def test_exit_during_lookup_still_reports_exit_code(room: Room, monkeypatch: pyt
         return inspect_process(pid)
 
     monkeypatch.setattr(local_process, inspect_process.__name__, look_when_it_has_ended)
-    assert process.ended() == (True, 7)
+    assert process.poll_exit() == (True, 7)
 
 
 def test_file_as_data_dir_raises_config_error(room: Room) -> None:
@@ -343,12 +343,12 @@ def test_node_removed_from_config_can_be_stopped(tmp_path: Path) -> None:
     try:
         n4.start()
         participant.start()
-        assert cluster.former() == ["n4"]
+        assert cluster.former_nodes() == ["n4"]
         done = CliRunner().invoke(main, ["down", "-c", str(tmp_path / "cluster.yaml")])
         assert done.stdout.splitlines()[0] == "stopped: participant x"
         assert "next: raftcoord node stop n4" in done.stdout
         assert cluster.stop("n4")
-        assert (n4.pid, cluster.former()) == (None, [])
+        assert (n4.pid, cluster.former_nodes()) == (None, [])
     finally:
         n4.kill()
         participant.kill()

@@ -79,7 +79,9 @@ def test_upgrade_under_load_keeps_exact_books(
     shop = Deployment(config, bank.url.replace("bank.db", "link.db"), tmp_path)
 
     def version() -> int:
-        return schema.version(schema.missing_columns(bank.other, bank.dialect.home, [tables.KEYS, tables.TASKS]))
+        return schema.infer_version(
+            schema.find_missing_columns(bank.other, bank.dialect.home, [tables.KEYS, tables.TASKS])
+        )
 
     shop.run(before, "seed")
     assert version() == tables_version

@@ -72,7 +72,7 @@ def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
 
     async def roll(cluster: DrillCluster) -> FaultSteps:
         yield FaultStep(f"{nodes_max} nodes at most are restarted with the release in {source}")
-        leader = await cluster.leader()
+        leader = await cluster.find_leader()
         others = [name for name in cluster.nodes if chosen_for(cluster.config_path, name) != source]
         for name in sorted(others, key=lambda name: name == leader.name)[:nodes_max]:
             await cluster.stop(name)
@@ -86,7 +86,7 @@ def rolling_to(source: Path, nodes_max: int = 3) -> FaultAction:
 
 
 async def versions(cluster: DrillCluster) -> set[int]:
-    return {node_statuses["cluster_version"] for node_statuses in (await cluster.node_statuses()).values()}
+    return {node_statuses["cluster_version"] for node_statuses in (await cluster.fetch_node_statuses()).values()}
 
 
 async def has_format(node_db: Path, form: int) -> bool:

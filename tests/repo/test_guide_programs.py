@@ -147,7 +147,7 @@ def test_outbox_guide_handles_each_message_once(project: Project) -> None:
 
 
 def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) -> None:
-    urls = {name: postgresql.make(f"{name}_{secrets.token_hex(4)}") for name in ("billing", "orders")}
+    urls = {name: postgresql.create_database(f"{name}_{secrets.token_hex(4)}") for name in ("billing", "orders")}
     billing, orders = (project.stack.enter_context(psycopg.connect(url, autocommit=True)) for url in urls.values())
     billing.execute("CREATE TABLE accounts AS SELECT 'alice' AS name, 100 AS amount")
     orders.execute("CREATE TABLE orders (message TEXT, amount INTEGER)")

@@ -31,7 +31,7 @@ from raftcoord import Client
 from raftcoord.api.tickets import Receipt, Ticket
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from tests.support.paths import ROOT
@@ -124,7 +124,7 @@ def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def new_database(server: DatabaseServer) -> str:
-    return server.make(f"example_{secrets.token_hex(4)}") + "?sslmode=disable"
+    return server.create_database(f"example_{secrets.token_hex(4)}") + "?sslmode=disable"
 
 
 @pytest.mark.nightly
@@ -180,7 +180,7 @@ def service(
     request: pytest.FixtureRequest, project: Path, postgresql: DatabaseServer, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Caller]:
     name, data, url = request.param, tmp_path_factory.mktemp("node"), new_database(postgresql)
-    port, *ports = free_ports(4)
+    port, *ports = find_free_ports(4)
     command = [sys.executable, "-m", "uvicorn", "payment:app", "--port", port, "--no-access-log"]
     if name == "points":
         subprocess.check_call(["npm", "install", "--no-package-lock", "--no-audit"], cwd=project / name)

@@ -68,7 +68,7 @@ def no_failures_yet(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def unwatched(monkeypatch: pytest.MonkeyPatch) -> None:
     """Disable the periodic probe of the other hosts, which would find the new primary first."""
-    monkeypatch.setattr(FailoverDetector, "watch", lambda self: None)
+    monkeypatch.setattr(FailoverDetector, "check_in_background", lambda self: None)
 
 
 def test_resolver_leaves_hung_primary_and_tries_it_last(

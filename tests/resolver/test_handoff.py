@@ -47,7 +47,7 @@ def name(nodes: Nodes) -> str:
 def resolving(nodes: Nodes, bank: Bank, name: str, bounds: ResolverBounds = NO_SWEEP) -> Iterator[Resource]:
     with Client.from_addresses(nodes.addresses) as client:
         resource = ManualResolver(bank, client, name, safety_s=3600, bounds=bounds).resource
-        with threads.running([(resource, client)], threading.Event(), checks_work=False):
+        with threads.run_resolvers([(resource, client)], threading.Event(), checks_work=False):
             yield resource
 
 
@@ -61,7 +61,7 @@ def committed(nodes: Nodes, gid: Gid) -> Gid:
 
 
 def state(bank: Bank, gid: Gid) -> BranchStatus:
-    return bank.other.run(bank.dialect.proof(gid))
+    return bank.other.run(bank.dialect.read_branch_status(gid))
 
 
 def pollers(name: str) -> int:
@@ -169,9 +169,9 @@ def test_first_sweep_and_new_table_trigger_report(
     bounds = replace(QUICK, forget_ms=3_600_000)
     with closing(SqliteBank(tmp_path / "bank.db", marks=False)) as bank, resolving(nodes, bank, name, bounds):
         until(reporters)
-        bank.other.run(bank.dialect.create_marks())
-        named_ms = until(lambda: bank.other.run(bank.dialect.named_ms(Owner(CLUSTER, name))))
-        until(lambda: any(each.startswith(database_prefix(named_ms)) for each in reporters()))
+        bank.other.run(bank.dialect.create_marker_table())
+        owner_created_ms = until(lambda: bank.other.run(bank.dialect.read_owner_created_ms(Owner(CLUSTER, name))))
+        until(lambda: any(each.startswith(database_prefix(owner_created_ms)) for each in reporters()))
 
 
 def test_manual_commit_skips_unlisted_joined_branches(pg: PostgreSqlBank, looking: Look) -> None:

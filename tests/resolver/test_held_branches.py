@@ -125,7 +125,7 @@ def test_busy_session_is_reported_but_not_killed(my: MariaDbBank, nodes: Nodes, 
     my.sql(f"DO GET_LOCK('{my.database}', 0)")
     busy = threading.Thread(target=session.execute, args=[Statement(f"DO GET_LOCK('{my.database}', 60)")])
     busy.start()
-    until(lambda: my.other.run(my.dialect.holders([gid])).busy >= {session.connection.thread_id()})
+    until(lambda: my.other.run(my.dialect.read_holders([gid])).busy >= {session.connection.thread_id()})
     resolver = looking(my, gid.branch, bounds=IMPATIENT)
     (left,) = resolver.until(lambda: resolver.total.left).left
     assert f"connection {session.connection.thread_id()} still holds it, and is executing" in left.why

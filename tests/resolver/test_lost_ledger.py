@@ -92,10 +92,10 @@ def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch
     report = resolver.resource.report("0" * 32)
     assert report is not None
     node = {"resources": ["stock"], "participants": [], "absent": [], "uptime_s": 1}
-    (problem,) = find_problems({"n1": {**node, "reports": [ReceivedReport(report, 0).write()]}})
+    (problem,) = find_problems({"n1": {**node, "reports": [ReceivedReport(report, 0).encode()]}})
     assert problem.kind is ProblemKind.LEFT_PREPARED
     assert problem.what.startswith("1 branch has been prepared in stock")
-    found = databases.look(resolver.resource.config, lambda: order.txid.ms).found
+    found = databases.check_database(resolver.resource.config, lambda: order.txid.ms).found
     assert found is not None
     monkeypatch.setattr(branches, "ORPHAN_S", -1)
     rows = branches.check_prepared("stock", frozenset({"stock"}), found, "0" * 16, {})
@@ -123,11 +123,11 @@ def test_operator_chooses_outcome_without_marker(order: Order, option: str, bala
         raise KeyboardInterrupt
 
     order.prepare()
-    ended, end = order.finish("-y"), lost.end
+    ended, end = order.finish("-y"), lost.finish_branch
     assert "The client may have been told" in ended.stdout
     assert (ended.code, order.state) == (4, (100, 100, 2))
     with monkeypatch.context() as patch:
-        patch.setattr(lost, "end", end_one)
+        patch.setattr(lost, "finish_branch", end_one)
         order.choose(option)
     assert order.state == (balance, 100, 1)
     for _ in range(2):

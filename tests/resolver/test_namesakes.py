@@ -13,7 +13,7 @@ from raftcoord.api.problems import find_problems
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.resolver.resource import Resource
-from raftcoord.resolver.threads import running
+from raftcoord.resolver.threads import run_resolvers
 from raftcoord.types import Verdict
 from tests.databases.banks import Bank, PostgreSqlBank
 from tests.databases.connections import sync_drivers
@@ -39,17 +39,17 @@ def test_name_conflict_is_reported_but_not_as_damage(
     with closing(Client.from_config(config)) as client:
         client._settings.resolves = (name := new_name(),)
         cluster = client.cluster_id(timeout=20)
-        with running(workers(bank, bank), threading.Event(), checks_work=False):
+        with run_resolvers(workers(bank, bank), threading.Event(), checks_work=False):
             until(lambda: len(reports()) == 2)
             assert "different databases" not in caplog.text
-            with running(workers(other), threading.Event(), checks_work=False):
+            with run_resolvers(workers(other), threading.Event(), checks_work=False):
                 until(lambda: sum("different databases" in each["left"] for each in reports()) == 3)
                 assert "different databases" in problems()
             leave(other, gids.make(cluster, txid := TxId.new(), name))
             client.decide(txid, Verdict.COMMIT, [name])
             until(lambda: "may be in the other database" in caplog.text or client.damages(txid).shown)
             assert not client.damages(txid).shown
-            with running(workers(other), threading.Event(), checks_work=False):
+            with run_resolvers(workers(other), threading.Event(), checks_work=False):
                 until(lambda: txid not in [row["txid"] for row in client.transactions("open")])
     assert (bank.balance(), other.balance()) == (100, 90)
 
@@ -66,7 +66,7 @@ def test_other_project_branch_is_not_reported(pg: PostgreSqlBank, config: Config
                 patch.setattr(looking.resource._namesakes, "served", {ours})
                 assert not looking.look().left
             patient = ManualResolver(second, client, theirs, safety_s=600).resource
-            with running([(patient, client)], threading.Event(), checks_work=False):
+            with run_resolvers([(patient, client)], threading.Event(), checks_work=False):
                 until(lambda: looking.resource.compare_with_others() or theirs in looking.resource._namesakes.served)
             with pytest.MonkeyPatch.context() as patch:
                 patch.setattr(limits, "REPORT_EVERY_MS", 0)

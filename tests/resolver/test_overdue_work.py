@@ -20,7 +20,7 @@ import yaml
 
 from raftcoord.config import Address, Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.support.browser import CHROMIUM, browser
 from tests.support.paths import ROOT, program_environment
 from tests.support.shell import Shell
@@ -57,7 +57,7 @@ class TroubledShop(ExitStack):
     def __init__(self, directory: Path) -> None:
         super().__init__()
         self.directory = directory
-        config, address = write_local_config(directory, nodes=1), Address("127.0.0.1", free_ports(1)[0])
+        config, address = write_local_config(directory, nodes=1), Address("127.0.0.1", find_free_ports(1)[0])
         text = replace(config, nodes=(replace(config.nodes[0], http=address),)).to_yaml()
         (directory / "cluster.yaml").write_text(f"{text}resources: [{{name: orders, url: 'sqlite:///orders.db'}}]\n")
         for name in ("orders", "voucher", "points"):

@@ -23,7 +23,7 @@ from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.resolver import listing, serve
 from raftcoord.resolver.resource import Resource
 from raftcoord.tools.database_servers import DatabaseServer
@@ -167,7 +167,7 @@ def test_unset_url_variable_prevents_start(shop: Shop, monkeypatch: pytest.Monke
 @pytest.mark.nightly
 def test_resolver_run_reports_ready_and_stops_on_sigterm(shop: Shop, tmp_path: Path) -> None:
     program = "from raftcoord_cli.main import main; main()"
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
     for arguments in (
         [sys.executable, "-c", program, "resolver", "run", "--metrics", f"127.0.0.1:{port}", "-c"],
         [sys.executable, "-m", "raftcoord.resolver"],
@@ -180,7 +180,7 @@ def test_resolver_run_reports_ready_and_stops_on_sigterm(shop: Shop, tmp_path: P
             until(lambda: 'raftcoord_resource_reachable{branch="orders"} 1.0' in scrape_metrics(port))
         assert process.terminate()
         process.wait_stopped(30)
-        assert process.ended() == (True, 0)
+        assert process.poll_exit() == (True, 0)
     assert "resolver demo ready: ledger, orders" in (tmp_path / "log").read_text()
 
 

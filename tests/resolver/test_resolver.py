@@ -257,7 +257,7 @@ def test_missing_branch_without_markers_is_only_reported(
     assert f"raftcoord txn close {gid.branch} --all" in left.why
     assert nodes.outstanding(gid.txid) == (gid.branch,)
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
-    bank.other.run(bank.dialect.create_marks())  # as resource init does, according to the message
+    bank.other.run(bank.dialect.create_marker_table())  # as resource init does, according to the message
     (left,) = resolver.until(lambda: "younger" in resolver.look().left[0].why).left
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
     assert nodes.client.close_branches({gid.txid: [gid.branch]}, "ann", "compared: it was committed") == 1
@@ -281,7 +281,7 @@ def test_commit_older_than_marker_table_is_not_damage(
         bank.sql(f"DELETE FROM {table}")
     else:
         bank.sql(f"DROP TABLE {table}")
-        bank.other.run(bank.dialect.create_marks())
+        bank.other.run(bank.dialect.create_marker_table())
     resolver = looking(bank, name)
     with caplog.at_level(logging.WARNING):
         seen = resolver.until(lambda: len(resolver.look().left) == count)
@@ -481,8 +481,8 @@ def test_relative_sqlite_path_survives_chdir(tmp_path: Path, monkeypatch: pytest
     monkeypatch.chdir(tmp_path)
     with contextlib.closing(drivers.connect("sqlite:///bank.db")) as session:
         monkeypatch.chdir(tmp_path.parent)
-        session.run(session.dialect.create_marks())
-        assert session.run(session.dialect.owners()) == frozenset()
+        session.run(session.dialect.create_marker_table())
+        assert session.run(session.dialect.read_owners()) == frozenset()
 
 
 def test_branches_stay_prepared_while_nodes_are_down(bank: Bank, nodes: Nodes, looking: Look) -> None:
@@ -718,14 +718,16 @@ def test_cleanup_keeps_markers_of_open_decisions(bank: Bank, looking: Look) -> N
         nodes.append(Decide(needed.txid, Verdict.COMMIT, (name, "participant-that-is-away"), "", "", 0))
         nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
-        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (needed, new)] == [BranchStatus.COMMITTED] * 2
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(old)) is BranchStatus.ABSENT)
+        assert [bank.other.run(bank.dialect.read_branch_status(gid)) for gid in (needed, new)] == [
+            BranchStatus.COMMITTED
+        ] * 2
         nodes.client.complete(needed.txid)
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(needed)) is BranchStatus.ABSENT)
-        assert bank.other.run(bank.dialect.proof(new)) is BranchStatus.COMMITTED
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(needed)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.read_branch_status(new)) is BranchStatus.COMMITTED
         nodes.append(AdvanceHorizon(now_ms + 86_400_000))  # by a wrong clock
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is BranchStatus.ABSENT)
-        assert bank.other.run(bank.dialect.proof(fresh)) is BranchStatus.COMMITTED
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(new)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.read_branch_status(fresh)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -744,7 +746,7 @@ def test_old_markers_are_deleted_in_batches(bank: Bank, looking: Look, monkeypat
         left = []
         while not left or left[-1]:
             resolver.look()
-            left.append(len(bank.other.run(bank.dialect.marked(old))))
+            left.append(len(bank.other.run(bank.dialect.find_marked_gids(old))))
             assert len(left) < 1_000
             time.sleep(0.02)
         assert left[-4:] == [5, 3, 1, 0]
@@ -786,7 +788,7 @@ def test_cleanup_keeps_marker_of_concurrent_decision(bank: Bank, looking: Look) 
         nodes.append(AdvanceHorizon(now_ms - 4000))
         for thorough in (False, True, True):
             assert resolver.resource.look(thorough=thorough) is not None
-            assert bank.other.run(bank.dialect.proof(late)) is BranchStatus.COMMITTED
+            assert bank.other.run(bank.dialect.read_branch_status(late)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -803,9 +805,9 @@ def test_lagging_node_does_not_cause_marker_deletion(bank: Bank, looking: Look) 
         nodes.append(AdvanceHorizon(now_ms - 4000))
         nodes.client.transactions = lambda state, **_: []  # type: ignore[method-assign]
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(old)) is BranchStatus.ABSENT)
         resolver.look()
-        assert bank.other.run(bank.dialect.proof(needed)) is BranchStatus.COMMITTED
+        assert bank.other.run(bank.dialect.read_branch_status(needed)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 
@@ -844,12 +846,14 @@ def test_cleanup_keeps_markers_needed_by_operators(bank: Bank, looking: Look) ->
         nodes.append(Heuristic(damaged.txid, "other", "rolled back by hand", 0))
         nodes.append(AdvanceHorizon(now_ms - 4000))
         resolver = looking(bank, name, nodes=nodes.client, bounds=replace(QUICK, forget_ms=0))
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(old)) is BranchStatus.ABSENT)
-        assert [bank.other.run(bank.dialect.proof(gid)) for gid in (lost, damaged, new)] == [BranchStatus.COMMITTED] * 3
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(old)) is BranchStatus.ABSENT)
+        assert [bank.other.run(bank.dialect.read_branch_status(gid)) for gid in (lost, damaged, new)] == [
+            BranchStatus.COMMITTED
+        ] * 3
         nodes.client.acknowledge(damaged.txid, "other", "ann")
-        resolver.until(lambda: bank.other.run(bank.dialect.proof(new)) is BranchStatus.ABSENT)
-        assert bank.other.run(bank.dialect.proof(damaged)) is BranchStatus.ABSENT
-        assert bank.other.run(bank.dialect.proof(lost)) is BranchStatus.COMMITTED
+        resolver.until(lambda: bank.other.run(bank.dialect.read_branch_status(new)) is BranchStatus.ABSENT)
+        assert bank.other.run(bank.dialect.read_branch_status(damaged)) is BranchStatus.ABSENT
+        assert bank.other.run(bank.dialect.read_branch_status(lost)) is BranchStatus.COMMITTED
         resolver.resource.close()
 
 

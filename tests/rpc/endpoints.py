@@ -127,7 +127,7 @@ class RawEnd:
 
 
 def framed(message: Any) -> bytes:
-    return frames.encode(message, frames.packer(), 1 << 30)
+    return frames.encode(message, frames.get_packer(), 1 << 30)
 
 
 def body(data: bytes) -> bytes:

@@ -25,7 +25,7 @@ from raftcoord.limits import ConnectionBounds
 from raftcoord.rpc import blocking, codes, frames, tls_socket
 from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import SILENT, RpcError
-from raftcoord.rpc.tls_socket import AnySocket, secured
+from raftcoord.rpc.tls_socket import AnySocket, wrap_socket
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tls.principals import Principal
@@ -57,7 +57,7 @@ class Peer:
     @staticmethod
     def frame(request: frames.Message, result: Any = None) -> bytes:
         said = request[3] if result is None else result
-        return frames.encode((frames.RESPONSE, request[1], None, said), frames.packer(), 1 << 22)
+        return frames.encode((frames.RESPONSE, request[1], None, said), frames.get_packer(), 1 << 22)
 
     def serve(self) -> None:
         """Echo the parameters of every request until the client disconnects."""
@@ -107,7 +107,7 @@ def connected(bounds: ConnectionBounds = ConnectionBounds(), **given: Any) -> It
         came = accepting.submit(accepted, server)
         sock: AnySocket = socket.create_connection(server.getsockname())
         if over and isinstance(sock, socket.socket):
-            sock = secured(sock, over[0].dial("n1"), monotonic() + FAR_S)
+            sock = wrap_socket(sock, over[0].dial("n1"), monotonic() + FAR_S)
         peer = came.result(FAR_S)
     conn = SharedConnection(sock, bounds, max_frame_bytes=1 << 22, label="node", **given)
     conn.complete_hello()
@@ -125,7 +125,7 @@ def pool() -> Iterator[ThreadPoolExecutor]:
 
 
 def ask(conn: SharedConnection, *params: Any, seconds: float = FAR_S) -> Any:
-    return conn.wait(conn.put("echo", params), monotonic() + seconds)
+    return conn.wait(conn.queue_request("echo", params), monotonic() + seconds)
 
 
 def test_out_of_order_replies_reach_their_threads(pool: ThreadPoolExecutor) -> None:
@@ -138,7 +138,7 @@ def test_out_of_order_replies_reach_their_threads(pool: ThreadPoolExecutor) -> N
 
 def test_queued_requests_go_out_in_one_write() -> None:
     with connected() as (conn, peer):
-        first, second, third = (conn.put("echo", (number,)) for number in range(3))
+        first, second, third = (conn.queue_request("echo", (number,)) for number in range(3))
         assert conn.wait(third, monotonic()) is SILENT
         requests = [peer.next() for _ in range(3)]
         assert peer.reads == 1
@@ -181,7 +181,7 @@ def test_interrupted_reader_is_replaced(pool: ThreadPoolExecutor, monkeypatch: p
     with connected() as (conn, peer):
         first, its_request = start_reader(conn, pool, peer)
         second, other_request = start_waiter(conn, pool, peer)
-        monkeypatch.setattr(conn, "_leave", lambda mine: None)
+        monkeypatch.setattr(conn, "_unregister_call", lambda mine: None)
         peer.answer(its_request)
         assert first.result(FAR_S) == ["first"]
         peer.answer(other_request)
@@ -230,7 +230,7 @@ def test_notifications_arrive_when_idle_and_before_replies(pool: ThreadPoolExecu
     with connected(on_notify=lambda _, method, params: heard.append((method, params))) as (conn, peer):
 
         def news(number: int) -> bytes:
-            return frames.encode((frames.NOTIFICATION, "news", (number,)), frames.packer(), 1 << 22)
+            return frames.encode((frames.NOTIFICATION, "news", (number,)), frames.get_packer(), 1 << 22)
 
         peer.sock.sendall(news(1))
         while not heard:
@@ -274,7 +274,7 @@ def test_long_wait_sends_pings(pool: ThreadPoolExecutor) -> None:
 
 def test_request_over_limit_is_overloaded() -> None:
     with connected(ConnectionBounds(requests_max=2)) as (conn, _):
-        made = [conn.put("echo", ()) for _ in range(3)]
+        made = [conn.queue_request("echo", ()) for _ in range(3)]
         assert [each.is_answered for each in made] == [False, False, True]
         assert made[2].reply.code == codes.OVERLOADED
 
@@ -322,7 +322,7 @@ def test_protocol_violation_closes_connection(
 ) -> None:
     with connected() as (conn, peer):
         first, _ = start_reader(conn, pool, peer)
-        peer.sock.sendall(frame if isinstance(frame, bytes) else frames.encode(frame, frames.packer(), 1 << 20))
+        peer.sock.sendall(frame if isinstance(frame, bytes) else frames.encode(frame, frames.get_packer(), 1 << 20))
         assert first.result(FAR_S).code == codes.CONNECTION_LOST
         assert [record.getMessage().startswith("node: closed the connection") for record in caplog.records] == [True]
 
@@ -492,7 +492,7 @@ def test_error_reply_keeps_its_code(pool: ThreadPoolExecutor) -> None:
     with connected() as (conn, peer):
         first, request = start_reader(conn, pool, peer)
         said = (frames.RESPONSE, request[1], ["overloaded", "later", {}], None)
-        peer.sock.sendall(frames.encode(said, frames.packer(), 1 << 20))
+        peer.sock.sendall(frames.encode(said, frames.get_packer(), 1 << 20))
         reply = first.result(FAR_S)
         assert isinstance(reply, RpcError)
         assert (reply.code, reply.message) == ("overloaded", "later")

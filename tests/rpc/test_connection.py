@@ -231,7 +231,7 @@ def test_unknown_method_closes_connection(message: Any, caplog: pytest.LogCaptur
             other = await dialed(port.port)
             raw = await RawEnd.open(port.port)
             await raw.hello()
-            recorder.raises = codes.unknown_method("frobnicate")
+            recorder.raises = codes.unknown_method_error("frobnicate")
             await raw.send(framed(message))
             assert await raw.rest() == b""
             recorder.raises = None

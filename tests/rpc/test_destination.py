@@ -48,11 +48,11 @@ class NameServer:
 
 @pytest.fixture
 def names(monkeypatch: pytest.MonkeyPatch) -> Iterator[NameServer]:
-    destinations.destination.cache_clear()
+    destinations.get_destination.cache_clear()
     made = NameServer(monkeypatch)
     yield made
     made.stopped.set()
-    destinations.destination.cache_clear()
+    destinations.get_destination.cache_clear()
 
 
 @contextlib.contextmanager

@@ -66,7 +66,7 @@ def test_any_split_of_valid_frames_gives_same_messages(sent: list[Any], data: st
     for start, end in zip([0, *cuts], [*cuts, len(stream)], strict=True):
         got += given(reader, stream[start:end])
     assert got == sent
-    assert reader.held_bytes == 0
+    assert reader.buffered_bytes == 0
 
 
 def test_stream_is_parsed_byte_by_byte() -> None:
@@ -140,7 +140,7 @@ def test_frames_before_malformed_frame_are_returned() -> None:
     for _ in range(2):
         assert given(reader, good) == []
         assert "not MessagePack" in reader.fault
-        assert reader.held_bytes == 0
+        assert reader.buffered_bytes == 0
 
 
 def test_nan_and_infinity_are_accepted() -> None:
@@ -226,13 +226,13 @@ def test_valid_frames_pass_shape_check(make: Any, count: int) -> None:
 @pytest.mark.parametrize("value", [object(), 1 << 64, "\ud800", {1, 2}])
 def test_packer_is_reusable_after_encoding_error(value: object) -> None:
     with pytest.raises(LocalProtocolError, match="cannot be sent"):
-        frames.encode((2, "m", [1, 2, value]), frames.packer(), 100)
+        frames.encode((2, "m", [1, 2, value]), frames.get_packer(), 100)
     assert read(framed([2, "m", []])) == [[2, "m", []]]
 
 
 def test_outgoing_frame_size_limit_is_exact() -> None:
     message = (2, "m", ["x" * 50])
     length = len(packed(message))
-    assert len(frames.encode(message, frames.packer(), length)) == length + 4
+    assert len(frames.encode(message, frames.get_packer(), length)) == length + 4
     with pytest.raises(LocalProtocolError, match="at most"):
-        frames.encode(message, frames.packer(), length - 1)
+        frames.encode(message, frames.get_packer(), length - 1)

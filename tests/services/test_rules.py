@@ -78,7 +78,7 @@ def spend(service: Client, bank: Bank, errors: list[str], *, headers: dict[str, 
     """A service without a framework."""
     join, request, (name,) = Join(headers[TICKET_HEADER]), Request(service._services()), service.resources
     try:
-        with join.running(), closing(bank.connect()) as connection:
+        with join.track_request(), closing(bank.connect()) as connection:
             run_now(join.verify(service._services(), [name]))
             request.join = join
             retry.run(service, lambda tx: tx.enlist(connection, name).execute(SPEND), 1, 60, "decided", request)
@@ -115,7 +115,7 @@ def test_service_rejects_ambiguous_resource_name(client: Client, start: Start, p
 
 def test_expired_or_misaddressed_ticket_is_refused(client: Client, start: Start, pg: Bank) -> None:
     def send(change: dict[str, Any], *args: Any, headers: dict[str, str]) -> Any:
-        ticket = replace(Ticket.parse(headers[TICKET_HEADER]), **change).signed(keys._signing[1])
+        ticket = replace(Ticket.parse(headers[TICKET_HEADER]), **change).with_signature(keys._signing[1])
         return spend(*args, headers={TICKET_HEADER: ticket.header})
 
     service, keys = start(name := new_name(), pg), get_join_state(client._services()).keys

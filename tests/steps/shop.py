@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import AsyncClient, Attempt, Client, Transaction
-from raftcoord.admin.jobs import Homes
+from raftcoord.admin.jobs import HomeDatabases
 from raftcoord.config import Config
 from raftcoord.databases import schema
 from raftcoord.databases.session import execute
@@ -83,7 +83,9 @@ class Shop(ExitStack):
 
     def problems(self) -> list[tuple[str, str]]:
         """The name and state of each job in `raftcoord job ls`."""
-        return sorted((row.name, row.state) for row in Homes([self.store], {}).unfinished(100, only_problems=True))
+        return sorted(
+            (row.name, row.state) for row in HomeDatabases([self.store], {}).list_unfinished(100, only_problems=True)
+        )
 
     def steps(self) -> list[Job]:
         return self.store.steps.select("1 = 1 ORDER BY id")
@@ -116,5 +118,5 @@ def make_old_tables(shop: Shop, kept: int = 0) -> None:
     with closing(new_home(shop)) as home:
         store = home.open()
         for each in schema.MIGRATIONS[kept:]:
-            with closing(store._get_pool(each.table).take()[0]) as session:
+            with closing(store._get_pool(each.table).acquire()[0]) as session:
                 execute(session, f"ALTER TABLE {store.prefix}{each.table} DROP COLUMN {each.name}")

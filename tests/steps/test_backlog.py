@@ -25,7 +25,7 @@ ROWS = 10_000
 
 def fill(jobs: Jobs, name: str, state: JobState, times: range | list[int]) -> None:
     rows = [
-        Job(f"{name}-{number}", "", f"{name}{number}", name, "[]", state, "", "t", 1, due_ms, 0, None).row(
+        Job(f"{name}-{number}", "", f"{name}{number}", name, "[]", state, "", "t", 1, due_ms, 0, None).to_row(
             is_step=state is not JobState.WAITING and state is not JobState.DONE
         )
         for number, due_ms in enumerate(times)
@@ -73,7 +73,7 @@ def test_fetch_does_not_read_the_backlog(shop: Shop, state: JobState) -> None:
     fill(jobs, "many", state, range(ROWS))
     fill(jobs, "one", state, [ROWS])
     backlog, counter, fetched = Backlog(jobs, [state], lambda *_: True), RowCounter(shop, jobs), list[Job]()
-    backlog.survey(ROWS)
+    backlog.scan_newest(ROWS)
     assert 0 < counter.take() < ROWS / 3
     backlog.sweep(ROWS)
     counter.take()
@@ -81,7 +81,7 @@ def test_fetch_does_not_read_the_backlog(shop: Shop, state: JobState) -> None:
         if state is JobState.WAITING:
             backlog.lease(span, 8, fetched.extend)
         else:
-            chosen = backlog.choose(span, 8, lambda job: False)
+            chosen = backlog.sample_oldest(span, 8, lambda job: False)
             fetched += [jobs.lease(jobs.list_unfinished(job.request)[0]) for job in chosen]
     jobs.renew(fetched)
     assert jobs.finish([job.id for job in fetched], JobState.DONE) == 9
@@ -112,7 +112,7 @@ def test_task_is_found_inside_other_function_backlog(shop: Shop, provider: Provi
 def test_worker_skips_tasks_being_leased(shop: Shop) -> None:
     jobs = shop.store.tasks
     fill(jobs, "mail", JobState.WAITING, range(4))
-    with closing(jobs._pool.take()[0]) as other:
+    with closing(jobs._pool.acquire()[0]) as other:
         execute(other, "BEGIN")
         other.run(jobs.table.update_due(due := jobs.where_due_between(JobState.WAITING, 0, 9), 2, owner="other"))
         assert sorted(job.id for job in jobs.lease_oldest(due, 2)) == ["mail-2", "mail-3"]

@@ -23,8 +23,8 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.steps import pool as pools
 from raftcoord.steps import worker as workers
-from raftcoord.steps.pool import SessionPool, share_sessions
-from raftcoord.steps.setup import create_missing_marks
+from raftcoord.steps.pool import SessionPool, mark_background_thread
+from raftcoord.steps.setup import create_missing_marker_tables
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank, new_database
@@ -54,8 +54,8 @@ def test_connections_return_to_budget_after_burst(config: Config, postgresql: Da
         admin = stack.enter_context(closing(drivers.connect(postgresql.url())))
         programs = {}
         for kind, options, _ in IDLE:
-            url = postgresql.make(database := new_database())
-            create_missing_marks([ResourceConfig.from_url(name := new_name(), url)])
+            url = postgresql.create_database(database := new_database())
+            create_missing_marker_tables([ResourceConfig.from_url(name := new_name(), url)])
             script = str(Path(__file__).with_name("idle_program.py"))
             command = [sys.executable, "-P", script, kind, json.dumps(options), name, url]
             programs[database] = stack.enter_context(
@@ -142,7 +142,7 @@ def test_commit_check_reuses_connection_on_same_server(
         bank.roll_back_by_hand(gid)
         assert was_prepared
         assert not siblings._is_prepared(shop.store, "stock", str(txid), workers.monotonic())
-        assert len(siblings._pools["stock"]._own.idle) == (not is_same_server)
+        assert len(siblings._pools["stock"]._process_state.idle) == (not is_same_server)
 
 
 def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[], object]) -> int:
@@ -156,14 +156,19 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
         holder = one.submit(pool.run, lambda session: (has_session.set(), may_end.wait(60), session)[-1])
         assert has_session.wait(60)
         other = two.submit(pool.run, lambda session: session)
-        until(lambda: other.done() or (pool._own.waiters and pools._SHARED_SESSION_WAIT_S > 1))
+        until(lambda: other.done() or (pool._process_state.waiters and pools._SHARED_SESSION_WAIT_S > 1))
         may_end.set()
         return len({holder.result(), other.result()})
 
 
 @pytest.mark.parametrize(
     ("first", "second", "turn_s", "sessions"),
-    [(int, int, 60, 2), (share_sessions, int, 60, 1), (int, share_sessions, 60, 1), (int, share_sessions, 0.01, 2)],
+    [
+        (int, int, 60, 2),
+        (mark_background_thread, int, 60, 1),
+        (int, mark_background_thread, 60, 1),
+        (int, mark_background_thread, 0.01, 2),
+    ],
 )
 def test_background_thread_waits_before_connecting(
     postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch, first: Any, second: Any, turn_s: float, sessions: int
@@ -195,14 +200,14 @@ def test_worker_is_not_starved_on_full_server(postgresql: DatabaseServer, monkey
     def queue_others(_: DriverSession) -> None:
         for count, threads in enumerate((requests, worker, requests), 1):
             threads.submit(pool.run, lambda _, count=count: served.append(count))
-            until(lambda count=count: len(pool._own.waiters) == count)
+            until(lambda count=count: len(pool._process_state.waiters) == count)
 
     monkeypatch.setattr(pools, "_CONNECT_BACKOFF_S", 60)
     free, served = [drivers.connect(postgresql.url())], []
     with (
         closing(SessionPool(connect, is_file=False)) as pool,
         ThreadPoolExecutor(2) as requests,
-        ThreadPoolExecutor(1, initializer=share_sessions) as worker,
+        ThreadPoolExecutor(1, initializer=mark_background_thread) as worker,
     ):
         pool.run(queue_others)
     assert served == [1, 2, 3]

@@ -74,7 +74,7 @@ def test_hook_cannot_hide_a_failure(shop: Shop, provider: Provider) -> None:
 
 @SQLITE
 def test_required_context_is_refused_without_its_column(shop: Shop, provider: Provider) -> None:
-    with mock.patch.object(shop.store.steps.table, "has", lambda name: name != "context"):
+    with mock.patch.object(shop.store.steps.table, "has_column", lambda name: name != "context"):
         shop.client.run(lambda tx: tx.step(charge, "visa", 1))
         with as_tenant("a"), pytest.raises(raftcoord.ConfigError, match="raftcoord doctor"):
             shop.client.run(lambda tx: tx.step(charge, "visa", 2))

@@ -13,12 +13,12 @@ import pytest
 
 from raftcoord import Attempt, Client, State, Unavailable, limits
 from raftcoord.admin import job_changes
-from raftcoord.admin.jobs import Homes, Selection, change
+from raftcoord.admin.jobs import HomeDatabases, Selection, apply_change
 from raftcoord.config import Config
 from raftcoord.databases import drivers
 from raftcoord.databases.postgresql import server
 from raftcoord.databases.session import execute
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.steps import history, restores, setup, tables
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
@@ -43,7 +43,7 @@ def restore_rows(shop: Shop) -> None:
     """Dump the jobs, and restore them into the same tables."""
     for name in (tables.STEPS, tables.TASKS):
         table = shop.store.prefix + name
-        with closing(shop.store._get_pool(name).take()[0]) as session:
+        with closing(shop.store._get_pool(name).acquire()[0]) as session:
             if shop.orders.kind == "postgresql":
                 dump = pg_dump(shop, "--data-only", "--table", table)
             elif shop.orders.kind == "sqlite":
@@ -61,7 +61,7 @@ def pg_dump(shop: Shop, *options: str) -> list[str]:
 
 
 def operate(shop: Shop, action: object = job_changes.release) -> int:
-    return change(Homes([shop.store], {}).select(Selection()), action).count
+    return apply_change(HomeDatabases([shop.store], {}).select(Selection()), action).count
 
 
 def effects(shop: Shop, provider: Provider) -> tuple[int, int]:
@@ -175,7 +175,7 @@ def test_jobs_are_held_after_clone_but_not_rename(shop: Shop, provider: Provider
     with closing(drivers.connect(postgresql.url())) as admin:
         execute(admin, f"CREATE DATABASE {original}")
         with shop.new_client(resources={"orders": postgresql.url(original)}) as client, suppress(Crash):
-            setup.create_missing_marks(client._settings.home.resources)
+            setup.create_missing_marker_tables(client._settings.home.resources)
             client.run(charge_and_crash)
         execute(admin, f"CREATE DATABASE {copy} TEMPLATE {original}")
         execute(admin, f"ALTER DATABASE {original} RENAME TO {renamed}")
@@ -270,7 +270,7 @@ def test_step_committed_in_ledger_is_never_undone(shop: Shop, provider: Provider
     assert (operate(shop, job_changes.hold), operate(shop)) == (1, 1)
     (held,) = shop.run_worker()
     assert "ledger records" in held.last_error
-    assert Homes([shop.store], {}).retry([held.id]) == 1
+    assert HomeDatabases([shop.store], {}).retry([held.id]) == 1
     with pytest.raises(Unavailable, match="cannot be reused or undone yet"):
         shop.client.run(lambda tx: tx.step(charge, "visa", 6), key="lost", attempts=1)
     assert (effects(shop, provider), provider.paid, shop.problems()) == ((0, 0), [5], HELD[:1])
@@ -324,7 +324,9 @@ def test_legacy_step_undo_requires_local_commit_record(
 @SQLITE
 def test_undo_waits_until_the_ledger_responds(shop: Shop, provider: Provider) -> None:
     buy(shop, Crash)
-    shop.client = shop.enter_context(Client.from_addresses([f"127.0.0.1:{free_ports(1)[0]}"], resources=shop.resources))
+    shop.client = shop.enter_context(
+        Client.from_addresses([f"127.0.0.1:{find_free_ports(1)[0]}"], resources=shop.resources)
+    )
     assert (effects(shop, provider), effects(shop, provider), shop.problems()) == (
         (0, 0),
         (0, 0),
@@ -339,7 +341,7 @@ def test_undo_waits_until_the_ledger_responds(shop: Shop, provider: Provider) ->
 @pytest.mark.parametrize("driver", ["pymysql"], indirect=True)
 def test_undo_waits_for_ledger_if_database_always_prepares(shop: Shop, provider: Provider) -> None:
     lose_commit(shop)
-    nowhere = [f"127.0.0.1:{free_ports(1)[0]}"]
+    nowhere = [f"127.0.0.1:{find_free_ports(1)[0]}"]
     shop.client = shop.enter_context(Client.from_addresses(nowhere, resources={"orders": shop.orders.url}))
     assert (effects(shop, provider), shop.problems()) == ((0, 0), [(charge.name, "open")])
 

@@ -15,7 +15,7 @@ from fastapi.security import APIKeyHeader
 from pydantic import BaseModel
 
 from raftcoord import KeyReused, LocalProtocolError, Unavailable
-from raftcoord._frameworks.idempotency import Caller, key_options
+from raftcoord._frameworks.idempotency import Caller, build_key_options
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.steps import values
 from tests.databases.connections import nightly
@@ -186,7 +186,7 @@ async def test_keys_are_shared_with_release_0_3(shop: Shop) -> None:
             assert (await web.post("/?b=2&a=1", content='{"price": 9.51}', headers={KEY: key})).status_code == 422
     stored = shop.orders.sql(f"SELECT DISTINCT fingerprint FROM {shop.store.prefix}rc_keys")
     assert stored == [values.fingerprints(released)]
-    options = key_options("old", Caller("", scope="partner", user_class="Partner"), "POST", "/", None, released)
+    options = build_key_options("old", Caller("", scope="partner", user_class="Partner"), "POST", "/", None, released)
     with pytest.raises(KeyReused):  # that release stored this caller's keys without a scope
         shop.client.run(lambda tx: None, **options._asdict())
 

@@ -133,7 +133,7 @@ def make_async(code: str) -> str:
 
 @pytest.fixture(params=["psycopg", pytest.param("asyncpg", marks=pytest.mark.nightly)])
 def fastapi_project(project: Project, postgresql: DatabaseServer, request: pytest.FixtureRequest) -> Project:
-    url = postgresql.make(f"guide_{secrets.token_hex(4)}")
+    url = postgresql.create_database(f"guide_{secrets.token_hex(4)}")
     project.environment["DATABASE_URL"] = url.replace("://", f"+{request.param}://")
     db, conftest = block("python fastapi_db"), block("python fastapi_conftest")
     modules = {"main": block("python fastapi_checkout"), "auth": AUTH, "test_order": FASTAPI_TEST}

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftcoord import TxId, limits
-from raftcoord.admin.jobs import Homes
+from raftcoord.admin.jobs import HomeDatabases
 from raftcoord.api import operations
 from raftcoord.api.overdue import WorkKind
 from raftcoord.resolver import owed_work
@@ -27,7 +27,7 @@ def owed(shop: Shop) -> Iterator[OverdueWorkMonitor]:
 
 def overdue(owed: OverdueWorkMonitor) -> list[tuple[str, int, bool]]:
     owed.check()
-    report = operations.REPORT.given("orders", "a" * 32, "", 0, 0, 0, "", owed.overdue)
+    report = operations.REPORT.build_request("orders", "a" * 32, "", 0, 0, 0, "", owed.overdue)
     return [(work.kind, work.items, work.is_served) for work in report.overdue if work.kind != WorkKind.MESSAGES]
 
 
@@ -71,7 +71,7 @@ def test_request_is_found_by_key_or_txid(shop: Shop, provider: Provider) -> None
     shop.client.run(lambda tx: bool(shop.spend(tx)), key="only a key")
     rows = history.look_up(shop.store, "o'rder 4711")
     assert sorted(row.state for row in rows) == ["committed", "committed", "failed", "undone", "waiting"]
-    assert len(operations.LOOK_UP_RESULT.given("orders", "", rows).rows) == 5
+    assert len(operations.LOOK_UP_RESULT.build_request("orders", "", rows).rows) == 5
     for txid in {row.txid for row in rows}:
         assert sorted(history.look_up(shop.store, str(txid))) == sorted(rows)
     (alone,) = history.look_up(shop.store, "only a key")
@@ -116,7 +116,7 @@ def test_long_backlog_is_counted_for_every_function(shop: Shop, owed: OverdueWor
     for number, name in enumerate(["backlog"] * 1001 + list("abcdef")):
         shop.store.tasks.insert(task._replace(id=str(TxId.new()), name=name, at_ms=number, due_ms=number))
     assert [count for _, count, _ in overdue(owed)] == [1001, 1, 1, 1, 1, 2]
-    assert sum(each.overdue for each in Homes([shop.store], {}).totals()) == 1007
+    assert sum(each.overdue for each in HomeDatabases([shop.store], {}).count_by_function()) == 1007
 
 
 @EACH

@@ -144,7 +144,7 @@ def test_refusal_sets_abort_code_and_frees_key(shop: Shop) -> None:
     with pytest.raises(CardDeclined) as raised:
         shop.client.run(buy, key="k")
     assert errors == [raised.value]
-    (attempt,) = shop.store.attempts(request_key="k")
+    (attempt,) = shop.store.select_attempts(request_key="k")
     answer = shop.client.status(attempt.txid)
     assert (answer.code, answer.cause) == ("CardDeclined", raftcoord.AbortCause.REFUSED)
     assert (shop.client.run(lambda tx: 5, key="k"), shop.spent) == (5, (0, 0))
@@ -157,7 +157,7 @@ def test_key_expires(shop: Shop) -> None:
     assert client.run(lambda tx: 1, key="k") == 1
     until(lambda: client.run(lambda tx: 2, key="k") == 2, "the end of the key")
     shop.store.delete_expired()
-    assert not shop.store.keys(request_key="unused")
+    assert not shop.store.select_keys(request_key="unused")
 
 
 @SQLITE

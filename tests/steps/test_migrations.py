@@ -50,7 +50,7 @@ def new_user(shop: Shop, rights: str) -> str:
 
 
 def doctor(resource: ResourceConfig) -> dict[str, Row]:
-    return {row.check: row for row in databases.look(resource, wall_ms).rows}
+    return {row.check: row for row in databases.check_database(resource, wall_ms).rows}
 
 
 def sql_in(text: str) -> list[str]:
@@ -86,10 +86,10 @@ def test_migration_blocked_by_branch_is_retried(shop: Shop, is_prepared: bool) -
         session.check_changes_recorded()
         session.run(dialect.prepare(branch, marks=True))
         shop.orders.disconnect(session)
-    assert not home.open().in_branch(tables.KEYS).has("operation")
+    assert not home.open().table_in_branch(tables.KEYS).has_column("operation")
     shop.orders.commit_by_hand(branch)
     until(lambda: home.upgrade() or not home.open().missing_columns)
-    assert home.open().keys(request_key="k") == [row]
+    assert home.open().select_keys(request_key="k") == [row]
 
 
 @SERVERS
@@ -141,14 +141,20 @@ def test_tables_are_not_created_inside_a_publication(shop: Shop, postgresql: Dat
     with closing(PostgreSqlBank(postgresql, marks=False)) as bank:
         bank.sql(f"CREATE SCHEMA raftcoord; CREATE PUBLICATION reports FOR {published}")
         home = new_home(shop, bank.url)
-        for create in (schema.create_marks, ensure_tables, ensure_inbox, fences.make_table, lambda _: home.open()):
+        for create in (
+            schema.create_marker_table,
+            ensure_tables,
+            ensure_inbox,
+            fences.ensure_table,
+            lambda _: home.open(),
+        ):
             with pytest.raises(ConfigError, match=r"(?s)publication reports.*CREATE TABLE"):
                 create(bank.other)
         with pytest.raises(ConfigError) as refusal:
-            setup.create_missing_marks(home.resources)
+            setup.create_missing_marker_tables(home.resources)
         assert bank.sql("SELECT tablename FROM pg_tables WHERE schemaname = 'raftcoord'") == []
         bank.sql(str(refusal.value).partition("\n\n")[2])
-        schema.create_marks(bank.other)
+        schema.create_marker_table(bank.other)
         assert shop.new_client(resources={"orders": bank.url}).run(lambda tx: 1, key="k") == 1
         assert "reports" in doctor(home.resources[0])["publication"].what
 

@@ -122,7 +122,7 @@ def test_hold_and_give_up_report_running_jobs(shop: Shop, cli: Cli) -> None:
     assert set(job(cli, "hold", "--all")["running"]) == {each.id for each in leased}
     tasks.finish([done.id], JobState.DONE)
     tasks.fail(failed, "503")
-    tasks.give_back([unstarted])
+    tasks.requeue([unstarted])
     cli("job", "release", released.id)
     assert "1 of task test-confirm that may be running" in cli("job", "give-up", given_up.id, "--why", "x", code=2)
     assert "may still take effect" in cli("job", "give-up", given_up.id, "--why", "x", "-y")

@@ -49,7 +49,7 @@ def test_settings_last_for_one_transaction(
         assert pg.sql("SELECT seen FROM raftcoord.rc_steps") == [("read committed, on, 2s",)]
         assert pg.sql("SELECT seen FROM raftcoord.rc_keys")[0][0].startswith("read committed, on")
         for pool in [store.branches] if name == "psycopg" else [store._home, store.branches]:  # see test_statements.py
-            with closing(pool.take()[0]) as session:
+            with closing(pool.acquire()[0]) as session:
                 session.preamble = ""
                 assert execute(session, SETTINGS, reads=True).rows == [("serializable, off, 0",)]
 
@@ -62,7 +62,7 @@ def test_forked_child_releases_parent_sockets(shop: Shop) -> None:
     if (parent := os.fork()) == 0:
         try:
             os.close(writing)
-            session, _ = store.branches.take()
+            session, _ = store.branches.acquire()
             if os.fork() == 0:
                 os.read(reading, 1)
             else:
@@ -115,7 +115,7 @@ def test_connections_follow_a_switchover(
             tx.enlist(own.connection, "orders")
         tx.after_commit(confirm, 1)
 
-    with closing(drivers.connect(mariadb.make(name))) as new, closing(Proxy(old.server.port)) as proxy:
+    with closing(drivers.connect(mariadb.create_database(name))) as new, closing(Proxy(old.server.port)) as proxy:
         for session in (old.other, new):
             execute(session, f"CREATE USER {name}@'127.0.0.1'", f"GRANT ALL ON * TO {name}@'127.0.0.1'")
         url = f"mariadb://{name}@127.0.0.1:{proxy.port}/{name}"

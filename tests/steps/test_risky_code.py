@@ -96,7 +96,9 @@ def test_manual_rollback_discards_key_step_and_task(shop: Shop, provider: Provid
     with suppress(RaftcoordError):
         shop.client.run(work, key="k", timeout=60)
     assert shop.run_worker() == []
-    assert [len(provider.paid), len(provider.mails), len(shop.store.keys(request_key="k"))] == [shop.spent[0]] * 3
+    assert [len(provider.paid), len(provider.mails), len(shop.store.select_keys(request_key="k"))] == [
+        shop.spent[0]
+    ] * 3
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)

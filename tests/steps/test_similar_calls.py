@@ -19,7 +19,7 @@ from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.txn.request import validate_request_id
 from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.steps import functions, registry, values
-from raftcoord.steps.undo import ask_provider
+from raftcoord.steps.undo import fetch_provider_result
 from tests.steps.shop import SQLITE, Shop
 
 Factory = Callable[..., Any]
@@ -137,7 +137,7 @@ def test_lookup_receives_step_defaults() -> None:
     step = by_undo("")
     for lookup, expected in ((lambda key, amount: amount, 950), (lambda key, amount=1: amount, 1)):
         step.lookup(lookup)
-        assert ask_provider(step, "key", step._dump_arguments((), {})) == expected
+        assert fetch_provider_result(step, "key", step._dump_arguments((), {})) == expected
 
 
 @pytest.fixture

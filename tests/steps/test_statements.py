@@ -54,7 +54,7 @@ def test_order_statements_use_bind_parameters(
 def test_order_leaves_no_session_state_in_pooler(config: Config, pg: PostgreSqlBank, provider: Provider) -> None:
     left = "SELECT count(*), current_setting('lock_timeout') FROM pg_prepared_statements"
     with closing(Pooler(pg.server)) as pooler:
-        until(pooler.answers, "a connection through PgBouncer")
+        until(pooler.is_ready, "a connection through PgBouncer")
         url = pooler.url(pg.database, psycopg.conninfo.conninfo_to_dict(pg.url)["user"])
         with psycopg.connect(url) as first, psycopg.connect(url) as second:
             with Client.from_config(config, resources={"orders": url}) as client:

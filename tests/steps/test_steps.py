@@ -92,7 +92,7 @@ def test_retry_reuses_charge_after_crash(shop: Shop, provider: Provider, has_res
     crash_after_charge(shop)
     assert shop.client.run(lambda tx: tx.step(charge, "visa", 500), key="k") == "charge-1"
     assert (shop.run_worker(), provider.paid, provider.refunded) == ([], [500], [])
-    assert "a retry took over" in shop.store.attempts(request_key="k")[0].reason
+    assert "a retry took over" in shop.store.select_attempts(request_key="k")[0].reason
 
 
 @EACH

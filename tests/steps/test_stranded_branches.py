@@ -42,7 +42,7 @@ def test_undo_blocked_by_prepared_branch_is_overdue(shop: Shop, provider: Provid
     else:
         shop.pass_time(300)
         (tally,), _ = overdue.count_pending_jobs(store, store.steps, 10)
-        assert "prepared" in overdue.last_error(store.steps, tally.name)
+        assert "prepared" in overdue.read_last_error(store.steps, tally.name)
     assert (tally.overdue, provider.paid) == (1, [500])
     bank.roll_back_by_hand(gid)
     until(lambda: shop.pass_time(600) or not provider.paid)

@@ -21,12 +21,12 @@ from tests.steps.shop import EACH, SQLITE, Shop, buy
 @EACH
 @pytest.mark.parametrize("is_expected", [False, True])
 def test_put_inserts_or_conditionally_updates(shop: Shop, is_expected: bool) -> None:
-    claims = shop.store.in_branch(tables.CLAIMS)
+    claims = shop.store.table_in_branch(tables.CLAIMS)
     with setup.open_session(shop.store.resource) as session:
 
         def put(owner: str, **conditions: Any) -> tuple[bool, object]:
             row = {"id": "a", "owner": "new"}
-            done = session.run(claims.put(row, ("id",), {"owner": owner}, is_expected=is_expected, **conditions))
+            done = session.run(claims.upsert(row, ("id",), {"owner": owner}, is_expected=is_expected, **conditions))
             return done, session.run(claims.select("owner", claims.where(id="a")))[0][0]
 
         session.run(claims.insert_new({"id": "b", "owner": "new"}))
@@ -56,11 +56,11 @@ def test_deleting_expired_key_keeps_replacement(shop: Shop, monkeypatch: pytest.
     store = shop.store
     shop.client.run(lambda tx: "first", key="k")
     shop.orders.sql(f"UPDATE {store.prefix}rc_keys SET due_ms = 1")
-    expired = store.keys(request_key="k")
+    expired = store.select_keys(request_key="k")
     assert shop.client.run(lambda tx: "second", key="k") == "second"
     with monkeypatch.context() as patch:  # a duplicate has read the row before that, and continues now
-        patch.setattr(store, "keys", lambda **_: expired)
-        assert store.key(RequestId("k", "")) is None
+        patch.setattr(store, "select_keys", lambda **_: expired)
+        assert store.read_key(RequestId("k", "")) is None
     assert shop.client.run(lambda tx: "third", key="k") == "second"
 
 

@@ -11,7 +11,7 @@ import pytest
 import raftcoord
 from raftcoord import Refused, limits
 from raftcoord._internal import env
-from raftcoord.admin.jobs import Homes
+from raftcoord.admin.jobs import HomeDatabases
 from tests.steps.provider import CardDeclined, Provider, charge, charge_with_lookup, fail_once, throw
 from tests.steps.shop import EACH, SQLITE, Crash, Shop
 from tests.support.until import until
@@ -56,7 +56,7 @@ def test_strict_order_waits_for_the_operator(shop: Shop, provider: Provider) -> 
     for seconds in (5, 5, 5, 25 * HOUR_S, 60):
         shop.pass_time(seconds)
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "open"), ("undo-ship-strictly", "held")])
-    Homes([shop.store], {}).give_up(shop.steps()[1].id, "ops", "never shipped")
+    HomeDatabases([shop.store], {}).give_up(shop.steps()[1].id, "ops", "never shipped")
     shop.pass_time(20)
     assert (provider.paid, shop.problems()) == ([], [])
 
@@ -113,7 +113,7 @@ def test_undo_with_expired_key_needs_operator(shop: Shop, provider: Provider, ha
         shop.store.steps.update("1 = 1", undo_ms=None)
     shop.pass_time(23 * HOUR_S)
     shop.pass_time(HOUR_S - 300)
-    homes = Homes([shop.store], {})
+    homes = HomeDatabases([shop.store], {})
     assert (len(tries), shop.problems(), homes.retry(None)) == (2, [("test-charge", "held")], 0)
     assert homes.retry(provider.calls) == 1
     for _ in range(2):
@@ -187,7 +187,7 @@ def test_forced_retry_with_expired_key_stays_held(shop: Shop, provider: Provider
     with pytest.raises(Crash):
         fail_after_charge(shop)
     shop.pass_time(25 * HOUR_S)
-    assert Homes([shop.store], {}).retry(provider.calls) == 1
+    assert HomeDatabases([shop.store], {}).retry(provider.calls) == 1
     (job,) = shop.run_worker()
     assert (len(provider.calls), provider.paid, job.state) == (2, [], "held")
     assert "the first call may still be in effect" in str(job.last_error)
@@ -198,7 +198,9 @@ def test_undo_does_not_start_after_the_job_was_given_up(shop: Shop, provider: Pr
     fail_once(provider.after, "charge", Crash())
     with pytest.raises(Crash):
         fail_after_charge(shop)
-    provider.after["charge"] = lambda: Homes([shop.store], {}).give_up(provider.calls[0], "ops", "refunded by hand")
+    provider.after["charge"] = lambda: HomeDatabases([shop.store], {}).give_up(
+        provider.calls[0], "ops", "refunded by hand"
+    )
     assert (shop.run_worker(), provider.refunds) == ([], {})
 
 
@@ -206,7 +208,7 @@ def test_undo_does_not_start_after_the_job_was_given_up(shop: Shop, provider: Pr
 def test_operator_retry_skips_lookup_backoff(shop: Shop, provider: Provider) -> None:
     fail_once(provider.hooks, "charge", TimeoutError())
     fail_after_charge(shop, charge_with_lookup)
-    assert Homes([shop.store], {}).retry(provider.calls) == 1
+    assert HomeDatabases([shop.store], {}).retry(provider.calls) == 1
     assert shop.steps()[0].settled_ms < shop.store.now_ms() + 2 * HOUR_S * 1000  # release 0.3.0 pauses until then
 
 

@@ -109,7 +109,7 @@ def _no_earlier_warnings() -> None:
     ids=lambda value: type(value).__name__,
 )
 def test_value_keeps_its_type_and_fields(value: object, caplog: pytest.LogCaptureFixture) -> None:
-    second_phase = StoredBranch.of(None).with_result(value, None).returned()
+    second_phase = StoredBranch.from_payload(None).with_result(value, None).decode_return_value()
     for copy in (values.load(dump(value)), values.copy_value(value, dump(value)), second_phase):
         assert described(copy) == described(value)
     assert not caplog.records
@@ -148,7 +148,7 @@ def test_dict_of_a_missing_class_is_restored(caplog: pytest.LogCaptureFixture) -
 
 
 def test_typed_payload_keeps_its_extra_fields() -> None:
-    stored = StoredBranch.of({"cents": 950}).with_typed_payload(payout("JPY"))
+    stored = StoredBranch.from_payload({"cents": 950}).with_typed_payload(payout("JPY"))
     assert stored.payload(Payout, Payout.model_validate) == payout("JPY")
 
 
@@ -181,7 +181,7 @@ def test_encoding_stops_at_the_limit(width: int, depth: int) -> None:
     value: Any = 0
     for _ in range(depth):
         value = [value] * width
-    for encode in (dump, values.fingerprints, StoredBranch.of(None).with_typed_payload):
+    for encode in (dump, values.fingerprints, StoredBranch.from_payload(None).with_typed_payload):
         with pytest.raises(LocalProtocolError, match="use an id instead"):
             encode(value)
 

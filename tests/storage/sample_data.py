@@ -10,11 +10,11 @@ from raftcoord.core.tables.damages import Damage
 from raftcoord.core.tables.decision import ClosedBranch, Decision
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.participants import Binding
-from raftcoord.core.tables.table import NO_CHANGES, Changes, Part, TableChange
+from raftcoord.core.tables.table import NO_CHANGES, Changes, TableChange, TableContent
 from raftcoord.limits import NodeBounds
 from raftcoord.storage.journal import JOURNAL_DISK, JournalDisk
-from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo, Stored, Write
-from raftcoord.types import NodeName, TxId, Verdict, first_txid_of
+from raftcoord.storage.node_db import Entry, NodeDb, SnapshotInfo, StoredState, Write
+from raftcoord.types import NodeName, TxId, Verdict, txid_lower_bound
 
 START_MS = 1_700_000_000_000
 SMALL = NodeBounds(segment_bytes=1 << 15)
@@ -49,16 +49,16 @@ def puts(*decisions: Decision) -> Changes:
 def moved(horizon_ms: int, **others: TableChange) -> Changes:
     """Return the changes that move the horizon to ``horizon_ms``."""
     decisions = others.pop("decisions", TableChange())
-    decisions.forget_below = first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
+    decisions.forget_below = txid_lower_bound(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
     return {"horizon": TableChange(fields={"horizon_ms": horizon_ms}), "decisions": decisions, **others}
 
 
-def items(stored: Stored, table: str = "decisions") -> list[Any]:
+def items(stored: StoredState, table: str = "decisions") -> list[Any]:
     """Return the stored items of a table."""
     return list(stored.tables[table].rows)
 
 
-def field(stored: Stored, name: str) -> Any:
+def field(stored: StoredState, name: str) -> Any:
     """Return a field from whichever table has it."""
     return next(part.fields[name] for part in stored.tables.values() if name in part.fields)
 
@@ -105,12 +105,12 @@ def fill(db: NodeDb, decisions: int = 60) -> None:
     db.write(write(append=rows(13, 20, term=2), changes=last, applied=(12, 1), drop_log_before=4))
 
 
-def contents(db: NodeDb) -> tuple[Stored, list[Any]]:
+def contents(db: NodeDb) -> tuple[StoredState, list[Any]]:
     """Return the readable content of ``db`` in a comparable form."""
     stored = db.load()
     listed = [db.decisions(state, 1000, None) for state in (None, "committed", "aborted", "open")]
     decisions = stored.tables["decisions"].rows
-    parts = {name: Part(part.fields, sorted(part.rows), part.floor) for name, part in stored.tables.items()}
+    parts = {name: TableContent(part.fields, sorted(part.rows), part.floor) for name, part in stored.tables.items()}
     return stored._replace(tables=parts), [listed, [db.decision(d.txid) for d in sorted(decisions)]]
 
 

@@ -346,7 +346,7 @@ def test_record_damaged_at_runtime_is_detected(tmp_path: Path) -> None:
         with pytest.raises(CorruptionError, match=victim.txid.hex()):
             read()
     edited(tmp_path, ("DELETE FROM decisions WHERE txid = ?", (victim.txid,)))
-    damage = db._reader.part(Damages, {}, print, 100).rows[0]
+    damage = db._reader.load_table(Damages, {}, print, 100).rows[0]
     forged = Damages.rows.pack(damage._replace(acknowledged_by=""))[2]
     edited(tmp_path, ("UPDATE damages SET record = ?", (forged,)))
     with pytest.raises(CorruptionError, match="damage recorded"):
@@ -364,7 +364,7 @@ def test_row_flags_match_decision(tmp_path: Path) -> None:
         for outstanding in ((), ("bank-a",)):
             one = decision(1, commit=commit, outstanding=outstanding)
             flags = Decisions.rows.pack(one)[1]
-            assert (flags != 3) == one.retirable
+            assert (flags != 3) == one.is_deletable
             assert (flags & 1 == 1) == (one.verdict is Verdict.COMMIT)
             assert (flags & 2 == 2) == bool(outstanding)
 

@@ -10,7 +10,12 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
-from raftcoord.storage.errors import convert_copy_error, convert_open_errors, convert_read_error, convert_write_error
+from raftcoord.storage.errors import (
+    convert_open_errors,
+    convert_read_error,
+    convert_snapshot_error,
+    convert_write_error,
+)
 
 
 def sqlite_error(code: int) -> sqlite3.Error:
@@ -66,8 +71,8 @@ def test_read_and_copy_errors_are_classified_by_code() -> None:
     corrupt = sqlite_error(sqlite3.SQLITE_CORRUPT)
     assert type(convert_read_error(corrupt, PATH)) is CorruptionError
     assert type(convert_read_error(sqlite_error(sqlite3.SQLITE_IOERR_READ), PATH)) is StorageError
-    assert type(convert_copy_error(corrupt, PATH, Path("/tmp/copy-1.tmp"))) is CorruptionError
-    assert type(convert_copy_error(OSError(errno.ENOSPC, "x"), PATH, Path("/tmp/copy-1.tmp"))) is StorageError
+    assert type(convert_snapshot_error(corrupt, PATH, Path("/tmp/copy-1.tmp"))) is CorruptionError
+    assert type(convert_snapshot_error(OSError(errno.ENOSPC, "x"), PATH, Path("/tmp/copy-1.tmp"))) is StorageError
 
 
 @pytest.mark.parametrize(
@@ -75,4 +80,6 @@ def test_read_and_copy_errors_are_classified_by_code() -> None:
 )
 def test_snapshot_error_names_full_disk(fault: int, full: Path) -> None:
     """SQLite creates a file next to node.db even when it only reads."""
-    assert f"{full}: the disk, a quota" in str(convert_copy_error(sqlite_error(fault), PATH, Path("/backups/copy.db")))
+    assert f"{full}: the disk, a quota" in str(
+        convert_snapshot_error(sqlite_error(fault), PATH, Path("/backups/copy.db"))
+    )

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from raftcoord.core.tables.table import Part
+from raftcoord.core.tables.table import TableContent
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage import files, integrity, journal, schema, watermark
@@ -61,7 +61,7 @@ def expected_after_upgrade(found: object, form: int) -> object:
     """Return ``contents`` as expected after an upgrade from ``form``: the first entry keeps only its index and term."""
     state, lists = found  # type: ignore[misc]
     anchor, *log = state.log
-    parts = {**state.tables, **({"participants": Part({}, [])} if form == 1 else {})}
+    parts = {**state.tables, **({"participants": TableContent({}, [])} if form == 1 else {})}
     return state._replace(log=[anchor._replace(data=ANCHOR.data), *log], tables=parts), lists
 
 

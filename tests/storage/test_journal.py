@@ -141,14 +141,14 @@ class JournalModel:
     def install(self, further: int) -> None:
         """Install a snapshot, which resets the log to one entry."""
         assert self.journal is not None
-        self.base = LogBase(self.journal.last, self.log[-1].index + further, self.hard_state[0])
+        self.base = LogBase(self.journal.last_batch_number, self.log[-1].index + further, self.hard_state[0])
         self.log = [Entry(ANCHOR.data, self.base.index, self.base.term)]
         self._forget()
 
     def _forget(self) -> None:
         assert self.journal is not None
-        self.oldest = self.journal.oldest(self.log[0].index, self.base.since)
-        self.journal.forget(self.oldest)
+        self.oldest = self.journal.oldest_needed_segment(self.log[0].index, self.base.since)
+        self.journal.delete_segments(self.oldest)
 
     def reopen(self, cuts: list[int]) -> None:
         """Restart the journal. Each item of ``cuts`` is a start that crashes in its first write."""
@@ -407,7 +407,7 @@ def test_journal_files_are_private(tmp_path: Path) -> None:
         lived(tmp_path / "n1")
     finally:
         os.umask(before)
-    assert [path for path in (tmp_path / "n1").iterdir() if permissions.mode_for_others(path)] == []
+    assert [path for path in (tmp_path / "n1").iterdir() if permissions.get_insecure_mode(path)] == []
 
 
 class FailingDisk(CountingDisk):

@@ -28,7 +28,7 @@ from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.storage.reader import Reader
 from raftcoord.storage.records import INDEX_MAX
 from raftcoord.storage.write import Extent, extent_after
-from raftcoord.types import Verdict, first_txid_of
+from raftcoord.types import Verdict, txid_lower_bound
 from tests.storage.sample_data import (
     BINDINGS,
     START_MS,
@@ -175,7 +175,7 @@ def test_retention_stops_exactly_at_horizon(tmp_path: Path) -> None:
     db.write(write(changes=puts(*(decision(n, outstanding=()) for n in (49, 50, 51)))))
     db.write(write(changes=moved(START_MS + 50)))
     assert [d.txid for d in db.decisions(None, 9, None)] == [txid(51), txid(50)]
-    assert all(d.txid >= first_txid_of(START_MS + 50) for d in items(db.load()))
+    assert all(d.txid >= txid_lower_bound(START_MS + 50) for d in items(db.load()))
     db.close()
 
 

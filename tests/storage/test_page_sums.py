@@ -29,7 +29,7 @@ SMALL_LOG = NodeBounds(segment_bytes=1 << 15, wal_pages=20)
 def checksums_match(directory: Path) -> bool:
     """Return whether all pages match their checksums at startup."""
     with closing(PageSums(directory / "node.db")) as sums:
-        return sums.match(ReadProgress()) is not PageCheckResult.UNKNOWN
+        return sums.verify(ReadProgress()) is not PageCheckResult.UNKNOWN
 
 
 def copy_directory(directory: Path, place: Path) -> Path:
@@ -52,7 +52,7 @@ def test_matching_checksums_skip_integrity_check(closed: Path, monkeypatch: pyte
         raise AssertionError("node.db was examined")
 
     monkeypatch.setattr(IntegrityChecker, "check_structure", examined)
-    monkeypatch.setattr(IntegrityChecker, "tables", examined)
+    monkeypatch.setattr(IntegrityChecker, "check_tables", examined)
     reading = ReadProgress()
     for _ in range(2):
         NodeDb.open(closed, cluster_name="demo", node="n1", reading=reading).close()

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.consensus.group import load_ledger
-from raftcoord.core.commands import encode_command, encode_entry, open_entry
+from raftcoord.core.commands import decode_entry_header, encode_command, encode_entry
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.damages import SETTLED_REASON, Damage
 from raftcoord.core.tables.decision import ClosedBranch
@@ -61,7 +61,7 @@ def applied(ledger: Ledger, db: NodeDb, after: int) -> None:
     """Apply the log entries that are not in the stored ledger, as a node does at startup."""
     for row in db.load().log:
         if row.index > after:
-            for command in open_entry(row.data[1:]).commands():
+            for command in decode_entry_header(row.data[1:]).commands():
                 ledger.apply(command, row.term, row.index)
 
 
@@ -94,11 +94,11 @@ def test_replayed_log_produces_identical_rows(old: Path, tmp_path: Path) -> None
     with closing(opened(old)) as db, closing(opened(tmp_path / "new")) as new:
         assert db.load().log[1:] == log[1:]
         ledger = Ledger({name: part for name, part in db.load().tables.items() if name == "founding"})
-        bound = open_entry(log[3].data[1:]).commands()[1]
+        bound = decode_entry_header(log[3].data[1:]).commands()[1]
         for name, identity in (("bank-a", "aa" * 16), ("bank-b", "b0" * 16)):
             ledger.apply(type(bound)(name, identity, "", "", START_MS), 3, 2)  # type: ignore[call-arg]
         for row in log[:4]:
-            sealed = open_entry(row.data[1:])
+            sealed = decode_entry_header(row.data[1:])
             again = encode_entry(sealed.origin, sealed.boot, sealed.seq, list(map(encode_command, sealed.commands())))
             assert again == row.data[1:]
             for command in sealed.commands():

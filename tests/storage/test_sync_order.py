@@ -25,7 +25,7 @@ def db(tmp_path: Path) -> Iterator[NodeDb]:
 def recording(db: NodeDb, directory: Path) -> Iterator[list[str]]:
     """Record the operations on ``directory``. SQLite syncs a commit if ``synchronous`` is FULL."""
     seen: list[str] = []
-    sync, rename, unlink = portable.sync, Path.rename, Path.unlink
+    sync, rename, unlink = portable.sync_file, Path.rename, Path.unlink
     is_full = db._writer.execute("PRAGMA synchronous").fetchall() == [(2,)]
 
     def syncing(descriptor: int, *, data_only: bool = False) -> None:
@@ -50,7 +50,7 @@ def recording(db: NodeDb, directory: Path) -> Iterator[list[str]]:
             seen.append("synced commit" if is_full else "unsynced commit")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(portable, "sync", syncing)
+        patch.setattr(portable, "sync_file", syncing)
         patch.setattr(Path, "rename", renaming)
         patch.setattr(Path, "unlink", unlinking)
         db._writer.set_trace_callback(executing)

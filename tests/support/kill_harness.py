@@ -109,11 +109,11 @@ class Victims:
 
     def rows(self, database: str, sql: str) -> list[Any]:
         """The rows that a database returns."""
-        return self.databases.banks[database].rows(sql)
+        return self.databases.banks[database].fetch_rows(sql)
 
     def wait_for_branches(self) -> None:
         """Return when no database has a prepared branch."""
-        until(lambda: not self.databases.prepared(), "no branch is prepared in a database", SETTLE_S)
+        until(lambda: not self.databases.list_prepared(), "no branch is prepared in a database", SETTLE_S)
 
     def _program_again(self, name: str) -> None:
         self.kill(name)

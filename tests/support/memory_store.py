@@ -9,14 +9,14 @@ from typing import Any
 
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.decision import Decision
-from raftcoord.core.tables.table import Changes, Part, TableChange
+from raftcoord.core.tables.table import Changes, TableChange, TableContent
 from raftcoord.types import TxId
 
 
-def fields(**values: Any) -> dict[str, Part]:
+def fields(**values: Any) -> dict[str, TableContent]:
     """A stored ledger of nothing but these fields."""
     return {
-        table.name: Part({name: values[name] for name in table.fields if name in values})
+        table.name: TableContent({name: values[name] for name in table.fields if name in values})
         for table in TABLES
         if table.fields
     }
@@ -44,7 +44,7 @@ class Shelf:
             rows.pop(key, None)
         rows.update(change.puts)
         if change.forget_below is not None:
-            for key in [key for key, item in rows.items() if key < change.forget_below and item.retirable]:
+            for key in [key for key, item in rows.items() if key < change.forget_below and item.is_deletable]:
                 del rows[key]
         self.fields.update(change.fields)
 
@@ -54,7 +54,7 @@ class Shelf:
         made.rows = {name: dict(items) for name, items in self.rows.items()}
         return made
 
-    def parts(self, keep: int) -> Mapping[str, Part]:
+    def parts(self, keep: int) -> Mapping[str, TableContent]:
         """What NodeDb.load gives: of the decisions the newest ``keep`` and every open one."""
         parts = {}
         for table in TABLES:
@@ -65,7 +65,7 @@ class Shelf:
                 floor = bytes(newest[-1].txid) if len(newest) == keep else b""
                 items = newest + [item for item in items if item.outstanding and item.txid < floor]
             own = {name: self.fields[name] for name in table.fields}
-            parts[table.name] = Part(own, items, floor, lambda key, name=table.name: self.rows[name].get(key))
+            parts[table.name] = TableContent(own, items, floor, lambda key, name=table.name: self.rows[name].get(key))
         return parts
 
     def ledger(self, keep: int) -> Ledger:

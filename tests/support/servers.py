@@ -54,7 +54,7 @@ class StartedElsewhere(DatabaseServer):
     """A server that another worker has started and will stop."""
 
     def __init__(self, name: str, port: int, directory: str) -> None:
-        self.database = registry.named(name)
+        self.database = registry.get_database(name)
         assert self.database.server is not None
         self.port, self.directory, self._process = port, Path(directory), None
         self.recipe = self.database.server.recipe(self.directory, port, False, {})

@@ -19,7 +19,7 @@ from typing import Any
 
 import psycopg
 
-from raftcoord.tools.database_servers import DatabaseServer, children_of
+from raftcoord.tools.database_servers import DatabaseServer, list_child_pids
 from tests.support.until import until
 
 
@@ -35,7 +35,7 @@ def hung(server: DatabaseServer) -> Iterator[None]:
     """Suspend all processes of ``server``. Its port still accepts connections, but nothing answers."""
     assert server.pid is not None
     os.kill(server.pid, signal.SIGSTOP)  # first, so that it does not fork
-    pids = [*children_of(server.pid), server.pid]
+    pids = [*list_child_pids(server.pid), server.pid]
     _send(pids, signal.SIGSTOP)
     try:
         yield
@@ -76,7 +76,7 @@ class Pair:
     def fail_over(self) -> None:
         """Kill the primary, start the standby if it is down, and promote it."""
         self.primary.kill()
-        if not self.standby.recipe.answers():
+        if not self.standby.recipe.is_ready():
             self.standby.start()
         self.promote()
 

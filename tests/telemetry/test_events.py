@@ -33,9 +33,9 @@ def test_observer_receives_events_until_detached() -> None:
     observers.attach(count)
     assert observers.wanted
     for event in (ASKING, ASKING, Acknowledged(ASKING.txid, "bank")):
-        observers.tell(event)
+        observers.emit(event)
     observers.detach(count)
-    observers.tell(ASKING)
+    observers.emit(ASKING)
     assert not observers.wanted
     assert seen == {Asking: 2, Acknowledged: 1}
 
@@ -50,7 +50,7 @@ def test_observer_error_is_logged_once_and_isolated(caplog: pytest.LogCaptureFix
     observers.attach(seen.append)
     with caplog.at_level(logging.WARNING):
         for _ in range(3):
-            observers.tell(ASKING)
+            observers.emit(ASKING)
     assert seen == [ASKING] * 3
     assert len(caplog.records) == 1
     assert "failed on Asking" in caplog.text
@@ -70,10 +70,10 @@ def test_slow_observer_is_skipped_temporarily(took_ms: int, caplog: pytest.LogCa
     is_slow = took_ms >= limits.OBSERVER_SLOW_MS
     with caplog.at_level(logging.WARNING):
         for _ in range(3):
-            observers.tell(ASKING)
+            observers.emit(ASKING)
         assert len(slow) == (1 if is_slow else 3)
         clock.now += took_ms / 1000 * limits.OBSERVER_REST
-        observers.tell(ASKING)
+        observers.emit(ASKING)
     assert len(slow) == (2 if is_slow else 4)
     assert len(quick) == 4
     assert len(caplog.records) == is_slow
@@ -87,7 +87,7 @@ def test_observer_base_exception_propagates() -> None:
 
     observers.attach(interrupted)
     with pytest.raises(KeyboardInterrupt):
-        observers.tell(ASKING)
+        observers.emit(ASKING)
 
 
 def test_observer_allowed_to_block_is_never_skipped() -> None:
@@ -100,5 +100,5 @@ def test_observer_allowed_to_block_is_never_skipped() -> None:
 
     observers.attach(hold, holds=True)
     for _ in range(3):
-        observers.tell(ASKING)
+        observers.emit(ASKING)
     assert len(seen) == 3

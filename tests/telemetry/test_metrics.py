@@ -13,7 +13,7 @@ import pytest
 
 from raftcoord.config import Address
 from raftcoord.errors import ConfigError
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.telemetry.counters import BranchTally
 from raftcoord.types import TxId
 from tests.participants.fake_node import FakeNode, listening, serving
@@ -112,7 +112,7 @@ def participant(directory: Path, config: Path, port: int) -> subprocess.Popen[by
 
 
 def test_participant_run_serves_metrics_until_stopped(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
 
     async def test() -> None:
         async with listening(FakeNode()) as (node,):

@@ -61,17 +61,17 @@ def main(file: str, path: str, role: str, at: str) -> None:
     class Kill(failure_points.Hook):
         is_repeatable = True
 
-        async def in_transaction(self, point: failure_points.Point, coordinator: Any) -> None:
-            self.in_job(point)
+        async def on_transaction_point(self, point: failure_points.Point, coordinator: Any) -> None:
+            self.on_job_point(point)
 
-        def in_job(self, point: failure_points.Point) -> None:
+        def on_job_point(self, point: failure_points.Point) -> None:
             if str(point) == at:
                 save_provider(Path(file))
                 os.kill(os.getpid(), signal.SIGKILL)
 
     load_provider(Path(file))
     config = Config.load(Path(path))
-    with failure_points.installed(Kill()), raftcoord.Client.from_config(config) as client:
+    with failure_points.install_hook(Kill()), raftcoord.Client.from_config(config) as client:
         if role == "worker":
             StepWorker(Home(config.resources)).run_pending()
         else:

@@ -23,7 +23,7 @@ async def greeted(served: Served, who: Keyring | None) -> tuple[Connection, dict
         served.node.client_port,
         End(),
         role="client",
-        details={"name": "t"} if who is None else {"name": "t"} | who.introduction,
+        details={"name": "t"} if who is None else {"name": "t"} | who.hello_fields,
         max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
         label="t",
         timeout=5,

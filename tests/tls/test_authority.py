@@ -28,11 +28,11 @@ class Interrupted(BaseException):
 def handshake(dialing: Keyring, accepting: Keyring) -> None:
     """Complete a handshake. Raises NotTrusted if one end refuses the other."""
     ends = dialing.dial(), accepting.accept()
-    ends[0].begin()
+    ends[0].start_handshake()
     while not (ends[0].is_open and ends[1].is_open):
         for here, there in (ends, ends[::-1]):
-            if here.has_more:
-                there.receive(here.take())
+            if here.has_pending_output:
+                there.receive(here.take_output())
 
 
 def all_accept_each_other(directory: Path) -> None:
@@ -99,12 +99,12 @@ def test_handshake_spanning_rotation_is_rejected(tmp_path: Path, port: str) -> N
         if number == 1:
             thief.reload()
     dialing, accepting = thief.dial("n1"), getattr(node, port)()
-    dialing.begin()
-    accepting.receive(dialing.take())
-    dialing.receive(accepting.take())
+    dialing.start_handshake()
+    accepting.receive(dialing.take_output())
+    dialing.receive(accepting.take_output())
     assert issuing.rotate().number == 3
     node.reload()
-    accepting.receive(dialing.take())
+    accepting.receive(dialing.take_output())
     assert accepting.is_open
     with pytest.raises(NotTrusted, match="which is not trusted any more"):
         _ = accepting.principal

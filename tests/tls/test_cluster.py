@@ -16,7 +16,7 @@ from raftcoord import ABORT, COMMIT, Client, ConfigError, LocalProtocolError, Ra
 from raftcoord.consensus.link_ends import Outbound
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import NotTrusted
-from raftcoord.processes.certificates import authority_of
+from raftcoord.processes.certificates import load_authority
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.rpc import blocking
 from raftcoord.rpc.dial import connect
@@ -220,7 +220,7 @@ def test_certificates_rotate_without_downtime(cluster: LocalCluster) -> None:
     with Client.from_config(config) as before:
         assert before.decide(TxId.new(), COMMIT).committed
         for number in (1, 2, 3):
-            assert authority_of(config).rotate().number == number
+            assert load_authority(config).rotate().number == number
             reads = {
                 node.name: cluster.log_path(node.name).read_text().count("were read again") for node in config.nodes
             }
@@ -261,7 +261,7 @@ def test_failed_reload_keeps_old_credentials(cluster: LocalCluster) -> None:
 def test_revoked_node_is_excluded_until_reissue(cluster: LocalCluster) -> None:
     """Its connections were open. The other nodes continue, and nothing is restarted."""
     config = cluster.config
-    authority, node = authority_of(config), Principal.parse("node:n3")
+    authority, node = load_authority(config), Principal.parse("node:n3")
 
     def links_of_n3() -> set[bool]:
         with Client.from_config(config) as client:

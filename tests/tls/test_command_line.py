@@ -157,7 +157,7 @@ def test_expired_token_ends_its_connection_without_reload(directory: Path) -> No
     config = Config.load("cluster.yaml")
     LocalCluster(config).reload()
     place, tls = config.node("n1").client, Keyring(directory / "certs" / "client.shop.token")
-    hello = {"name": "t", **tls.introduction}
+    hello = {"name": "t", **tls.hello_fields}
     given = {"role": "client", "details": hello, "max_frame_bytes": 1 << 20, "label": "t", "timeout": 5}
     conn, _ = blocking.dial(place.host, place.port, tls=tls.dialer("n1"), **given)  # type: ignore[arg-type]
 

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from raftcoord.admin.doctor.findings import Severity
-from raftcoord.admin.doctor.runner import examine
+from raftcoord.admin.doctor.runner import run_checks
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from tests.tls.world import with_certificates
@@ -25,7 +25,7 @@ def config(tmp_path: Path) -> Config:
 
 
 def verdicts(config: Config) -> dict[tuple[str, str], Severity]:
-    return {(row.subject, row.check): row.verdict for row in examine(config).rows}
+    return {(row.subject, row.check): row.verdict for row in run_checks(config).rows}
 
 
 @pytest.mark.cluster

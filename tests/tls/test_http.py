@@ -19,8 +19,8 @@ from raftcoord.consensus.link_ends import Outbound
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.node.http.cluster import ClusterNodes
 from raftcoord.node.http.port import HttpPort
-from raftcoord.node.main import http_port
-from raftcoord.node.trust import Trust
+from raftcoord.node.main import open_http_port
+from raftcoord.node.trust import Authenticator
 from raftcoord.rpc.dial import connect
 from raftcoord.tls.authority import Authority
 from raftcoord.tls.keyring import Keyring
@@ -71,7 +71,7 @@ async def test_http_port_uses_tls_and_requires_credentials(keys: Keys) -> None:
     token = Keyring(keys.authority.issue_token(Principal.parse("observer:grafana"))).held.token
     async with serving(Log("n1"), certificates=keys.directory) as (served,):
         trust = served.node._trust
-        assert isinstance(trust, Trust)
+        assert isinstance(trust, Authenticator)
         port = HttpPort(Address("127.0.0.1", 0), served.node, ClusterNodes(CLUSTER, (), {}), trust)
         port.start()
         try:
@@ -126,7 +126,7 @@ async def test_revocation_closes_http_streams_and_connections(tmp_path: Path) ->
         assert trust is not None
         here = replace(node.config, client=Address("127.0.0.1", node.client_port), http=Address("127.0.0.1", 0))
         node.config = here
-        port = http_port(node, Config(CLUSTER, (here,)), trust)
+        port = open_http_port(node, Config(CLUSTER, (here,)), trust)
         assert port is not None
         port.start()
         try:

@@ -31,7 +31,7 @@ def anonymous(accepted: TlsSession, log: Path) -> tuple[ssl.SSLObject, ssl.Memor
         with suppress(ssl.SSLWantReadError):
             client.do_handshake()
         accepted.receive(message.read())
-        received.write(accepted.take())
+        received.write(accepted.take_output())
     [secret] = [line.split()[2] for line in log.read_text().splitlines() if line.startswith("CLIENT_TRAFFIC_SECRET_0")]
     return client, message, bytes.fromhex(secret)
 

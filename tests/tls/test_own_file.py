@@ -9,9 +9,9 @@ import pytest
 
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.storage import started
-from raftcoord.storage.known_members import is_grown
+from raftcoord.storage.known_members import uses_invitations
 from tests.support.shell import Shell
 from tests.tls.world import with_certificates
 
@@ -21,7 +21,7 @@ def test_client_named_local_does_not_prevent_first_start(tmp_path: Path) -> None
     Shell(config).json("certs", "issue", "client:local")
     (tmp_path / "certs/node.n2.pem").unlink()
     started.check_data(config)
-    assert not is_grown(config)
+    assert not uses_invitations(config)
 
 
 def test_revoke_reports_node_that_may_lack_update(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ def test_revoke_reports_node_that_may_lack_update(tmp_path: Path) -> None:
 @pytest.mark.parametrize("option", ["--address", "--http-port"])
 def test_invite_keeps_addresses_of_serving_node(tmp_path: Path, option: str) -> None:
     config = with_certificates(tmp_path, 1)
-    port, http = map(str, free_ports(2))
+    port, http = map(str, find_free_ports(2))
     shell = Shell(config)
     try:
         shell.json("up", "-d", "--tls")

@@ -104,7 +104,7 @@ def dialed_by_a_thread(port: int, who: Keyring | None) -> None:
         "127.0.0.1",
         port,
         role="client",
-        details={"name": "t"} if who is None else {"name": "t"} | who.introduction,
+        details={"name": "t"} if who is None else {"name": "t"} | who.hello_fields,
         max_frame_bytes=limits.CLIENT_FRAME_BYTES_MAX,
         label="t",
         timeout=5,
@@ -297,4 +297,4 @@ def test_group_can_read_credentials_that_belong_to_root(tmp_path: Path, monkeypa
     monkeypatch.setattr(os, "getuid", lambda: 1000)
     for mode, opened in ((0o100440, ""), (0o100400, ""), (0o100460, "0460"), (0o100444, "0444")):
         monkeypatch.setattr(Path, "stat", lambda _, mode=mode: os.stat_result((mode, *of_root[1:])))
-        assert permissions.secret_mode_for_others(path) == opened
+        assert permissions.get_insecure_secret_mode(path) == opened

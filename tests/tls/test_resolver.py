@@ -14,7 +14,7 @@ import pytest
 
 from raftcoord import Client
 from raftcoord.config import Config
-from raftcoord.processes.certificates import enable_tls, prepare
+from raftcoord.processes.certificates import enable_tls, ensure_certificates
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.serve import once
 from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR
@@ -57,7 +57,7 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[LocalCl
     rows = "".join(f"  - {{name: {name}, url: 'sqlite:///{name}.db'}}\n" for name in ("ledger", "orders"))
     path.write_text(path.read_text() + "resources:\n" + rows)
     config = enable_tls(Config.load(path))
-    assert {"resolver.ledger.pem", "resolver.orders.pem"} <= {each.name for each in prepare(config)}
+    assert {"resolver.ledger.pem", "resolver.orders.pem"} <= {each.name for each in ensure_certificates(config)}
     monkeypatch.chdir(tmp_path)
     for name in ("ledger", "orders"):
         with sqlite3.connect(f"{name}.db") as made:

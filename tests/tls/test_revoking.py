@@ -59,9 +59,9 @@ async def test_revoked_principal_is_rejected_until_reissue(tmp_path: Path, autho
             await dialed(served, Keyring(stolen))
         with pytest.raises(ConfigError, match=r"client.shop.pem cannot be used: it was revoked"):
             Keyring(tmp_path / "client.shop.pem")
-        assert authority.is_due(SHOP)
+        assert authority.needs_certificate(SHOP)
         await dialed(served, Keyring(authority.issue(SHOP)))
-        assert not authority.is_due(SHOP)
+        assert not authority.needs_certificate(SHOP)
 
 
 async def test_certificate_is_replaced_without_downtime(tmp_path: Path, authority: Authority) -> None:

@@ -30,8 +30,8 @@ def reads_one_request(listening: socket.socket, node: Keyring, read: list[frames
     with conn:
         while not read:
             reader.feed(session.receive(conn.recv(4096)))
-            if session.has_more:
-                conn.sendall(session.take())
+            if session.has_pending_output:
+                conn.sendall(session.take_output())
             if (message := reader.next()) is not None:
                 read.append(message)
 
@@ -57,8 +57,8 @@ def dialed(
 def test_received_request_is_never_reported_as_not_sent(keys: Keys) -> None:
     """It is written together with a long one, of which the kernel has accepted only a part."""
     with dialed(keys, []) as conn:
-        first = conn.put("submit", ["pay"])
-        conn.put("submit", [b"x" * (1 << 20)])
+        first = conn.queue_request("submit", ["pay"])
+        conn.queue_request("submit", [b"x" * (1 << 20)])
         reply = conn.wait(first, monotonic() + 10)
     assert type(reply) is RpcError
     assert reply.code == codes.CONNECTION_LOST
@@ -74,9 +74,9 @@ class Interrupted(socket.socket):
 
 def test_other_thread_request_counts_as_sent_after_ctrl_c(keys: Keys) -> None:
     with dialed(keys, [], Interrupted) as conn:
-        of_another_thread = conn.put("submit", ["pay"])
+        of_another_thread = conn.queue_request("submit", ["pay"])
         with pytest.raises(KeyboardInterrupt):
-            conn.wait(conn.put("status", []), monotonic() + 10)
+            conn.wait(conn.queue_request("status", []), monotonic() + 10)
         reply = conn.wait(of_another_thread, monotonic() + 10)
     assert type(reply) is RpcError
     assert reply.code == codes.CONNECTION_LOST
@@ -103,9 +103,9 @@ def test_complete_request_counts_as_sent_after_ctrl_c(keys: Keys) -> None:
     """The bytes were sent, but the call that sent them did not return."""
     with dialed(keys, []) as conn:
         conn._sock._lock = InterruptedLock()  # type: ignore[union-attr,assignment]
-        of_another_thread = conn.put("submit", ["pay"])
+        of_another_thread = conn.queue_request("submit", ["pay"])
         with pytest.raises(KeyboardInterrupt):
-            conn.wait(conn.put("status", []), monotonic() + 10)
+            conn.wait(conn.queue_request("status", []), monotonic() + 10)
         reply = conn.wait(of_another_thread, monotonic() + 10)
     assert type(reply) is RpcError
     assert reply.code == codes.CONNECTION_LOST
@@ -114,8 +114,8 @@ def test_complete_request_counts_as_sent_after_ctrl_c(keys: Keys) -> None:
 def test_unsent_request_can_fail_over(keys: Keys) -> None:
     read: list[frames.Message] = []
     with dialed(keys, read) as conn:
-        conn.wait(conn.put("submit", ["pay"]), monotonic() + 10)
-        later = conn.put("submit", ["again"])
+        conn.wait(conn.queue_request("submit", ["pay"]), monotonic() + 10)
+        later = conn.queue_request("submit", ["again"])
         reply = conn.wait(later, monotonic() + 10)
     assert type(reply) is RpcError
     assert reply.code == codes.UNAVAILABLE
@@ -149,7 +149,7 @@ class InterruptedSession:
 
 def test_partial_response_is_discarded_after_ctrl_c(keys: Keys) -> None:
     """An attacker can choose the rest of the text. Here it looks like the outcome for which another thread waits."""
-    packer = frames.packer()
+    packer = frames.get_packer()
     forged = frames.encode((frames.RESPONSE, 2, None, "forged"), packer, _FRAME_BYTES_MAX)
     answer = frames.encode((frames.RESPONSE, 1, None, b"p" * 100 + forged), packer, _FRAME_BYTES_MAX)
     with socket.create_server(("127.0.0.1", 0)) as listening:
@@ -161,8 +161,8 @@ def test_partial_response_is_discarded_after_ctrl_c(keys: Keys) -> None:
         def answers() -> None:
             while not node.is_open:
                 node.receive(there.recv(4096))
-                there.sendall(node.take())
-            there.sendall(node.seal(answer[: -len(forged)]) + node.seal(forged))
+                there.sendall(node.take_output())
+            there.sendall(node.encrypt(answer[: -len(forged)]) + node.encrypt(forged))
 
         answering = threading.Thread(target=answers)
         answering.start()
@@ -170,7 +170,7 @@ def test_partial_response_is_discarded_after_ctrl_c(keys: Keys) -> None:
         answering.join()
         secured._session = InterruptedSession(secured._session)  # type: ignore[assignment]
         conn = SharedConnection(secured, ConnectionBounds(), max_frame_bytes=_FRAME_BYTES_MAX, label="t")
-        mine, of_another_thread = conn.put("status", []), conn.put("status", [])
+        mine, of_another_thread = conn.queue_request("status", []), conn.queue_request("status", [])
         with pytest.raises(KeyboardInterrupt):
             conn.wait(mine, monotonic() + 10)
         reply = conn.wait(of_another_thread, monotonic() + 10)

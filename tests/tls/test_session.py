@@ -21,7 +21,7 @@ def test_first_request_is_exempt_from_handshake_limit(keys: Keys, read_bytes: in
     with pytest.raises(ssl.SSLWantReadError):
         client.do_handshake()
     server.receive(outgoing.read())
-    incoming.write(server.take())
+    incoming.write(server.take_output())
     client.do_handshake()
     for _ in range(limits.TLS_HANDSHAKE_BYTES_MAX // 1024):
         client.write(b"ab" * 1024)

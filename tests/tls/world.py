@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from raftcoord.config import Config
-from raftcoord.processes.certificates import authority_of, enable_tls, prepare
+from raftcoord.processes.certificates import enable_tls, ensure_certificates, load_authority
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tls import keyring
 from raftcoord.tls.authority import Authority
@@ -37,13 +37,13 @@ class Keys(NamedTuple):
 def with_certificates(directory: Path, nodes: int = 3, cluster: str = "demo") -> Config:
     """Return a cluster on free ports. Its nodes and this user, as an operator, have certificates."""
     config = enable_tls(write_local_config(directory, nodes, cluster))
-    prepare(config)
+    ensure_certificates(config)
     return config
 
 
 def issued(config: Config, who: str, **given: int) -> Path:
     """Issue new credentials for ``who``."""
-    return authority_of(config).issue(Principal.parse(who), **given)
+    return load_authority(config).issue(Principal.parse(who), **given)
 
 
 def issued_once(config: Config, who: str) -> Path:

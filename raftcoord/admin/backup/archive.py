@@ -28,7 +28,7 @@ from raftcoord.admin.backup.survivors import LastEntry
 from raftcoord.consensus.group import STORE_DELAY_S
 from raftcoord.errors import ConfigError, CorruptionError, StorageError
 from raftcoord.storage import files
-from raftcoord.storage.directory import check_room, is_in_use
+from raftcoord.storage.directory import check_free_space, is_in_use
 from raftcoord.storage.errors import NO_SPACE, convert_open_errors
 from raftcoord.storage.schema import sync_file
 from raftcoord.storage.snapshot import SnapshotInfo, check_snapshot, write_snapshot
@@ -57,7 +57,7 @@ class Manifest(NamedTuple):
     crc32: int
 
     @property
-    def copy(self) -> SnapshotInfo:
+    def snapshot_info(self) -> SnapshotInfo:
         """The snapshot's log position, size and checksum."""
         return SnapshotInfo(self.index, self.term, self.bytes, self.crc32)
 
@@ -77,7 +77,7 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
             f"the data in {directory} was written by an earlier release and must be converted before a backup: stop "
             "all nodes, copy their data directories, start them with this release, and then make the backup"
         )
-    owner = files.owner(directory)
+    owner = files.read_owner(directory)
     if is_in_use(directory):  # let the node store the decisions that it has already reported
         time.sleep(2 * STORE_DELAY_S)
     try:
@@ -132,7 +132,7 @@ def _check_free_space(node_db: Path, place: Path) -> None:
     status = node_db.stat()
     needed = 2 * status.st_size  # for the copy, and for the archive that it is packed into
     if status.st_dev == place.stat().st_dev and 2 * needed > shutil.disk_usage(place).free:
-        check_room(place, needed, "a backup")
+        check_free_space(place, needed, "a backup")
 
 
 @contextmanager
@@ -159,7 +159,7 @@ def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
         except OSError as error:
             where = f" in {name} (set TMPDIR to use another directory)" if error.errno in NO_SPACE else ""
             raise StorageError(f"{path} cannot be unpacked: {error.strerror}{where}; nothing was changed") from None
-        check_snapshot(copy, manifest.copy, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
+        check_snapshot(copy, manifest.snapshot_info, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
         yield manifest, copy
 
 
@@ -194,7 +194,7 @@ class BackupSource(NamedTuple):
 
 def require_node_data(directory: Path) -> None:
     """Raise ConfigError if ``directory`` contains no node data, or if this user cannot read it."""
-    if not files.has_node(directory):
+    if not files.has_node_data(directory):
         raise ConfigError(
             f"no node data was found in {directory}; run this command on a node's machine, and select the node with "
             "--node"
@@ -208,5 +208,5 @@ def inspect_node(directory: Path) -> BackupSource:
     """
     require_node_data(directory)
     with convert_open_errors(directory / files.DB_FILE):
-        node, last = files.owner(directory).node, LastEntry(*files.read_applied_position(directory))
+        node, last = files.read_owner(directory).node, LastEntry(*files.read_applied_position(directory))
         return BackupSource(last, is_in_use(directory), node, directory)

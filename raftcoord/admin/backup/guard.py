@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from raftcoord.admin import advice
-from raftcoord.admin.backup.recovery import running_nodes
+from raftcoord.admin.backup.recovery import find_running_nodes
 from raftcoord.api.leader import find_leader
 from raftcoord.client.members import refresh
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.members import Members
 from raftcoord.errors import ConfigError
-from raftcoord.storage.known_members import has_grown_files, is_grown, read_record
+from raftcoord.storage.known_members import has_invitation_files, read_record, uses_invitations
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Role
 
@@ -23,18 +23,18 @@ def check_nodes_stopped(config: Config, name: str, members: Members | None, warn
     For an isolated test restore, ``warn`` is called instead. ``name`` is the node to recover, and ``members`` is the
     membership in the recovered ledger.
     """
-    running = running_nodes(config, _ledger_members(config, members))
+    running = find_running_nodes(config, _ledger_members(config, members))
     if not running:
         _check_all_nodes_probed(config, members)
         return
-    if _is_test_restore(config, members) and not running_nodes(config):
+    if _is_test_restore(config, members) and not find_running_nodes(config):
         warn(
             f"warning: {', '.join(running)} of the original cluster still run. This copy is only for a test: do not "
             "give it databases, programs or nodes. To replace a lost host, invite it to the original cluster instead"
         )
         return
     what = f"the cluster is running (the ports of {', '.join(running)} are in use); nothing was changed"
-    answers = refresh(config) if is_grown(config) else {}
+    answers = refresh(config) if uses_invitations(config) else {}
     if find_leader(answers) is not None:
         is_down = name in answers and not isinstance(answers[name], dict)
         repair = f"{advice.for_down_node(name, answers)}. Then " if is_down else ""
@@ -62,7 +62,7 @@ def _is_test_restore(config: Config, members: Members | None) -> bool:
     """Return whether this is a test restore that is isolated from the original cluster, which can keep running."""
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
     has_address = not {node.peer for node in _ledger_members(config, members)}.isdisjoint(n.peer for n in config.nodes)
-    return not (has_grown_files(config) or has_address) and (is_listed or not config.resources)
+    return not (has_invitation_files(config) or has_address) and (is_listed or not config.resources)
 
 
 def _check_all_nodes_probed(config: Config, members: Members | None) -> None:
@@ -70,7 +70,7 @@ def _check_all_nodes_probed(config: Config, members: Members | None) -> None:
 
     Such a node joined after the ledger was saved, and may still be running.
     """
-    if not has_grown_files(config) or read_record(config) or (members and members.past):
+    if not has_invitation_files(config) or read_record(config) or (members and members.past):
         return
     assert config.path is not None
     certs = config.tls or config.path.with_name("certs")

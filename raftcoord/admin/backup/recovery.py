@@ -36,8 +36,8 @@ from raftcoord.storage.directory import DirectoryLock
 from raftcoord.storage.errors import convert_open_errors
 from raftcoord.storage.known_members import (
     MemberRecord,
-    has_grown_files,
-    members_of,
+    has_invitation_files,
+    load_members,
     save_record,
     to_rows,
 )
@@ -97,7 +97,7 @@ def recover_cluster(
     """Create the data directory of node ``name`` from the ledger snapshot ``copy``, which is consumed.
 
     Args:
-        until_ms: Decisions may be lost for transactions that began before this time; see ``latest_lost_ms``.
+        until_ms: Decisions may be lost for transactions that began before this time; see ``lost_range_end_ms``.
         moved: Where to move existing data. If None, the data directory must be empty.
         now_ms: The time of the recovery. It gives a later recovery a higher log index, even if its ``until_ms`` is
             earlier.
@@ -136,7 +136,7 @@ def recover_cluster(
         sync_file(target.parent)
     except OSError as error:
         raise StorageError(f"the data of node {name} cannot be created in {target}: {error}") from None
-    if has_grown_files(config):
+    if has_invitation_files(config):
         save_record(config, MemberRecord(head.cluster, head.index, to_rows(head.fields["members"])), is_recovery=True)
     return RecoveredCluster(node.name, target, head.fields["members"], head.fields["gap"], moved)
 
@@ -159,7 +159,7 @@ def _remove_unfinished(unfinished: Path) -> None:
 def _copy_ownership(directory: Path, like: Path) -> None:
     """Set the owner and group of ``directory`` and its files to those of ``like``."""
     owner = like.stat()
-    for path in (directory, *permissions.plain_files(directory)):
+    for path in (directory, *permissions.iter_regular_files(directory)):
         os.chown(path, owner.st_uid, owner.st_gid)
 
 
@@ -207,7 +207,7 @@ def checked_now_ms(now_ms: int, copy: Path) -> int:
     return max(now_ms, known_ms)
 
 
-def latest_lost_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
+def lost_range_end_ms(now_ms: int, ahead_ms: int = AHEAD_MS_MAX) -> int:
     """Return an upper bound on the txid timestamps of transactions decided by ``now_ms`` (Unix time, ms)."""
     return now_ms + min(ahead_ms, AHEAD_MS_MAX)
 
@@ -228,7 +228,7 @@ def _build_snapshot_head(
     )
     # Use the newest cluster version: no old node can rejoin, and recording lost outcomes requires it.
     fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
-    index = max(before.index + 1, max(until_ms, latest_lost_ms(now_ms)) * _ENTRIES_PER_MS)
+    index = max(before.index + 1, max(until_ms, lost_range_end_ms(now_ms)) * _ENTRIES_PER_MS)
     return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
 
 
@@ -241,7 +241,7 @@ def _lost_range_start_ms(horizon_ms: int, until_ms: int) -> int:
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 
 
-def running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
+def find_running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
     """Probe the members, the nodes in cluster.yaml and ``more``, and return the names of those that are running.
 
     Recovering while old nodes run would create two clusters with one id and conflicting outcomes. A node counts as
@@ -249,7 +249,7 @@ def running_nodes(config: Config, more: Iterable[NodeConfig] = ()) -> list[str]:
     valid certificates or after SIGSTOP. This function blocks.
     """
     nodes: dict[Address, NodeConfig] = {}
-    for node in (*members_of(config), *more, *config.nodes):
+    for node in (*load_members(config), *more, *config.nodes):
         nodes.setdefault(node.peer, node)  # a member may have the address of a former one
     return asyncio.run(_probe_nodes(nodes.values()))
 

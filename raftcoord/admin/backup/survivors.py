@@ -76,15 +76,17 @@ def read_survivor(directory: Path) -> Survivor:
     Raises ConfigError (no node, in use, or written by a newer release), CorruptionError, or StorageError if the disk
     cannot be read.
     """
-    if not files.has_node(directory):
+    if not files.has_node_data(directory):
         raise ConfigError(f"no node data was found in {directory}")
     with convert_open_errors(directory / files.DB_FILE):
         lock = DirectoryLock(directory)
         try:
-            owner = files.owner(directory, read_only=True)
+            owner = files.read_owner(directory, read_only=True)
             judged = files.check_data(directory, owner, ReadProgress(), read_only=True)
             journal = judged.journal
-            log = journal.log if isinstance(journal, files.EarlierFormat) else files.rebuild_log(journal, judged.state)
+            log = (
+                journal.log if isinstance(journal, files.LegacyRaftState) else files.rebuild_log(journal, judged.state)
+            )
         finally:
             lock.release()
     members: Members | None = judged.fields["members"]

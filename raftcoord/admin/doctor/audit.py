@@ -175,7 +175,7 @@ class Audit:
         """Compare the ledger's decisions ``rows`` with ``reader``'s branches, for ``since <= txid < before``."""
         is_last = False
         while not is_last:
-            committed = reader.committed(since, before, limits.ROWS_MAX)
+            committed = reader.list_committed(since, before, limits.ROWS_MAX)
             is_last = len(committed) < limits.ROWS_MAX
             reached = since if is_last else committed[-1]
             known = {row["txid"]: row for row in rows if reached <= row["txid"] < before}
@@ -271,7 +271,7 @@ class Audit:
         def collect_prepared(reader: BranchReader) -> None:
             if reader.has_joined_service():
                 self._services.add(reader.name)
-            for txid in reader.prepared():
+            for txid in reader.list_prepared():
                 if txid.ms < self._lost_until_ms:
                     waiting.setdefault(txid, []).append(reader.name)
 

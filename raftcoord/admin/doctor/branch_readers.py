@@ -33,10 +33,10 @@ class BranchReader(Protocol):
     def name(self) -> str:
         """The name of the resource or participant."""
 
-    def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
+    def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         """Return the newest ``limit`` committed txids with ``since <= txid < before``, newest first."""
 
-    def prepared(self) -> frozenset[TxId]:
+    def list_prepared(self) -> frozenset[TxId]:
         """Return the prepared transactions."""
 
     def read_statuses(self, txids: Collection[TxId]) -> Mapping[TxId, BranchStatus]:
@@ -66,7 +66,7 @@ class ResourceReader:
         self._dialect = self._session.dialect
         try:
             refuse_replica(self.name, self._run(self._dialect.may_be_behind()))
-            found = self._run(self._dialect.owners())
+            found = self._run(self._dialect.read_owners())
             if found is None or owners.check(found, self._gid(TxId.new())) is not MarkerTableState.NAMED:
                 raise ConfigError(
                     f"its markers belong to another resource, or to none; run: raftcoord resource init {self.name}"
@@ -75,11 +75,11 @@ class ResourceReader:
             self.close()
             raise
 
-    def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
+    def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         """Read the committed txids from the marker table."""
         return self._run(self._dialect.list_committed_txids(self._cluster, self.name, since, before, limit))
 
-    def prepared(self) -> frozenset[TxId]:
+    def list_prepared(self) -> frozenset[TxId]:
         """Read the prepared txids from the server's list of prepared transactions."""
         listed = self._run(self._dialect.list_prepared(self._cluster))
         return frozenset(each.gid.txid for each in listed if each.here and each.gid.branch == self.name)
@@ -89,12 +89,14 @@ class ResourceReader:
 
         The prepared branches are read first, so a branch that commits in between is found by its marker.
         """
-        prepared = self.prepared()
-        marked = self._run(self._dialect.marked([self._gid(txid) for txid in txids])) if txids else frozenset()
+        prepared = self.list_prepared()
+        marked = (
+            self._run(self._dialect.find_marked_gids([self._gid(txid) for txid in txids])) if txids else frozenset()
+        )
         found = {txid: BranchStatus.PREPARED if txid in prepared else BranchStatus.ABSENT for txid in txids}
         found.update({txid: BranchStatus.COMMITTED for txid in txids if str(self._gid(txid)) in marked})
         for txid in sorted(txid for txid, effect in found.items() if effect is BranchStatus.ABSENT):
-            if self._run(self._dialect.markers_cover(self._gid(txid))):
+            if self._run(self._dialect.marker_table_predates(self._gid(txid))):
                 break  # txids are sorted, so the markers cover all later ones too
             found[txid] = BranchStatus.UNKNOWN
         return found
@@ -161,7 +163,7 @@ class AccountsReader:
             self.close()
             raise
 
-    def committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
+    def list_committed(self, since: bytes, before: bytes, limit: int) -> list[TxId]:
         sql = (
             f"SELECT txid FROM finished WHERE {_CLUSTER_FILTER} AND verdict = ? AND txid >= ? AND txid < ? ORDER BY "
             "txid DESC LIMIT ?"
@@ -169,7 +171,7 @@ class AccountsReader:
         rows = self._read(sql, self._suffix, int(Verdict.COMMIT), since, before, limit)
         return [TxId(raw[:_TXID_BYTES]) for (raw,) in rows]
 
-    def prepared(self) -> frozenset[TxId]:
+    def list_prepared(self) -> frozenset[TxId]:
         rows = self._read(f"SELECT txid FROM prepared WHERE {_CLUSTER_FILTER}", self._suffix)
         return frozenset(TxId(raw[:_TXID_BYTES]) for (raw,) in rows)
 

@@ -28,7 +28,7 @@ libpq reports no error code for a failed login, so the doctor cannot detect whet
 
 def read_limits(session: DriverSession) -> list[ConnectionLimit]:
     """Return the connection limits that apply to ``session``. Raises SqlError or ConnectionLost."""
-    limits = session.run(session.database.checks.connection_limits())
+    limits = session.run(session.database.checks.read_connection_limits())
     if session.is_pooled():  # a pooled connection reports the application name of its latest client
         return [each._replace(ours="a pooler shares the connections between programs") for each in limits]
     return limits

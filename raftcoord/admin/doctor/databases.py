@@ -47,7 +47,7 @@ class DatabaseReport(NamedTuple):
     limits: Sequence[ConnectionLimit] = ()
 
 
-def look(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseReport:
+def check_database(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseReport:
     """Run all checks on ``resource``. ``now_ms`` returns the wall-clock time."""
     subject = f"resource {resource.name}"
     try:
@@ -104,7 +104,7 @@ def _run_checks(
     checks = database.checks
     ((version,),) = session.execute(Statement(checks.version, reads=True, outside=True)).rows
     rows.append(Row(subject, REACHABLE, Severity.OK, f"{where}, {checks.runs} {version}"))
-    if (path := database.place.file(url)) is not None:
+    if (path := database.place.file_path(url)) is not None:
         rows += _check_sqlite_file(subject, path)
     fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
@@ -116,12 +116,12 @@ def _run_checks(
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
     aged = _list_prepared_with_age(session, now_ms)
-    located = session.run(session.dialect.located([each for each, _ in aged]))
+    located = session.run(session.dialect.locate_branches([each for each, _ in aged]))
     found = PreparedBranches(
         aged,
         session.run(checks.list_foreign_transactions()),
-        session.run(checks.limited_user()),
-        session.run(checks.branch_owners()),
+        session.run(checks.read_unprivileged_user()),
+        session.run(checks.read_branch_owners()),
         {each.gid for each in located if not each.here},
     )
     try:
@@ -134,7 +134,7 @@ def _run_checks(
 
 def _check_local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:
     try:
-        count = len(local_ledgers.recent_clusters(session, now_ms))
+        count = len(local_ledgers.list_recent_clusters(session, now_ms))
     except SqlError:  # the set-up check reports a missing table or privilege
         return []
     what = (

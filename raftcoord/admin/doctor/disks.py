@@ -27,9 +27,9 @@ from raftcoord.storage.directory import (
     MEMORY_FILE_SYSTEMS,
     NETWORK_FILE_SYSTEMS,
     OVERLAY_FILE_SYSTEMS,
-    kind_of,
+    file_system_type,
 )
-from raftcoord.storage.known_members import is_grown, members_of
+from raftcoord.storage.known_members import load_members, uses_invitations
 
 FREE_BYTES_ERROR: Final = 128 << 20
 """Free bytes below which a node may stop within minutes.
@@ -91,7 +91,7 @@ def check_directory(subject: str, directory: Path, *, measure: bool = True) -> l
 
 def _check_volume(subject: str, directory: Path) -> list[Row]:
     return [
-        check_file_system(subject, directory, kind_of(directory)),
+        check_file_system(subject, directory, file_system_type(directory)),
         check_free_space(subject, shutil.disk_usage(directory).free),
     ]
 
@@ -171,7 +171,7 @@ def measure_fsync(directory: Path, clock: Callable[[], float] = time.perf_counte
         while len(took) < PROBE_COUNT and (not took or clock() < until):
             file.write(bytes(_PROBE_BYTES))
             began = clock()
-            portable.sync(file.fileno(), data_only=True)
+            portable.sync_file(file.fileno(), data_only=True)
             took.append(clock() - began)
     return FsyncLatency(statistics.median(took), max(took), len(took))
 
@@ -206,8 +206,8 @@ def check_permissions(subject: str, directory: Path, beside: Iterable[Path]) -> 
 
     Raises OSError.
     """
-    here = [directory, *permissions.plain_files(directory)] if directory.is_dir() else []
-    opened = [path for path in (*here, *beside) if path.exists() and permissions.mode_for_others(path)]
+    here = [directory, *permissions.iter_regular_files(directory)] if directory.is_dir() else []
+    opened = [path for path in (*here, *beside) if path.exists() and permissions.get_insecure_mode(path)]
     if not opened:
         return Row(subject, "access", Severity.OK, "the files are accessible only to their owner")
     named = ", ".join(str(path) for path in opened[:3]) + (f" and {len(opened) - 3} more" if len(opened) > 3 else "")
@@ -226,7 +226,7 @@ def check_local_nodes(config: Config) -> list[Row]:
     rows: list[Row] = []
     measured_devices: set[int] = set()
     local = LocalCluster(config)
-    for node in members_of(config) if is_grown(config) else config.nodes:
+    for node in load_members(config) if uses_invitations(config) else config.nodes:
         try:
             rows += _check_node(node, local, measured_devices)
         except (OSError, ConfigError) as error:

@@ -49,7 +49,7 @@ class DoctorReport(NamedTuple):
         """Return the number of rows with this verdict."""
         return sum(row.verdict is verdict for row in self.rows)
 
-    def fails(self, *checks: str) -> bool:
+    def has_errors(self, *checks: str) -> bool:
         """Return whether one of ``checks`` (any check, if none is given) has an error."""
         return any(row.verdict is Severity.ERROR and (not checks or row.check in checks) for row in self.rows)
 

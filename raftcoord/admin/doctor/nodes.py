@@ -14,14 +14,14 @@ from raftcoord.admin import advice, revocations
 from raftcoord.admin.doctor.clocks import ClockOffset, estimate_offset
 from raftcoord.admin.doctor.findings import CLUSTER, LEADER, REACHABLE, Row, Severity
 from raftcoord.api.answers import NodeStatus, describe_pending_upgrade
-from raftcoord.api.leader import find_leader, find_waiting_nodes, not_voting, voters
+from raftcoord.api.leader import find_leader, find_non_voting_nodes, find_voters, find_waiting_nodes
 from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, find_problems
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.tls.keyring import is_late, node_renewal_advice
+from raftcoord.tls.keyring import is_renewal_due, node_renewal_advice
 
 REQUEST_TIMEOUT_S: Final = 3.0
 """Timeout for a request to a node, in seconds."""
@@ -104,7 +104,7 @@ def _check_reachable(name: str, answers: NodeResponses, is_grown: bool) -> Row:
 
 
 def _check_leader(leader: str | None, answers: NodeResponses, is_grown: bool) -> Row:
-    answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(not_voting(answers))
+    answering, idle = sum(isinstance(info, dict) for info in answers.values()), len(find_non_voting_nodes(answers))
     votes = f", {answering - idle} of them vote" if idle else ""
     if leader is not None:
         return Row(
@@ -115,7 +115,7 @@ def _check_leader(leader: str | None, answers: NodeResponses, is_grown: bool) ->
         )
     what = (
         f"there is no leader, so no transaction can be decided; {answering} of {len(answers)} nodes are "
-        f"reachable{votes}, but {len(voters(answers)) // 2 + 1} are needed"
+        f"reachable{votes}, but {len(find_voters(answers)) // 2 + 1} are needed"
     )
     fix = (
         "start the unreachable nodes; if a majority is reachable, check their logs"
@@ -294,7 +294,7 @@ def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
             )
             if expires_s * 1000 <= wall_ms():
                 yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
-            elif is_late(expires_s):
+            elif is_renewal_due(expires_s):
                 yield Row(
                     f"node {name}",
                     "certificate",

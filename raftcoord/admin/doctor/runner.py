@@ -26,9 +26,9 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.node.preflight import LISTEN_SETTING, explain_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
-from raftcoord.storage.known_members import is_grown, local_nodes, members_of
-from raftcoord.tls.expiry import expiring
-from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, keyring_for, node_credentials
+from raftcoord.storage.known_members import load_members, local_nodes, uses_invitations
+from raftcoord.tls.expiry import find_expiry_warnings
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, load_keyring, node_credentials
 from raftcoord.tls.principals import Role
 from raftcoord.types import State, TxId
 
@@ -47,7 +47,7 @@ LISTED_DAMAGES_MAX: Final = 20
 _T = TypeVar("_T")
 
 
-def examine(config: Config, on_progress: Callable[[str], None] = lambda _: None) -> DoctorReport:
+def run_checks(config: Config, on_progress: Callable[[str], None] = lambda _: None) -> DoctorReport:
     """Run all checks on the cluster and resources in ``config``, and return the report.
 
     This function blocks, and passes progress messages to ``on_progress`` if the checks are slow.
@@ -65,7 +65,7 @@ class _FoundCredentials(NamedTuple):
 
 def _find_credentials(config: Config) -> _FoundCredentials:
     try:
-        keyring = keyring_for(config.tls, node_credentials(config.tls))
+        keyring = load_keyring(config.tls, node_credentials(config.tls))
     except ConfigError as error:
         return _FoundCredentials(error=str(error))
     return _FoundCredentials() if keyring is None else _FoundCredentials(keyring.path, keyring.held.principal.role)
@@ -119,7 +119,7 @@ class _CheckRunner:
             answering = {name: info for name, info in answers.items() if isinstance(info, dict)}
             rows += clocks.check_clocks(times, self._config.retention_ms)
             save_latest_members(self._config, answers)
-            rows += nodes.check_certificates(answering, is_grown(self._config))
+            rows += nodes.check_certificates(answering, uses_invitations(self._config))
             rows += await nodes.check_revocations(client, self._config.tls) if answering else []
             rows += clocks.check_horizon(answering, times, self._now_ms(), self._config.retention_ms)
             found = await self._fetch_damages(client) if ids else found
@@ -131,7 +131,7 @@ class _CheckRunner:
             rows += each.rows
             if each.found is not None:
                 rows += branches.check_prepared(resource.name, named, each.found, cluster, states)
-        return [*nodes.check_statuses(answers, is_grown(self._config)), *branches.check_damages(found), *rows]
+        return [*nodes.check_statuses(answers, uses_invitations(self._config)), *branches.check_damages(found), *rows]
 
     async def _fetch_damages(self, client: AsyncClient) -> DamagePage | RaftcoordError:
         try:
@@ -179,7 +179,7 @@ class _CheckRunner:
                     [Row(name, "url", Severity.NOTE, f"not checked on this node: {error}", fix)], None
                 )
         try:
-            work = run_in_thread(lambda: databases.look(resource, self._now_ms), DATABASE_TIMEOUT_S)
+            work = run_in_thread(lambda: databases.check_database(resource, self._now_ms), DATABASE_TIMEOUT_S)
             return await self._track_progress(name, work)
         except TimeoutError:
             what = f"the database did not respond within {DATABASE_TIMEOUT_S:g} s"
@@ -207,7 +207,9 @@ class _CheckRunner:
             ]
 
     def _check_local_machine_blocking(self) -> list[Row]:
-        here = [Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in expiring(self._config.tls)]
+        here = [
+            Row(who, "certificate", Severity.WARNING, *rest) for who, *rest in find_expiry_warnings(self._config.tls)
+        ]
         fix = "install a tested version, upgrade raftcoord, or run your crash tests with this version"
         here += [Row(clocks.THIS_MACHINE, "packages", Severity.WARNING, what, fix) for what in versions.find_untested()]
         if not self._config.url:
@@ -231,7 +233,7 @@ class _CheckRunner:
 
 
 def _summarize_config(config: Config) -> Row:
-    count = len(members_of(config) if is_grown(config) else config.nodes)
+    count = len(load_members(config) if uses_invitations(config) else config.nodes)
     resources = f", {len(config.resources)} resources" if config.resources else ", no resources"
     return Row(
         CLUSTER,

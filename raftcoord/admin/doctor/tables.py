@@ -20,11 +20,11 @@ def check_tables(subject: str, session: DriverSession, file: Path | None) -> Ite
     session.preamble = session.run(session.dialect.configure(limits.MIGRATION_WAIT_MS))  # a branch may lock a table
     prefixes = {}
     for table in (*tables.NAMES, *messages.TABLES, inbox.TABLE, fences.TABLE):
-        prefix = next(iter(session.run(session.dialect.places(table, found_by_name=True))), "")
+        prefix = next(iter(session.run(session.dialect.find_table_prefixes(table, found_by_name=True))), "")
         if schema.read_columns(session, prefix, table):
             prefixes[table] = prefix
     published = {
-        name for table, at in prefixes.items() for name in session.run(session.dialect.publications(at, table))
+        name for table, at in prefixes.items() for name in session.run(session.dialect.list_publications(at, table))
     }
     if published:
         what = f"publication {', '.join(sorted(published))} includes raftcoord's tables"
@@ -42,14 +42,14 @@ def _check_version(
     subject: str, session: DriverSession, prefixes: dict[str, str], file: Path | None, *, is_published: bool
 ) -> Row:
     database, prefix = session.database, prefixes[tables.KEYS]
-    missing = schema.missing_columns(session, prefix, prefixes)
+    missing = schema.find_missing_columns(session, prefix, prefixes)
     sql = schema.migration_sql(database, prefix, missing)
     if file is not None and (path := journal.get_path(file)).exists():
         with closing(drivers.connect(f"{database.name}:///{quote(str(path))}")) as second:
-            if more := schema.missing_columns(second, "", [tables.STEPS]):
+            if more := schema.find_missing_columns(second, "", [tables.STEPS]):
                 missing += more
                 sql.append(f"in {path}: {'; '.join(schema.migration_sql(database, '', more))}")
-    what = f"the tables for keys, steps and tasks have version {schema.version(missing)}"
+    what = f"the tables for keys, steps and tasks have version {schema.infer_version(missing)}"
     if not missing:
         return Row(subject, "tables", Severity.OK, what)
     how = (

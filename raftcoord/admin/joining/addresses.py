@@ -46,7 +46,7 @@ class AddressOptions(NamedTuple):
         # Debian's /etc/hosts maps the machine's own name to 127.0.1.1, which other machines cannot reach.
         return "0.0.0.0" if resolved.loopback and not own.loopback else ""
 
-    def node(self, name: str, data_dir: Path) -> NodeConfig:
+    def to_node_config(self, name: str, data_dir: Path) -> NodeConfig:
         """Return the configuration of a node with these addresses."""
         peer, client = (
             self.advertised_address(self.peer_port or PEER_PORT),

@@ -16,7 +16,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import certificates
 from raftcoord.processes.autostart import _NODE_LIST_PATTERN, locked_directory
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.storage.known_members import is_grown, members_of, other_members
+from raftcoord.storage.known_members import load_members, other_members, uses_invitations
 from raftcoord.tls.principals import Principal, Role
 
 _LOCAL_CLIENT: Final = Principal(Role.CLIENT, "local")
@@ -30,7 +30,7 @@ def needs_network_setup(config: Config, options: AddressOptions) -> bool:
     This is the case if TLS is off, or if all members use loopback addresses but --address does not.
     """
     return config.tls is None or all(
-        node.peer.loopback and not options.advertised_address(1).loopback for node in members_of(config)
+        node.peer.loopback and not options.advertised_address(1).loopback for node in load_members(config)
     )
 
 
@@ -44,11 +44,11 @@ def should_reconfigure(config: Config, options: AddressOptions) -> bool:
     if others or LocalCluster(config).pid(node.name) is None:
         return False
     changed = options.conflicting_options(node)
-    return changed == ["http_port"] or (bool(changed) and is_grown(config) and not other_members(config))
+    return changed == ["http_port"] or (bool(changed) and uses_invitations(config) and not other_members(config))
 
 
-def resume(config: Config) -> None:
-    """Finish an interrupted ``move`` by starting any stopped processes with the current configuration."""
+def resume_reconfiguration(config: Config) -> None:
+    """Finish an interrupted reconfiguration by starting any stopped processes with the current settings."""
     assert config.path is not None
     marker = config.data_dir / _MOVE_MARKER_FILE
     if marker.exists():
@@ -56,7 +56,7 @@ def resume(config: Config) -> None:
             _start(config)
 
 
-def move(config: Config, options: AddressOptions, members: int, days: int) -> Config:
+def reconfigure(config: Config, options: AddressOptions, members: int, days: int) -> Config:
     """Restart the only node with TLS at its new addresses. If that fails, restore the old configuration."""
     path = config.path
     assert path is not None
@@ -85,7 +85,7 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
             )
             if old.http is not None and old.http.host == old.peer.host:
                 options = options._replace(http_port=options.http_port or old.http.port)
-        new = options.node(old.name, config.data_dir)
+        new = options.to_node_config(old.name, config.data_dir)
         new = dataclasses.replace(new, http=new.http or old.http)
         check_ports(new, [each.port for each in (old.peer, old.client, old.http) if each])
         text = _NODE_LIST_PATTERN.sub(lambda _: f"nodes:\n{format_node_yaml(new)}", before.rstrip("\n") + "\n")
@@ -109,12 +109,12 @@ def move(config: Config, options: AddressOptions, members: int, days: int) -> Co
 
 
 def _issue_certificates(config: Config, participants: list[str], days: int) -> None:
-    authority = certificates.authority_of(config, may_found=True)
+    authority = certificates.load_authority(config, may_found=True)
     node = Principal(Role.NODE, config.nodes[0].name)
-    authority.issue(node, days=days, hosts=certificates.hosts_of(config, node))
-    if authority.is_due(_LOCAL_CLIENT):
+    authority.issue(node, days=days, hosts=certificates.certificate_hosts(config, node))
+    if authority.needs_certificate(_LOCAL_CLIENT):
         authority.issue(_LOCAL_CLIENT, days=days)
-    certificates.prepare(config, participants, days=days)
+    certificates.ensure_certificates(config, participants, days=days)
 
 
 def _start(config: Config) -> None:

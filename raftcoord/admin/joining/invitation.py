@@ -64,6 +64,6 @@ def store(directory: Path, invitation: Invitation) -> None:
     permissions.replace_file(directory / _FILE, json.dumps(dataclasses.asdict(invitation)))
 
 
-def close(directory: Path) -> None:
+def delete(directory: Path) -> None:
     """Delete the invitation, which permanently invalidates its token."""
     permissions.remove_file(directory / _FILE)

@@ -28,14 +28,14 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.members import save_latest_members, save_reported_members
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.errors import ConfigError, InDoubt, LocalProtocolError, NotTrusted, RaftcoordError, Unavailable
-from raftcoord.processes.certificates import authority_of, hosts_of
-from raftcoord.storage.known_members import joined_name, members_of
-from raftcoord.storage.started import with_data
+from raftcoord.processes.certificates import certificate_hosts, load_authority
+from raftcoord.storage.known_members import load_members, read_joined_node_name
+from raftcoord.storage.started import nodes_with_data
 from raftcoord.tls import issued
 from raftcoord.tls.authority import has_same_key, serial_of
-from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, keyring_for
+from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, load_keyring
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import NodeName, checked_name
+from raftcoord.types import NodeName, validate_name
 
 _CONNECTION_TIMEOUT_S: Final = 30.0
 """Timeout for one connection from a joining node, in seconds."""
@@ -67,7 +67,7 @@ def invite(
     ``on_token`` receives the node's name and the token. ``report`` receives progress messages.
     """
     if options.name:
-        checked_name(options.name, "node")
+        validate_name(options.name, "node")
     fields.REASON.give(options.why)
     _check_operator(config)
     addresses = options.addresses._replace(address=options.addresses.address or _find_own_host(config))
@@ -76,11 +76,11 @@ def invite(
         addresses = addresses._replace(listen=next(iter(same), None))
     own = addresses.advertised_address(options.port)
     with listen_on(Address(addresses.bind_host() or own.host, own.port), "--port") as listener:
-        first_node.resume(config)
+        first_node.resume_reconfiguration(config)
         if first_node.needs_network_setup(config, addresses) or first_node.should_reconfigure(config, addresses):
             members = asyncio.run(_fetch_members(config))
             _check_name(options, members)
-            config = first_node.move(config, addresses, len(members), options.days)
+            config = first_node.reconfigure(config, addresses, len(members), options.days)
             report(
                 f"node {config.nodes[0].name} restarted with TLS at {config.nodes[0].client}. Django and Client.local "
                 "reconnect automatically; restart other programs and participants"
@@ -98,7 +98,7 @@ def _check_addresses(config: Config, addresses: AddressOptions, report: Callable
     If --address or --listen differs from that node's, report that the option applies only to this invitation.
     """
     ports = addresses._replace(address=None, listen=None)
-    here = [node for node in members_of(config) if node.data_dir.exists()]
+    here = [node for node in load_members(config) if node.data_dir.exists()]
     if not here and ports.conflicting_options(config.nodes[0]):
         raise ConfigError(
             f"no node runs from {config.path}, so --peer-port, --client-port and --http-port do not apply. Nothing was "
@@ -124,8 +124,8 @@ def _check_operator(config: Config) -> None:
             "-c to pass the cluster.yaml or data directory that has the authority"
         )
     if config.tls is not None:
-        authority_of(config)
-    keyring = keyring_for(config.tls)
+        load_authority(config)
+    keyring = load_keyring(config.tls)
     if keyring is not None and keyring.held.principal.role is not Role.OPERATOR:
         raise NotTrusted(
             f"only an operator can invite a node, and {keyring.path} is for {keyring.held.principal}. Nothing was "
@@ -135,7 +135,7 @@ def _check_operator(config: Config) -> None:
 
 def _find_own_host(config: Config) -> str:
     here = [node for node in config.nodes if node.data_dir.exists()]
-    here = here or [node for node in members_of(config) if is_own_address(node.peer)]
+    here = here or [node for node in load_members(config) if is_own_address(node.peer)]
     if config.tls is None or not here:
         raise ConfigError(
             "this machine's address is not known; pass the address at which the new machine can reach this one: "
@@ -191,7 +191,7 @@ class _Inviter:
         self._options = options
         self._own = own
         self._report = report
-        self._authority = authority_of(config)
+        self._authority = load_authority(config)
         self._context = self._authority.inviter_context()
         self._delivered = False
         self._has_leader = True
@@ -217,7 +217,7 @@ class _Inviter:
                     await self._complete_invitation()
             finally:
                 if not self._invitation.certificate:  # Ctrl-C cancels an unused token
-                    invitation.close(self._directory)
+                    invitation.delete(self._directory)
 
     async def _list_members(self) -> list[dict[str, Any]]:
         """Return the cluster's members.
@@ -229,7 +229,7 @@ class _Inviter:
         answers = await self._client.nodes()
         save_latest_members(self._config, answers)
         self._has_leader = find_leader(answers) is not None
-        nodes = members_of(self._config)
+        nodes = load_members(self._config)
         return [{"name": each.name, "peer": str(each.peer), "client": str(each.client)} for each in nodes]
 
     async def _fetch_status(self) -> dict[str, Any]:
@@ -264,7 +264,7 @@ class _Inviter:
     def _create_invitation(self, members: list[dict[str, Any]]) -> Invitation:
         options = self._options
         _check_name(options, members)
-        if options.renew and options.name in with_data(self._config) and not joined_name(self._config):
+        if options.renew and options.name in nodes_with_data(self._config) and not read_joined_node_name(self._config):
             raise LocalProtocolError(
                 f"node {options.name} uses the certificates in this directory; run `raftcoord certs renew --all`"
             )
@@ -312,7 +312,7 @@ class _Inviter:
                 async with asyncio.timeout(_CATCH_UP_TIMEOUT_S):
                     voters = await self._add_voter(name)
             except TimeoutError:
-                invitation.close(self._directory)
+                invitation.delete(self._directory)
                 raise Unavailable(
                     f"node {name} has not become a voter after {_CATCH_UP_TIMEOUT_S:g} s. Check that it is running and "
                     f"that the other nodes can reach {self._invitation.peer}; then run `raftcoord node add {name}`. To "
@@ -320,7 +320,7 @@ class _Inviter:
                 ) from None
             advice = ". Two nodes stop if either fails, so invite a third" if len(voters) == 2 else ""
             self._report(f"node {name} is a voting member; the members are {', '.join(voters)}{advice}")
-        invitation.close(self._directory)
+        invitation.delete(self._directory)
 
     async def _add_voter(self, name: str) -> list[str]:
         """Add the node once it is running, wait until it becomes a voter, and return the voters' names."""
@@ -341,7 +341,7 @@ class _Inviter:
                             f"node remove {name}` and invite again"
                         )
                 elif 0 < added_epoch < status["epoch"]:
-                    invitation.close(self._directory)
+                    invitation.delete(self._directory)
                     raise LocalProtocolError(
                         f"node {name} was removed before it became a voter. Stop the node, and run `raftcoord certs "
                         f"revoke node:{name}`"
@@ -390,7 +390,7 @@ class _Inviter:
         self._check_token(secret, csr)  # another request may have used the token during the await
         if not self._invitation.certificate:
             principal = Principal(Role.NODE, name)
-            certificate = self._authority.sign(principal, csr, hosts_of(config, principal), self._options.days)
+            certificate = self._authority.sign(principal, csr, certificate_hosts(config, principal), self._options.days)
             used = dataclasses.replace(self._invitation, certificate=certificate, peer=peer)
             invitation.store(self._directory, used)
             self._invitation = used

@@ -31,9 +31,9 @@ from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.storage.directory import is_in_use
 from raftcoord.storage.known_members import JOINED
 from raftcoord.tls import authority, issued
-from raftcoord.tls.keyring import credentials_of
+from raftcoord.tls.keyring import require_credentials_file
 from raftcoord.tls.principals import Principal, Role
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 _KEY_FILE: Final = "join.key"
 _TIMEOUT_S: Final = 30.0
@@ -87,18 +87,18 @@ def _join(token: JoinToken, directory: Path, options: AddressOptions) -> JoinRes
         if options.address is None:
             with _connect(token) as connection:
                 options = options._replace(address=connection.getsockname()[0])
-        node = options.node("new", directory)
+        node = options.to_node_config("new", directory)
         check_ports(node)
 
     key = stored_key or authority.new_key()
     request = {
         "secret": token.secret.hex(),
-        "csr": authority.certificate_request(key),
+        "csr": authority.create_certificate_request(key),
         "peer": str(node.peer),
         "client": str(node.client),
         "node": existing,
     }
-    name = checked_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
+    name = validate_name(_exchange(token, request | {"dry_run": True}).get("node"), "node")
     permissions.make_directory(directory)
     with locked_directory(directory):
         if (
@@ -145,7 +145,7 @@ def _read_text_or_empty(path: Path) -> str:
 
 def _credentials_path(config: Config, name: str) -> Path:
     assert config.tls is not None
-    return credentials_of(config.tls, Principal(Role.NODE, name))
+    return require_credentials_file(config.tls, Principal(Role.NODE, name))
 
 
 def _config_text(received: str, name: str, own: NodeConfig) -> str:

@@ -121,7 +121,7 @@ class AsyncAckBatcher:
         self._closing = True
         if self._timer is not None:
             self._timer.cancel()
-        reporting = self._report()
+        reporting = self._start_sender()
         try:
             if reporting is not None:
                 await asyncio.wait((reporting,), timeout=CLOSE_TIMEOUT_S)
@@ -131,9 +131,9 @@ class AsyncAckBatcher:
                 await asyncio.wait((reporting,))
 
     def _schedule_flush(self) -> None:
-        self._timer = self._loop.call_later(self._gather_s, self._report)
+        self._timer = self._loop.call_later(self._gather_s, self._start_sender)
 
-    def _report(self) -> asyncio.Task[None] | None:
+    def _start_sender(self) -> asyncio.Task[None] | None:
         """Start the sender task unless it is running or the batcher is closed. Return the latest task, if any."""
         if (self._reporting is None or self._reporting.done()) and not self._closed:
             self._reporting = self._loop.create_task(self._send_queued_batches(), name="complete")

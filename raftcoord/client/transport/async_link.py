@@ -29,10 +29,10 @@ class AsyncLink(Link):
         self._deadlines = deadlines
         self._dialing: asyncio.Task[None] | None = None
 
-    async def put(
+    async def send_request(
         self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
-        exchange = self._deadlines.exchange(conn, until, mute_s)
+        exchange = self._deadlines.register_call(conn, until, mute_s)
         try:
             conn.call(method, params, exchange)
             reply = await exchange.future
@@ -91,11 +91,11 @@ class AsyncLink(Link):
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Reject the hello, because only the connecting side sends one."""
-        raise codes.unknown_method("hello")
+        raise codes.unknown_method_error("hello")
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
         """Reject the request, because nodes do not send requests to clients."""
-        raise codes.unknown_method(method)
+        raise codes.unknown_method_error(method)
 
     def on_closed(self, conn: Connection, reason: str) -> None:
         self.on_disconnect(conn, reason)

@@ -35,14 +35,14 @@ class BackgroundLoop:
 
     def run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Run ``call`` in the background loop, and wait for its result."""
-        future = self.begin(call)
+        future = self.submit(call)
         try:
             return future.result()
         except BaseException:
             future.cancel()  # after Ctrl-C, for example
             raise
 
-    def begin(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+    def submit(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         """Schedule ``call`` in the background loop, and return its future."""
         return call_with_lock(
             self._lock, partial(self._schedule_call, call)

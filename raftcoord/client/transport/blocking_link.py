@@ -41,10 +41,10 @@ class BlockingLink(Link):
         self._lock = threading.Lock()
         self._dialed: threading.Event | None = None
 
-    async def put(
+    async def send_request(
         self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
-        reply = conn.wait(conn.put(method, params), until, mute_s)
+        reply = conn.wait(conn.queue_request(method, params), until, mute_s)
         self.silent = reply is SILENT
         if conn.closed:
             self.on_disconnect(conn, conn.why)

@@ -71,7 +71,7 @@ class Deadlines:
         self._due = math.inf
         self._listener: asyncio.TimerHandle | None = None
 
-    def exchange(self, conn: Connection, deadline: float, mute_s: float) -> PendingCall:
+    def register_call(self, conn: Connection, deadline: float, mute_s: float) -> PendingCall:
         """Register a call on ``conn`` that times out at ``deadline``, measured by ``loop.time()``."""
         loop = self._loop
         exchange = PendingCall(loop.create_future(), conn, loop.time(), deadline, mute_s, self)
@@ -116,7 +116,7 @@ class Deadlines:
             if now - conn.heard_at < QUIET_S:
                 continue
             keepalive = conn.keepalive
-            if keepalive.is_quiet(now, began, conn.heard_at) and conn.call(PING, (), _ignore_pong):
+            if keepalive.is_ping_due(now, began, conn.heard_at) and conn.call(PING, (), _ignore_pong):
                 keepalive.asked_at = now
             if keepalive.is_unresponsive(now, began, conn.heard_at, exchange.mute_s):
                 mute.append(exchange)

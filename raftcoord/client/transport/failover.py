@@ -9,7 +9,7 @@ After these errors, the request had no effect:
 
 After a timeout, a lost connection, an in-doubt response or an internal error, the request may have taken effect. An
 idempotent request (status, resolve, decide) is then sent to another node. If it can decide a transaction, it now either
-succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises FateUnknown.
+succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt.
 
 Retries continue until ``deadline``, or for ``grace`` seconds longer if the transaction is in doubt.
 """
@@ -80,7 +80,7 @@ class Call(Generic[A]):
             return params
         return (*params[:at], to_milliseconds(duration_s), *params[at + 1 :])
 
-    def read(self, result: Any) -> A:
+    def decode_response(self, result: Any) -> A:
         """Decode the response. Raises InDoubt if it is malformed and the transaction may have been decided."""
         try:
             return self.operation.answer.read(result)
@@ -110,7 +110,7 @@ def extract_reason(failure: RpcError) -> str:
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
 
 
-class FateUnknown(RaftcoordError):
+class RequestInDoubt(RaftcoordError):
     """A non-idempotent request was sent over ``link`` and may have taken effect."""
 
     def __init__(self, link: Link, failure: RpcError) -> None:
@@ -161,7 +161,7 @@ class Failover:
     async def run(self) -> tuple[Link, Any]:
         """Try the nodes in turn, and return the first successful link and its result.
 
-        Raises a RaftcoordError when no more retries are allowed, or FateUnknown if the request cannot be resent.
+        Raises a RaftcoordError when no more retries are allowed, or RequestInDoubt if the request cannot be resent.
         """
         position = -1
         for tried in itertools.count():
@@ -179,7 +179,7 @@ class Failover:
         raise self._make_final_error()
 
     def handle_failure(self, link: Link, failure: RpcError) -> None:
-        """Record a failed attempt. If no retry is allowed, raise the final error or FateUnknown."""
+        """Record a failed attempt. If no retry is allowed, raise the final error or RequestInDoubt."""
         if failure.detail.get(codes.FINAL) is True and not self.fate_unknown:
             raise codes.to_error(failure)
         name = str(link)
@@ -188,7 +188,7 @@ class Failover:
         match failure.code:
             case codes.UNAVAILABLE:
                 waited = self._time() - self._began
-                if codes.needs_action_first(failure) and waited >= STARTUP_RETRY_S and not self.fate_unknown:
+                if codes.needs_action_before_retry(failure) and waited >= STARTUP_RETRY_S and not self.fate_unknown:
                     raise codes.to_error(failure)
             case codes.OVERLOADED:
                 self._overloads += 1
@@ -235,7 +235,7 @@ class Failover:
             )  # an earlier reason is more useful
             return RpcError(codes.UNAVAILABLE, why)
         call = self._call
-        return await link.put(
+        return await link.send_request(
             conn, call.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
         )
 
@@ -243,7 +243,7 @@ class Failover:
         if failure is SILENT:
             link.mark_unresponsive(self._time(), failure.message)
         if not self._call.operation.repeatable:
-            raise FateUnknown(link, failure)
+            raise RequestInDoubt(link, failure)
         if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
         if self._call.txid is not None:

@@ -149,7 +149,7 @@ class LeaderTracker:
         for link in self._nodes.links:
             conn = await self._open_link(link) if link.node in (leader.name, "") else None
             if conn is not None and link.node == leader.name:
-                reply = await link.put(conn, NODE.method, (), self._nodes.runtime.time() + CONNECT_S_MAX)
+                reply = await link.send_request(conn, NODE.method, (), self._nodes.runtime.time() + CONNECT_S_MAX)
                 return link if isinstance(reply, dict) else None
         return None
 

@@ -20,7 +20,7 @@ from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import ConfigError
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
-from raftcoord.rpc.destination import destination
+from raftcoord.rpc.destination import get_destination
 from raftcoord.types import TxId
 
 NOT_TRIED: Final = "not tried"
@@ -58,7 +58,7 @@ class Link(ABC):
         listener: LeaderListener | None,
     ) -> None:
         self.endpoint = endpoint
-        self.destination: Final = destination(endpoint.host, endpoint.port)
+        self.destination: Final = get_destination(endpoint.host, endpoint.port)
         self._keyring = keyring = settings.keyring
         self._client_name = settings.name
         self.tls: Final = None if keyring is None else keyring.dialer(endpoint.node)
@@ -126,7 +126,7 @@ class Link(ABC):
         }
         if self._settings.resolves:
             hello[RESOLVER_DATABASES_KEY] = list(self._settings.resolves)
-        return hello if self._keyring is None else hello | self._keyring.introduction
+        return hello if self._keyring is None else hello | self._keyring.hello_fields
 
     def on_handshake(self, conn: Any, hello: dict[str, Any], now: float) -> None:
         """Process the node's hello response. Raises ConfigError if the node or cluster is not the expected one."""
@@ -181,7 +181,7 @@ class Link(ABC):
             self._on_roster(conn, params)
             return
         if method != leader.LEADER_HINT_KEY or self._listener is None:
-            raise codes.unknown_method(method)
+            raise codes.unknown_method_error(method)
         if (
             self.conn is None or self.offered_cluster_id
         ):  # the hint arrived before the hello was accepted, and is not resent
@@ -227,7 +227,7 @@ class Link(ABC):
         self.why = why
 
     @abstractmethod
-    async def put(
+    async def send_request(
         self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
         """Send a request over ``conn``. Returns the result, or an RpcError.
@@ -256,7 +256,7 @@ class Link(ABC):
                     else "the connection attempt timed out"
                 )
         if self._keyring is not None:
-            self._keyring.warn_daily()
+            self._keyring.warn_if_expiring()
         if (offer := self._offer) is not None:
             await self._finish_handshake(offer, until)
         conn = self.conn
@@ -264,7 +264,7 @@ class Link(ABC):
             self.why = "the client waits for its other addresses, which may belong to a larger cluster"
             return None
         if conn is not None and self.ready is None and not any_cluster:
-            reply = await self.put(conn, NODE.method, (), until)
+            reply = await self.send_request(conn, NODE.method, (), until)
             if not self._cluster.id and isinstance(reply, dict) and reply.get("cluster"):
                 self.reject("the cluster has just formed")  # the next hello has the id, which is then compared
                 return None

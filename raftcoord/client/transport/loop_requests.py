@@ -67,7 +67,7 @@ class LoopRequests(ClusterRequests):
         self.acks = AsyncAckBatcher(loop, self._send_acks)
         self._runtime = _LoopRuntime(loop)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
-        self.nodes.begin(self._new_link, self._runtime)
+        self.nodes.create_links(self._new_link, self._runtime)
         return loop
 
     def _new_link(self, endpoint: NodeAddress) -> AsyncLink:

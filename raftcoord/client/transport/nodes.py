@@ -58,7 +58,7 @@ class Nodes:
         self.on_change: Callable[[], None] = _ignore_change
         self.rng = rng or settings.env.rng
 
-    def begin(self, new_link: Callable[[NodeAddress], Link], runtime: Runtime) -> None:
+    def create_links(self, new_link: Callable[[NodeAddress], Link], runtime: Runtime) -> None:
         """Create the links, and make a random configured node the active one.
 
         The caller must close the links that ``new_link`` creates.
@@ -74,7 +74,7 @@ class Nodes:
 
     @property
     def links(self) -> Sequence[Link]:
-        """The links to configured addresses, followed by those to discovered members. Empty before ``begin``."""
+        """The links to configured addresses, followed by those to discovered members. Empty before ``create_links``."""
         if self._stamp is not self._settings.learned.stamp and self._links and not self.is_closed:
             call_with_lock(self._changing, self._refresh_links)
         return self._links

@@ -71,7 +71,7 @@ async def _probe(link: Link, txid: TxId, deadline: float, runtime: Runtime) -> L
     conn = await link.open(deadline)
     if conn is None:
         return Unavailable(f"{link}: {link.why}")
-    info = await link.put(conn, NODE.method, (), deadline)
+    info = await link.send_request(conn, NODE.method, (), deadline)
     if not isinstance(info, dict):
         return Unavailable(
             f"{link}: {info.message if isinstance(info, RpcError) else 'the node did not report its status'}"
@@ -115,7 +115,7 @@ async def _is_forgotten(link: Link, conn: Any, txid: TxId, deadline: float) -> b
 
     The reported horizon is not enough, because a lagging node may report one that has since been lowered.
     """
-    status = await link.put(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
+    status = await link.send_request(conn, STATUS.method, STATUS.encode(TxidRequest(txid)), deadline)
     return type(status) is list and status[:1] == [State.FORGOTTEN]
 
 

@@ -11,12 +11,12 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord._internal.abort_reasons import LOST_CODE, cause_of
+from raftcoord._internal.abort_reasons import LOST_CODE, infer_cause
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
-from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, FateUnknown, attempt_timeout_s
+from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.errors import (
@@ -70,9 +70,9 @@ class RequestExecutor:
         locks: SubmittedLocks | None = None,
     ) -> Outcome:
         """Submit a transaction, or a saga if ``operation`` is SAGA."""
-        seconds = fields.seconds(timeout)
-        checked = self._new_txid() if txid is None else fields.txid(txid)
-        request = operation.given(checked, payloads, fields.to_milliseconds(seconds), wait)
+        seconds = fields.validate_seconds(timeout)
+        checked = self._new_txid() if txid is None else fields.validate_txid(txid)
+        request = operation.build_request(checked, payloads, fields.to_milliseconds(seconds), wait)
         if locks is not None:
             request = request._replace(locks=locks.names, program=locks.program, flow=locks.flow)
         if txid is not None:
@@ -84,7 +84,7 @@ class RequestExecutor:
                     status = await self._send_request(operation, request, deadline)
                 except TxidUsed:
                     status = await self._await_earlier_submit(operation, request, deadline + grace)
-            except FateUnknown as lost:
+            except RequestInDoubt as lost:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
                 return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
@@ -115,22 +115,22 @@ class RequestExecutor:
         """
         try:
             return await self._send_request(operation, request, until)
-        except (Unavailable, Overloaded, FateUnknown):
+        except (Unavailable, Overloaded, RequestInDoubt):
             why = "the txid already has an outcome, but no node confirmed in time that the payloads match"
             raise InDoubt(request.txid, why) from None
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
-        checked = fields.txid(txid)
+        checked = fields.validate_txid(txid)
         return as_answer(checked, await self.ask(operations.STATUS, (checked,), timeout))
 
     async def resolve(self, txid: TxId | str, branch: str | None, timeout: float) -> Answer:
-        checked = fields.txid(txid)
+        checked = fields.validate_txid(txid)
         if branch is None:
             return as_answer(checked, await self.ask(operations.RESOLVE, (checked,), timeout))
         return as_answer(checked, await self.ask(operations.RESOLVE_BRANCH, (checked, branch), timeout))
 
     async def outcome(self, txid: TxId | str, timeout: float) -> Answer:
-        checked, deadline = fields.txid(txid), self._nodes.runtime.time() + fields.seconds(timeout)
+        checked, deadline = fields.validate_txid(txid), self._nodes.runtime.time() + fields.validate_seconds(timeout)
         status: TxnStatus | None = None
         while status is None or status.state is State.UNDECIDED:
             left = deadline - self._nodes.runtime.time()
@@ -160,9 +160,11 @@ class RequestExecutor:
             reason = "aborted by the caller" if reason == "" else reason
         elif reason and verdict is Verdict.COMMIT:
             raise LocalProtocolError(f"reason must be omitted for a commit, got {str(reason)[:60]!r}")
-        seconds = fields.seconds(timeout)
+        seconds = fields.validate_seconds(timeout)
         why = (cause, branch, code) if cause or branch or code else ()
-        request = operations.DECIDE.given(txid, verdict, branches, reason, fields.to_milliseconds(seconds), *why)
+        request = operations.DECIDE.build_request(
+            txid, verdict, branches, reason, fields.to_milliseconds(seconds), *why
+        )
         deadline = self._nodes.runtime.time() + seconds
         with tracing.request_span("decide", request.txid):
             return _to_outcome(request.txid, await self._send_request(operations.DECIDE, request, deadline, grace))
@@ -180,12 +182,14 @@ class RequestExecutor:
         All readers contact the nodes in the same order. Responses are ignored, because the reader verifies its
         snapshots anyway. Earlier releases ignore this request.
         """
-        request = operations.PAUSE_COMMITS.given(reader, branches)
+        request = operations.PAUSE_COMMITS.build_request(reader, branches)
         until = self._nodes.runtime.time() + _PAUSE_COMMITS_TIMEOUT_S
         reached = [(link, await self._try_connect(link, until)) for link in self._nodes.links]
         for link, conn in sorted(reached, key=lambda each: each[0].node):
             if conn is not None:
-                await link.put(conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until)
+                await link.send_request(
+                    conn, operations.PAUSE_COMMITS.method, operations.PAUSE_COMMITS.encode(request), until
+                )
 
     async def _try_connect(self, link: Link, until: float) -> Any:
         """Return the link's connection, connecting if necessary, or None on failure.
@@ -206,13 +210,13 @@ class RequestExecutor:
 
     async def ask(self, operation: Operation[R, A], args: tuple[Any, ...], timeout: float) -> A:
         """Validate ``args``, send ``operation`` with failover, and return the decoded response."""
-        seconds = fields.seconds(timeout)
+        seconds = fields.validate_seconds(timeout)
         at = operation.timeout_at
         values = args if at < 0 else (*args[:at], fields.to_milliseconds(seconds), *args[at:])
-        request: Any = operation.given(*values)
+        request: Any = operation.build_request(*values)
         try:
             return await self._send_request(operation, request, self._nodes.runtime.time() + seconds)
-        except FateUnknown as lost:
+        except RequestInDoubt as lost:
             if lost.failure is codes.SILENT:  # the caller may repeat it, and should reach another node
                 self._nodes.next_round_robin(self._nodes.runtime.time())
             if operation.settles:
@@ -230,18 +234,18 @@ class RequestExecutor:
         nodes = self._nodes
         for link in nodes.failover_order(last=nodes.in_use)[:-1]:
             try:
-                return await self.ask_at(link, nodes.runtime.time() + seconds, operation)
+                return await self.ask_node(link, nodes.runtime.time() + seconds, operation)
             except RaftcoordError:
                 continue
         return None
 
-    async def ask_at(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
+    async def ask_node(self, link: Link, deadline: float, operation: Operation[R, A], *args: Any) -> A:
         """Send an operation to one node, without retrying."""
-        call = Call(operation, operation.given(*args))
+        call = Call(operation, operation.build_request(*args))
         conn = await link.open(deadline, any_cluster=operation.any_cluster)
         if conn is None:
             raise Unavailable(link.why)
-        reply = await link.put(conn, call.method, call.params(0.0, link.version), deadline)
+        reply = await link.send_request(conn, call.method, call.params(0.0, link.version), deadline)
         if isinstance(reply, RpcError):
             is_unknown = not operation.reads and reply.code in (codes.SILENT.code, codes.CONNECTION_LOST)
             advice = (
@@ -264,16 +268,16 @@ class RequestExecutor:
         conn = link.ready
         try:
             if conn is None:
-                return call.read(await self._send_with_failover(Failover(call, nodes, deadline, grace)))
+                return call.decode_response(await self._send_with_failover(Failover(call, nodes, deadline, grace)))
             share = attempt_timeout_s(call, deadline - now, len(nodes.links))
-            reply = await link.put(
+            reply = await link.send_request(
                 conn, operation.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
             )
             if type(reply) is not RpcError:
-                return call.read(reply)
+                return call.decode_response(reply)
             failover = Failover(call, nodes, deadline, grace, last=link)
             failover.handle_failure(link, reply)
-            return call.read(await self._send_with_failover(failover))
+            return call.decode_response(await self._send_with_failover(failover))
         except (Unavailable, ForgottenTxid) as error:
             error.txid = getattr(request, "txid", None)
             raise
@@ -289,7 +293,7 @@ class RequestExecutor:
             failover.check_not_forgotten(result)
         return result
 
-    async def _resolve_lost_submit(self, txid: TxId, digest: str, lost: FateUnknown, deadline: float) -> Outcome:
+    async def _resolve_lost_submit(self, txid: TxId, digest: str, lost: RequestInDoubt, deadline: float) -> Outcome:
         """Return the outcome of a submit whose response was lost.
 
         The node that failed is tried last. Raises TxidUsed if the txid was used with different payloads.
@@ -297,7 +301,7 @@ class RequestExecutor:
         call = Call(operations.RESOLVE, operations.ResolveRequest(txid, limits.TIMEOUT_MS_MAX, digest))
         failover = Failover(call, self._nodes, deadline, last=lost.link)
         failover.mark_in_doubt(lost.link, str(lost))
-        status = call.read(await self._send_with_failover(failover))
+        status = call.decode_response(await self._send_with_failover(failover))
         if status.state is State.FORGOTTEN:
             raise _make_forgotten_error(txid, status)
         found = _to_outcome(txid, status)
@@ -307,7 +311,7 @@ class RequestExecutor:
         return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
 
 
-def _make_in_doubt_error(request: Any, lost: FateUnknown) -> InDoubt:
+def _make_in_doubt_error(request: Any, lost: RequestInDoubt) -> InDoubt:
     """Return the InDoubt error for a request that may have taken effect.
 
     The error is a VoteMissing if the node responded but the called participant did not vote.
@@ -318,7 +322,7 @@ def _make_in_doubt_error(request: Any, lost: FateUnknown) -> InDoubt:
     if type(reported) is InDoubt and isinstance(
         request, operations.CallRequest
     ):  # an earlier release sends only the text
-        return VoteMissing(request.txid, reported.why, cause_of(reported.why, request.participant))
+        return VoteMissing(request.txid, reported.why, infer_cause(reported.why, request.participant))
     return reported
 
 

@@ -53,7 +53,7 @@ class SideChannel:
         self._runtime = ThreadRuntime()
         self._links: list[BlockingLink] = []
         self._own_nodes = own_nodes = Nodes(settings, random.Random())
-        own_nodes.begin(partial(add_link, self._links, settings, None), self._runtime)
+        own_nodes.create_links(partial(add_link, self._links, settings, None), self._runtime)
         self._nodes = loop_nodes if settings.is_simulated else own_nodes
         self._executor = RequestExecutor(self._nodes, TxId.new)
         self._periods: dict[TxId, _HeartbeatWindow] = {}
@@ -103,11 +103,11 @@ class SideChannel:
         self._requests.add(run)
         self._nodes.runtime.call_later(0, run)
 
-    def state(self, txid: str, seconds: float) -> State:
+    def fetch_state(self, txid: str, seconds: float) -> State:
         """Fetch a transaction's state from the nodes. This blocks, and is used by the threads that undo steps."""
         return run_now(self._executor.status(txid, seconds)).state
 
-    def outstanding(self, txid: str, seconds: float) -> list[str] | None:
+    def fetch_outstanding(self, txid: str, seconds: float) -> list[str] | None:
         """Return the branches that have not acknowledged the decision.
 
         Return None if the transaction has committed but the node has not applied the decision yet. If the transaction
@@ -132,7 +132,7 @@ class SideChannel:
 
         async def ask(link: Link) -> None:
             with suppress(RaftcoordError):
-                if is_enough(await self._executor.ask_at(link, deadline, operation)):
+                if is_enough(await self._executor.ask_node(link, deadline, operation)):
                     is_done.set()
 
         asked: list[Link] = []
@@ -176,7 +176,7 @@ class SideChannel:
             with suppress(RaftcoordError):  # the node is down, or runs a release without heartbeats
                 for at in range(0, len(txids), limits.HEARTBEAT_TXIDS_MAX):
                     deadline = self._nodes.runtime.time() + _HEARTBEAT_TIMEOUT_S
-                    await self._executor.ask_at(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
+                    await self._executor.ask_node(link, deadline, ALIVE, txids[at : at + limits.HEARTBEAT_TXIDS_MAX])
         finally:
             self._waiting_for.discard(link)
 

@@ -50,7 +50,9 @@ class ThreadRequests(ClusterRequests):
         self.nodes = Nodes(settings)
         self._leader_tracker = LeaderTracker(self.nodes) if settings.follows_leader else None
         self._links: list[BlockingLink] = []
-        self.nodes.begin(partial(add_link, self._links, settings, self._leader_tracker), ThreadRuntime(self._mark_busy))
+        self.nodes.create_links(
+            partial(add_link, self._links, settings, self._leader_tracker), ThreadRuntime(self._mark_busy)
+        )
         self._executor = RequestExecutor(self.nodes, settings.new_txid)
 
     def send(self, request: Request[_T]) -> Coroutine[Any, Any, _T]:

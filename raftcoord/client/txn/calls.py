@@ -18,7 +18,7 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord.api import operations
-from raftcoord.api.fields import seconds, to_milliseconds
+from raftcoord.api.fields import to_milliseconds, validate_seconds
 from raftcoord.client.transport.cluster_requests import clamp_timeout
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.abort_reason import AbortReason
@@ -39,7 +39,7 @@ from raftcoord.errors import (
     TxidUsed,
     VoteMissing,
 )
-from raftcoord.types import Payload, State, TxId, Vote, VoteKind, checked_name
+from raftcoord.types import Payload, State, TxId, Vote, VoteKind, validate_name
 
 BACKGROUND_TIMEOUT_S: Final = limits.BACKGROUND_REQUEST_MS / 1000
 
@@ -83,13 +83,13 @@ class ParticipantCalls:
         """The participants that may be prepared, excluding rolled-back calls."""
         return (*self.prepared, *self.unsure)
 
-    def unfinished(self) -> tuple[str, ...]:
+    def list_unfinished(self) -> tuple[str, ...]:
         """Return the participants that may still hold a reservation."""
         return tuple(name for name in dict.fromkeys((*self.names, *self._rolled_back)) if name not in self._finished)
 
     def list_unreleased(self) -> tuple[str, ...]:
         """Return the unfinished participants that will not receive the outcome automatically."""
-        return tuple(name for name in self.unfinished() if not self.are_named or name in self._rolled_back)
+        return tuple(name for name in self.list_unfinished() if not self.are_named or name in self._rolled_back)
 
     def abort_if_vote_missing(self) -> None:
         """Mark the transaction rollback-only if a call was interrupted or is still waiting for its vote."""
@@ -113,7 +113,7 @@ class ParticipantCalls:
 
     async def call(self, participant: str, payload: Payload, timeout: float | None, left: float) -> Payload:
         """Implement ``Transaction.call``. ``left`` is the transaction's remaining time in seconds."""
-        name = checked_name(participant, "participant")
+        name = validate_name(participant, "participant")
         if name in self.called:
             raise LocalProtocolError(
                 f"participant {name!r} was already called in this transaction; put all its work into one payload, or "
@@ -123,7 +123,7 @@ class ParticipantCalls:
             raise Aborted(
                 self._txid, "the transaction timed out before the participant was called", name, AbortCause.TIMEOUT
             )
-        patience_s = left if timeout is None else min(left, seconds(timeout))
+        patience_s = left if timeout is None else min(left, validate_seconds(timeout))
         self._started.append(name)
         self._work.check_scopes()  # again, because another thread may have set a savepoint since the caller's check
         self.called.add(name)
@@ -200,7 +200,7 @@ class ParticipantCalls:
 
     # -- releasing ------------------------------------------------------------------------------------------------
 
-    def mark(self) -> Callable[[], None]:
+    def mark_rollback_point(self) -> Callable[[], None]:
         """Return a non-blocking function that rolls back all calls started after this point.
 
         A call that is already running stays in the transaction, whenever its vote arrives.

@@ -79,7 +79,7 @@ class TransactionBlock:
 
         An integration with its own savepoints calls that function when it rolls back to one.
         """
-        return self._coordinator.mark()
+        return self._coordinator.mark_rollback_point()
 
     @property
     def is_over(self) -> bool:
@@ -133,7 +133,7 @@ class TransactionBlock:
 
     async def _end_http(self, call: ServiceCall, response: _T) -> _T:
         if hook := failure_points.hook:
-            await hook.in_transaction(Point("after", "http", call.ticket.resource), self._coordinator)
+            await hook.on_transaction_point(Point("after", "http", call.ticket.resource), self._coordinator)
         self._coordinator.service_calls.end(call, response)
         return response
 

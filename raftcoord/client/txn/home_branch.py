@@ -25,17 +25,17 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
-from raftcoord.databases.database import identity_of
+from raftcoord.databases.database import read_database_identity
 from raftcoord.databases.programs import SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
-from raftcoord.outbox.messages import PendingMessage, schemas_with_outbox
+from raftcoord.outbox.messages import PendingMessage, find_outbox_schemas
 from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, dump_task_arguments
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store
-from raftcoord.steps.tables import UNDO, is_locked
+from raftcoord.steps.tables import UNDO, is_lock_conflict
 from raftcoord.types import Payload, TxId
 
 _SEARCH_PATH_INITIAL_CHECKS: Final = 16
@@ -103,7 +103,8 @@ class HomeBranch:
     """
 
     def __init__(self, coordinator: ClientCoordinator, services: ClientServices, request: Request) -> None:
-        self._coordinator = weakref.proxy(coordinator)  # a cycle would keep the connections of a dropped block open
+        # A cycle would keep the connections of a dropped block open.
+        self._coordinator: ClientCoordinator = weakref.proxy(coordinator)
         self._operations = coordinator.operations
         self._services = services
         self.request = request
@@ -147,7 +148,7 @@ class HomeBranch:
 
         The ``search_path`` is checked only for a sample of jobs.
         """
-        if not jobs.table.has("context") and context.required_values(saved):
+        if not jobs.table.has_column("context") and context.required_values(saved):
             raise ConfigError(
                 "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
                 "SQL for the migration. Nothing was called"
@@ -171,7 +172,7 @@ class HomeBranch:
             )
 
     def add_task(self, task: Task[...], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Row:
-        job = self.new_job(task, dump_task_arguments(task, args, kwargs), context.saved(), JobState.WAITING)
+        job = self.new_job(task, dump_task_arguments(task, args, kwargs), context.serialize_current(), JobState.WAITING)
         if self.request.join is not None:  # the worker asks the ledger about the caller's transaction
             job = job._replace(txid=str(self.request.join.ticket.txid))
         return self._add_row(_TaskRow(self._operations.current(), job=job))
@@ -210,10 +211,10 @@ class HomeBranch:
 
         Return None if the step is already claimed by an undo, by a committed transaction, or by this transaction.
         """
-        claims, older = self._store.in_branch(tables.CLAIMS), self.claims.get(step_id)
+        claims, older = self._store.table_in_branch(tables.CLAIMS), self.claims.get(step_id)
         row = {"id": step_id, "owner": f"{self._txid}-{len(self._rows)}"}
         if older is not None and older.is_rolled_back:
-            writing = claims.put(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
+            writing = claims.upsert(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
             writing = claims.insert_new(row)
         if not await self._coordinator.run_in_branch(self.branch, writing):
@@ -230,7 +231,9 @@ class HomeBranch:
         """Claim a step for its undo, blocking other transactions. Return False if it is already claimed."""
         row = {"id": step_id, "owner": UNDO}
         return bool(
-            await self._coordinator.run_in_branch(self.branch, self._store.in_branch(tables.CLAIMS).insert_new(row))
+            await self._coordinator.run_in_branch(
+                self.branch, self._store.table_in_branch(tables.CLAIMS).insert_new(row)
+            )
         )
 
     async def find_removed_claims(self) -> None:
@@ -246,8 +249,8 @@ class HomeBranch:
         if claim.is_first and not claim.is_rolled_back:
             return not await self.claim_for_undo(claim.step_id)
         kept = {} if claim.is_rolled_back else {"owner": claim.owner}
-        row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.in_branch(tables.CLAIMS)
-        writing = claims.put(row, ("id",), {"owner": UNDO}, unless_equal=kept)
+        row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.table_in_branch(tables.CLAIMS)
+        writing = claims.upsert(row, ("id",), {"owner": UNDO}, unless_equal=kept)
         return not await self._coordinator.run_in_branch(self.branch, writing) and bool(kept)
 
     # -- the branch ---------------------------------------------------------------------------------------------------
@@ -258,7 +261,7 @@ class HomeBranch:
             self._branch = None
             for row in self._rows:
                 row.is_written = False
-            await self._coordinator.discard(self._own[1])
+            await self._coordinator.discard_branch(self._own[1])
             self.release()
 
     async def on_branch_begin(self, branch: EnlistedBranch) -> None:
@@ -271,7 +274,7 @@ class HomeBranch:
     async def before_prepare(self) -> None:
         request, coordinator = self.request, self._coordinator
         if any(not (claim.is_received or claim.is_rolled_back) for claim in self.claims.values()):
-            raise coordinator.aborted("a step was still running in another thread at the end of the block")
+            raise coordinator.make_aborted_error("a step was still running in another thread at the end of the block")
         # A rolled-back step also needs its claim, or the commit would appear to be lost; see steps/restores.py.
         if not (request.has_key or self.claims) and all(
             row.is_rolled_back and not row.is_written for row in self._rows
@@ -301,13 +304,13 @@ class HomeBranch:
 
         If ``claim`` is given and no savepoint rollback has removed it, add its step to ``request.kept_steps``.
         """
-        request, keys = self.request, store.in_branch(tables.KEYS)
+        request, keys = self.request, store.table_in_branch(tables.KEYS)
         key, result = request.build_key_row(store, self._result)._asdict(), {"result": self._result}
-        writing = keys.put(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
+        writing = keys.upsert(key, tuple(request.id.columns()), result, if_equal={"txid": self._txid}, is_expected=True)
         if claim is None:
             return (yield from writing)
-        claiming = store.in_branch(tables.CLAIMS).insert_new({"id": claim.step_id, "owner": UNDO})
-        was_removed, is_ours = yield from keys.both(claiming, writing)
+        claiming = store.table_in_branch(tables.CLAIMS).insert_new({"id": claim.step_id, "owner": UNDO})
+        was_removed, is_ours = yield from keys.combine_inserts(claiming, writing)
         if not was_removed:
             request.kept_steps.add(claim.step_id)
         return is_ours
@@ -316,7 +319,7 @@ class HomeBranch:
         """Return raftcoord's internal connection to the pool after its branch has ended."""
         own, self._own, store = self._own, None, self.request.home.opened
         if own is not None and own[1].ended and store is not None:
-            store.branches.give_back(own[0])
+            store.branches.release(own[0])
 
     async def _open_store(self) -> Store:
         home = self.request.home
@@ -352,7 +355,7 @@ class HomeBranch:
     async def _enlist_internal_session(self, store: Store) -> None:
         name = store.resource.name
         while True:
-            session, was_idle = await self.call_outside_transaction(store.branches.take)
+            session, was_idle = await self.call_outside_transaction(store.branches.acquire)
             try:
                 await self._coordinator.enlist(own_session.adapt_session(session, self._services))
                 return
@@ -371,7 +374,9 @@ class HomeBranch:
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
             identity = (
-                await self._coordinator.run_in_branch(branch, identity_of(store.database)) if is_same_kind else ""
+                await self._coordinator.run_in_branch(branch, read_database_identity(store.database))
+                if is_same_kind
+                else ""
             )
             if not identity or not await self.call_outside_transaction(store.has_identity, identity):
                 raise ConfigError(
@@ -386,7 +391,7 @@ class HomeBranch:
         self._branch = branch
 
     async def _insert_key(self, store: Store, branch: EnlistedBranch) -> None:
-        request, keys = self.request, store.in_branch(tables.KEYS)
+        request, keys = self.request, store.table_in_branch(tables.KEYS)
         idle_ms = self._coordinator.idle_limit_ms() if store.database.statements.steps.idle_limit else 0
         await self._coordinator.limit_idle_time(but=branch if idle_ms else None)
 
@@ -394,17 +399,17 @@ class HomeBranch:
             try:
                 return (yield from keys.insert_new(request.build_key_row(store)._asdict(), request.wait_ms, idle_ms))
             except SqlError as error:
-                if not is_locked(store.database, error):
+                if not is_lock_conflict(store.database, error):
                     raise
                 return False
 
-        inserting = branch.session.dialect.with_lock_wait(insert(), request.wait_ms)
+        inserting = branch.session.dialect.with_lock_timeout(insert(), request.wait_ms)
         self._record_key_ownership(is_ours=await self._coordinator.run_in_branch(branch, inserting))
 
     def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours
         if not is_ours:
-            raise self._force_rollback(self.request.in_progress())
+            raise self._force_rollback(self.request.make_in_progress_error())
 
     async def _write_rows(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Insert the given rows unless they are already written or rolled back."""
@@ -426,7 +431,7 @@ class HomeBranch:
             intent = await self.call_outside_transaction(store.steps.get, claim.step_id) if is_new else None
         except BaseException:
             self._force_rollback(
-                self._coordinator.aborted(
+                self._coordinator.make_aborted_error(
                     "raftcoord could not read the state of a step from the database", cause=AbortCause.NOT_CONNECTED
                 )
             )
@@ -436,7 +441,9 @@ class HomeBranch:
             JobState.REFUSED,
         ):  # the step may be raising its refusal
             raise self._force_rollback(
-                self._coordinator.aborted("a step of this transaction has already been undone; retry the transaction")
+                self._coordinator.make_aborted_error(
+                    "a step of this transaction has already been undone; retry the transaction"
+                )
             )
 
     def _force_rollback(self, error: RaftcoordError) -> RaftcoordError:
@@ -445,15 +452,15 @@ class HomeBranch:
 
     def _insert_row(self, store: Store, row: Row) -> SqlProgram[bool]:
         if isinstance(row, Claim):
-            return (yield from store.in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))
+            return (yield from store.table_in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))
         if isinstance(row, _TaskRow):
             row.job = row.job._replace(
                 at_ms=store.now_ms(), due_ms=store.now_ms(), branches=self._format_other_branches()
             )
-            return (yield from store.in_branch(tables.TASKS).insert_new(row.job.row(is_step=False)))
+            return (yield from store.table_in_branch(tables.TASKS).insert_new(row.job.to_row(is_step=False)))
         assert isinstance(row, _MessageRow)
         if self._outbox is None:
-            self._outbox = yield from schemas_with_outbox(store.database)
+            self._outbox = yield from find_outbox_schemas(store.database)
         yield from row.message.insert(store.database, self._outbox)
         return True
 
@@ -465,10 +472,10 @@ class HomeBranch:
         if isinstance(row, _MessageRow) and row.is_rolled_back:
             yield from row.message.delete(self._store.database, self._outbox or [])
         elif isinstance(row, _TaskRow):
-            tasks, branches = self._store.in_branch(tables.TASKS), self._format_other_branches()
-            if row.is_rolled_back or (row.job.branches != branches and tasks.has("branches")):
+            tasks, branches = self._store.table_in_branch(tables.TASKS), self._format_other_branches()
+            if row.is_rolled_back or (row.job.branches != branches and tasks.has_column("branches")):
                 changes = CANCELLED if row.is_rolled_back else {"branches": branches}
-                yield from tasks.put({**row.job.row(is_step=False), **CANCELLED}, ("id",), changes)
+                yield from tasks.upsert({**row.job.to_row(is_step=False), **CANCELLED}, ("id",), changes)
 
     def _format_other_branches(self) -> str:
         if self._coordinator.has_services:

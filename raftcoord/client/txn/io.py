@@ -73,7 +73,7 @@ class BlockIO(ForkGuard, abc.ABC):
     async def close(self, session: Any) -> None:
         """Close the connection, even if a statement is running."""
 
-    async def clean(self, session: Any) -> None:
+    async def restore_or_close(self, session: Any) -> None:
         """Return the connection to the state in which it was enlisted, or close it if that fails.
 
         If this is interrupted, the caller has to close the connection.
@@ -151,31 +151,31 @@ class ThreadIO(BlockIO):
         self._call_with_watchdog(session, session.enter)
 
     def _call_with_watchdog(self, session: Any, method: Callable[[], None]) -> None:
-        if session.is_idle() and not self._watchdog.has_hung_up(session):
+        if session.is_idle() and not self._watchdog.was_shut_down(session):
             method()
             return
-        with self._watchdog.within(session, self.time_limit_s()):
+        with self._watchdog.timeout(session, self.time_limit_s()):
             method()
 
     async def run(self, session: Any, steps: SqlProgram[_T]) -> _T:
-        with self._watchdog.within(session, self.time_limit_s()):
+        with self._watchdog.timeout(session, self.time_limit_s()):
             result: _T = session.run(steps)
             return result
 
     async def start(self, session: Any, steps: SqlProgram[Any]) -> None:
         # This can block, because the driver first drains any unread results.
-        with self._watchdog.within(session, self.time_limit_s()):
+        with self._watchdog.timeout(session, self.time_limit_s()):
             session.start(steps)
 
     async def finish(self, session: Any) -> Any:
-        with self._watchdog.within(session, self.time_limit_s()):
+        with self._watchdog.timeout(session, self.time_limit_s()):
             return session.finish()
 
     async def restore(self, session: Any) -> None:
         self._call_with_watchdog(session, session.clean)
 
     async def close(self, session: Any) -> None:
-        self._watchdog.forget(session)  # its file descriptor may be reused
+        self._watchdog.unwatch(session)  # its file descriptor may be reused
         session.close()
 
     async def sleep(self, seconds: float) -> None:
@@ -245,7 +245,7 @@ class LoopIO(BlockIO):
 
         def hang_up() -> None:
             self._hung_up.add(session)
-            session.hang_up()
+            session.abort_connection()
 
         return AsyncStatementTimeout(self._call_later, hang_up, self.time_limit_s())
 

@@ -237,7 +237,7 @@ class Operations:
             raise aborted(f"{self._still_running} was still running at the end of the block; await it inside the block")
 
     @contextmanager
-    def in_step(self, name: str) -> Iterator[None]:
+    def step_context(self, name: str) -> Iterator[None]:
         """Mark the current context as running a step function."""
         token = _step.set((self.owner, name))
         try:

@@ -16,7 +16,7 @@ from raftcoord._internal.user_code import call_from_loop
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.programs import Result, Statement
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.timeouts import shut_down
+from raftcoord.databases.timeouts import shut_down_socket
 
 
 def adapt_session(session: DriverSession, services: ClientServices) -> BaseSession:
@@ -54,8 +54,8 @@ class _ThreadedSession(AsyncDriverSession):
     def is_autocommit(self) -> bool:
         return False
 
-    def hang_up(self) -> None:
-        shut_down(self._session.fileno())
+    def abort_connection(self) -> None:
+        shut_down_socket(self._session.fileno())
 
     async def enter(self) -> None:
         self._session.enter()
@@ -69,7 +69,7 @@ class _ThreadedSession(AsyncDriverSession):
 
     async def close(self) -> None:
         with suppress(Exception):  # it is closed already
-            self.hang_up()
+            self.abort_connection()
         await call_from_loop(self._call_locked, self._session.close)
 
     def _call_locked(self, work: Callable[[], Any]) -> Any:

@@ -155,7 +155,7 @@ def finalize_result(tx: TransactionBlock, result: _T) -> _T:
     Return the value that a repeated request would receive.
     """
     stored = tx.store_result(_reject_generator(result))
-    tx._coordinator.check_in_time()
+    tx._coordinator.check_not_timed_out()
     tx._resolves_doubt = True
     return stored
 
@@ -196,15 +196,15 @@ def run_request(
         try:
             return run_attempt()
         except StopIteration as stop:
-            raise _Stopped(stop) from None
+            raise _WrappedStopIteration(stop) from None
 
     try:
         return run_now(_run_request(request, attempt, policy, last, sleep))
-    except _Stopped as stopped:
+    except _WrappedStopIteration as stopped:
         raise stopped.args[0] from None
 
 
-class _Stopped(Exception):
+class _WrappedStopIteration(Exception):
     """Carries the application's StopIteration through a coroutine, which would turn it into a RuntimeError."""
 
 
@@ -286,7 +286,7 @@ def _timed_out_with_reusable_steps(request: Request, tx: TransactionBlock | None
     """
     if tx is None or not request.open_steps:
         return False
-    return tx._coordinator.left() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
+    return tx._coordinator.remaining_s() <= 0 and tx._coordinator.longest_step_s < tx._coordinator.timeout
 
 
 async def _resolve_failure(request: Request, error: Exception) -> tuple[Exception, StoredResult | None]:

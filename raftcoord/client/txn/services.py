@@ -37,7 +37,7 @@ class ClientServices(NamedTuple):
             return user_code.call(function, *args, **kwargs)
         calling = user_code.call_from_loop(function, *args, **kwargs)
         if hook := failure_points.hook:
-            calling = hook.awaiting(calling)
+            calling = hook.await_call(calling)
         return await calling if self.wait is None else self.wait(calling)
 
 

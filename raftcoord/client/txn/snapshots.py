@@ -29,7 +29,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import WatchPage
 from raftcoord.client.transport.cluster_requests import ClusterRequests
-from raftcoord.client.txn.coordinator import convert_connection_error
+from raftcoord.client.txn.coordinator import lost
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
@@ -37,7 +37,7 @@ from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import BranchEnded, Occupied, SqlProgram
 from raftcoord.databases.session import BaseSession
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
-from raftcoord.types import Branch, State, TxId, checked_branch
+from raftcoord.types import Branch, State, TxId, validate_branch
 
 _T = TypeVar("_T")
 
@@ -77,13 +77,13 @@ class SnapshotCoordinator:
         self._deadline = io.answer_by = io.time() + timeout
         self._lost_until_ms = lost_until_ms
 
-    def left(self) -> float:
+    def remaining_s(self) -> float:
         """Return the seconds remaining until the timeout."""
         return self._deadline - self._io.time()
 
     async def begin(self) -> None:
         """Take snapshots until they are consistent. Raises Unavailable on timeout."""
-        self._cluster = await self._requests.cluster_id(self.left())
+        self._cluster = await self._requests.cluster_id(self.remaining_s())
         # Check every connection first, so that cleanup cannot roll back an application's open transaction.
         for session in self._sessions:
             await self._io.check_fit(session)
@@ -128,7 +128,7 @@ class SnapshotCoordinator:
             await self._reset_connections()
             repeats = repeats + 1 if torn == torn_before else 0
             pause = backoff(repeats, _BACKOFF_S_MIN, _BACKOFF_S_MAX)
-            if self.left() <= pause:
+            if self.remaining_s() <= pause:
                 raise Unavailable(
                     f"no consistent snapshot of {', '.join(self._names)} was found within {self._timeout:g} s, so "
                     f"nothing was read: {why}. If the same transaction is reported each time, inspect it with "
@@ -150,7 +150,7 @@ class SnapshotCoordinator:
         open_before: WatchPage = await self._fetch_in_flight(None)
         wanted = await self._find_lost_branches() if self._lost_until_ms() else {}
         for session in self._sessions:
-            await self._see(session)
+            await self._begin_snapshot(session)
         since: WatchPage = await self._fetch_in_flight(open_before.upto)
         if since.after != open_before.upto:
             return None, "the nodes no longer have all decisions from that period"
@@ -160,9 +160,9 @@ class SnapshotCoordinator:
         return await self._compare(wanted) if wanted else (None, "")
 
     async def _fetch_in_flight(self, after: int | None) -> WatchPage:
-        return await self._requests.ask(operations.IN_FLIGHT, after, self._names, seconds=self.left())
+        return await self._requests.ask(operations.IN_FLIGHT, after, self._names, seconds=self.remaining_s())
 
-    async def _see(self, session: BaseSession) -> None:
+    async def _begin_snapshot(self, session: BaseSession) -> None:
         try:
             await self._io.enter(session)
         except BRANCH_ERRORS as error:
@@ -179,19 +179,19 @@ class SnapshotCoordinator:
         """Return the prepared branches whose decisions may be lost, keyed by txid."""
         found: dict[TxId, set[str]] = {}
         for session in self._sessions:
-            await self._see(session)  # fails if the server has an open transaction that the driver missed
-            await self._io.clean(session)
+            await self._begin_snapshot(session)  # fails if the server has an open transaction that the driver missed
+            await self._io.restore_or_close(session)
             for each in await self._run_sql(session, session.dialect.list_prepared(self._cluster)):
                 if each.here and each.gid.branch == session.branch and each.gid.txid.ms < self._lost_until_ms():
                     found.setdefault(each.gid.txid, set()).add(session.branch)
-            await self._io.clean(session)
+            await self._io.restore_or_close(session)
         return found
 
     async def _compare(self, wanted: Mapping[TxId, set[str]]) -> tuple[TxId | None, str]:
         shown: dict[TxId, list[str]] = {txid: [] for txid in wanted}
         for session in self._sessions:
             gids = {str(gid): gid.txid for gid in (self._make_gid(txid, session) for txid in wanted)}
-            seen = session.dialect.seen([self._make_gid(txid, session) for txid in wanted])
+            seen = session.dialect.find_visible_gids([self._make_gid(txid, session) for txid in wanted])
             for text in await self._run_sql(session, seen):
                 shown[gids[text]].append(session.branch)
         for txid, names in wanted.items():
@@ -211,16 +211,14 @@ class SnapshotCoordinator:
             except BranchEnded:
                 ended.append(session.branch)
             except Occupied as error:
-                torn = convert_connection_error(
-                    error, f"the snapshot of {session.branch!r} became invalid during the block"
-                )
+                torn = lost(error, f"the snapshot of {session.branch!r} became invalid during the block")
             except BRANCH_ERRORS as error:
-                torn = convert_connection_error(
+                torn = lost(
                     error,
                     f"the snapshot of {session.branch!r} could not be validated at the end of the block; read "
                     "everything again",
                 )
-            await self._io.clean(session)
+            await self._io.restore_or_close(session)
         if ended:
             raise LocalProtocolError(
                 f"the snapshot of {', '.join(ended)} was ended inside the block by commit() or rollback(), so later "
@@ -231,14 +229,14 @@ class SnapshotCoordinator:
 
     async def _reset_connections(self) -> None:
         for session in self._sessions:
-            await self._io.clean(session)
+            await self._io.restore_or_close(session)
 
     def _make_gid(self, txid: TxId, session: BaseSession) -> Gid:
         return Gid(self._cluster, txid, session.branch)
 
 
 def _make_snapshot_error(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
-    return convert_connection_error(error, f"no snapshot was taken of {session.branch!r}")
+    return lost(error, f"no snapshot was taken of {session.branch!r}")
 
 
 def validate_connections(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
@@ -256,7 +254,7 @@ def validate_connections(connections: Mapping[str, Any], resources: frozenset[st
         if resources and name not in resources:
             names = ", ".join(sorted(resources))
             raise ConfigError(f"cluster.yaml defines no resource {name!r}; the resources are {names}")
-    return {checked_branch(name): connection for name, connection in connections.items()}
+    return {validate_branch(name): connection for name, connection in connections.items()}
 
 
 class Snapshot:
@@ -269,7 +267,7 @@ class Snapshot:
         sessions = [drivers.session(connection, name) for name, connection in found.items()]
         self._io = ThreadIO()
         self._coordinator = SnapshotCoordinator(
-            self._io, client._services().requests, sessions, fields.seconds(timeout), lost_until_ms
+            self._io, client._services().requests, sessions, fields.validate_seconds(timeout), lost_until_ms
         )
 
     def __enter__(self) -> Self:
@@ -293,7 +291,7 @@ class AsyncSnapshot:
     ) -> None:
         found = validate_connections(connections, client._services().settings.resources)
         sessions = [drivers.async_session(connection, name) for name, connection in found.items()]
-        self._begin(client, sessions, fields.seconds(timeout), lost_until_ms)
+        self._begin(client, sessions, fields.validate_seconds(timeout), lost_until_ms)
 
     def _begin(
         self, client: BlockClient, sessions: Sequence[BaseSession], timeout: float, lost_until_ms: Callable[[], int]

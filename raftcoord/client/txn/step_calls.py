@@ -58,7 +58,8 @@ class StepCalls:
     """Runs a transaction's steps, and records them through ``home``."""
 
     def __init__(self, coordinator: ClientCoordinator, home: HomeBranch) -> None:
-        self._coordinator = weakref.proxy(coordinator)  # a call in a thread must not keep the connections open
+        # A call in a thread must not keep the connections open.
+        self._coordinator: ClientCoordinator = weakref.proxy(coordinator)
         self._operations = coordinator.operations
         self._home = home
         self._request = home.request
@@ -77,11 +78,11 @@ class StepCalls:
             return await self._run_step(step, args, kwargs)
         except Exception:
             if hook := failure_points.hook:
-                await hook.in_transaction(Point("after failed", "step", step.name), self._coordinator)
+                await hook.on_transaction_point(Point("after failed", "step", step.name), self._coordinator)
             raise
 
     async def _run_step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        call = _StepCall(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.saved())
+        call = _StepCall(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.serialize_current())
         operations = self._operations
         operation = operations.current()
         async with operations.turn:
@@ -101,7 +102,7 @@ class StepCalls:
             if claim.is_rolled_back:
                 raise LocalProtocolError(ENDED)
             self._coordinator.longest_step_s = max(self._coordinator.longest_step_s, took_s)
-            self._coordinator.check_in_time()
+            self._coordinator.check_not_timed_out()
             self._coordinator.check_can_commit()
             claim.is_received = True
             return result
@@ -159,7 +160,7 @@ class StepCalls:
             known = self._request.known.get(found.id)
             with claim.roll_back_on_error():
                 if known is not None and known.is_running:  # its caller was cancelled, and its thread continues
-                    until = monotonic() + self._coordinator.left()
+                    until = monotonic() + self._coordinator.remaining_s()
                     await self._request.call(self._request.wait_for_calls, [found.id], until)
                 intent: Job | None = await self._home.call_outside_transaction(
                     self._take_over_intent, store, found, call.step
@@ -248,7 +249,7 @@ class StepCalls:
 
         This can happen after a long wait. Aborting before the first step leaves nothing to undo.
         """
-        coordinator, left_s = self._coordinator, self._coordinator.left()
+        coordinator, left_s = self._coordinator, self._coordinator.remaining_s()
         if (
             not self._own
             and left_s < coordinator.timeout / 2
@@ -258,12 +259,12 @@ class StepCalls:
                 f"step {step.name} was not called, because it takes about {least_s:.3g} s and only {left_s:.3g} s of "
                 "the timeout were left; try again, or give it more with timeout=..."
             )
-            coordinator.set_rollback_only(coordinator.aborted(reason, cause=AbortCause.TIMEOUT))
+            coordinator.set_rollback_only(coordinator.make_aborted_error(reason, cause=AbortCause.TIMEOUT))
             coordinator.check_can_commit()
 
     def _compute_undo_due_ms(self, store: Store) -> int:
         """Return when a worker may undo a step: the transaction's deadline plus the grace period."""
-        left_ms: int = round(max(0.0, self._coordinator.left()) * 1000)
+        left_ms: int = round(max(0.0, self._coordinator.remaining_s()) * 1000)
         return store.now_ms() + left_ms + self._request.home.undo_after_ms
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
@@ -299,7 +300,7 @@ class StepCalls:
                 await self._home.claim_for_undo(job.id)
             self._own.pop(job.id, None)
             self._earlier[job.id] = job._replace(state=JobState.UNDOING)
-        wait_s = self._coordinator.left() / 2
+        wait_s = self._coordinator.remaining_s() / 2
         if not any(job.id in required and _may_have_effect(job) for job in jobs):
             wait_s = min(wait_s / 2, limits.UNDO_ORDER_WAIT_MS / 1000)
         left: list[Job] = await self._home.call_outside_transaction(
@@ -327,7 +328,7 @@ class StepCalls:
         """Undo steps in a background thread. Return those that may still be in effect after ``wait_s``."""
         request, around, until = self._request, self._operations.around_thread, monotonic() + wait_s
         # A key can expire before a worker has noted the commit of its steps.
-        chosen = set(ids) - store.committed_steps(ids)
+        chosen = set(ids) - store.find_committed_steps(ids)
         running = {each for each in chosen if each in request.known and request.known[each].is_running}
         where, soon_ms = store.steps.table.where, store.now_ms() + limits.JOB_RETRY_MS_MIN
         store.steps.apply(Transition.SUPERSEDE, where(id=chosen - running), due_ms=soon_ms)
@@ -377,16 +378,16 @@ class StepCalls:
                 raise LocalProtocolError(ENDED)
             is_first, known.unsent_by = known.unsent_by == self._txid, ""
             if hook := failure_points.hook:
-                await hook.in_transaction(Point("before", "step", step.name, intent.id), self._coordinator)
+                await hook.on_transaction_point(Point("before", "step", step.name, intent.id), self._coordinator)
             try:
-                with self._operations.in_step(step.name):
+                with self._operations.step_context(step.name):
                     result = await run(step.function, intent.id, *call.args, **call.kwargs)
             except step._refusals as refusal:
                 if is_first:  # a refused retry does not prove that the first call failed
                     await run(self._record_refusal, store, intent, refusal)
                 raise
             if hook := failure_points.hook:
-                await hook.in_transaction(Point("after", "step", step.name, intent.id), self._coordinator)
+                await hook.on_transaction_point(Point("after", "step", step.name, intent.id), self._coordinator)
             known.result = result
             stored = values.dump(result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
             known.result = values.copy_value(result, stored)  # the program may change its own copy

@@ -1,7 +1,7 @@
 """The log in memory, with PySyncObj's Journal interface.
 
-It has the entries after the compaction point, and collects all changes until ``take`` returns them to be stored. It
-does no I/O. The first entry is the anchor: it is applied, and only its index and term are used.
+It has the entries after the compaction point, and collects all changes until ``take_changes`` returns them to be
+stored. It does no I/O. The first entry is the anchor: it is applied, and only its index and term are used.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ class RaftLog:
             taken.append(entry)
         return taken
 
-    def between(self, after: int, upto: int) -> Sequence[Entry]:
+    def entries_between(self, after: int, upto: int) -> Sequence[Entry]:
         """Return the entries with after < index <= upto."""
         first = self._entries[0][1]
         check(after >= first - 1, "asked for entries that are compacted")
@@ -83,14 +83,14 @@ class RaftLog:
         """Whether the term or the vote has changed and is not on disk."""
         return self._hard_state_changed
 
-    def take(self) -> Write:
-        """Return and clear the unstored changes. Once they are on disk, call ``synced`` with their last index."""
+    def take_changes(self) -> Write:
+        """Return and clear the unstored changes. Once they are on disk, call ``mark_synced`` with their last index."""
         hard_state = (self._term, self._vote) if self._hard_state_changed else None
         staged = Write(self._truncate_from, self._append, hard_state)
         self._truncate_from, self._append, self._hard_state_changed = None, [], False
         return staged
 
-    def synced(self, index: int) -> None:
+    def mark_synced(self, index: int) -> None:
         """Record that the log is durable up to ``index``."""
         self.synced_index = max(self.synced_index, min(index, self.last_index))
 
@@ -100,7 +100,7 @@ class RaftLog:
         return min(self.bounds.log_tail_entries, len(self) * self.bounds.log_tail_bytes // max(1, self._bytes))
 
     @property
-    def is_long(self) -> bool:
+    def must_compact(self) -> bool:
         """Whether the log must be compacted even if a peer that is getting a snapshot needs its entries."""
         return len(self) > self.bounds.log_returning_entries or self._bytes > self.bounds.log_returning_bytes
 

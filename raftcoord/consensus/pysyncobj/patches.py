@@ -90,13 +90,13 @@ class PatchedRaft(Raft):
         soonest = self._now + self._rng.uniform(0.0, self._timing.election_min)
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, soonest)
 
-    def disconnected(self, node: int, now: float) -> None:
+    def on_disconnected(self, node: int, now: float) -> None:
         """Record the disconnect. If ``node`` was the leader, shorten the election timeout to a few heartbeats.
 
         A process that ends closes its connections. A leader that is still running reconnects, and its next heartbeat
         arrives before any node stands for election or votes.
         """
-        super().disconnected(node, now)
+        super().on_disconnected(node, now)
         if self.leader == node and not self.is_leader:
             heartbeat = self._timing.heartbeat * self._timing.election_min / self._configured.election_min
             gone_at = now + max(1.5 * heartbeat, _REDIAL_S)
@@ -132,17 +132,17 @@ class PatchedRaft(Raft):
             self._start_election()
 
     def _clear_leader(self) -> None:
-        self._follow(None)
+        self._become_follower(None)
         self._leader_seen_at = float("-inf")
         self._SyncObj__raftElectionDeadline = self._now + self._SyncObj__generateRaftTimeout()
 
-    def _elect(self, now: float) -> None:
+    def _maybe_campaign(self, now: float) -> None:
         """Request pre-votes if the election timeout has expired.
 
         The election starts once a majority grants them (H12; Ongaro's dissertation, section 9.6). A sole voter skips
         the pre-vote.
         """
-        if not self.admitted or not self.may_campaign or not self._is_overdue(now):
+        if not self.admitted or not self.may_campaign or not self._consume_election_timeout(now):
             return
         if self.voters != {self._id}:
             self._pre_voters, self._asked_at = {self._id}, now
@@ -215,17 +215,17 @@ class PatchedRaft(Raft):
     def _adopt_term(self, term: int) -> None:
         self._SyncObj__setCurrentTerm(term, None)
         self._pre_voters = set()
-        self._follow(None)
+        self._become_follower(None)
 
     # -- entries --------------------------------------------------------------------------------------------------
 
-    def installed(self, index: int, term: int) -> None:
+    def on_snapshot_installed(self, index: int, term: int) -> None:
         """Reset the log to the snapshot at (index, term), and advance to the snapshot's term if it is newer.
 
         The snapshot may arrive before the leader's first Raft message. Without the new term, a deposed leader could
         still append to the reset log.
         """
-        super().installed(index, term)
+        super().on_snapshot_installed(index, term)
         if term > self.term:
             self._adopt_term(term)
 

@@ -7,7 +7,7 @@ This module replaces these parts of PySyncObj:
 
 - the tick: everything that has gathered is sent at once, and a follower that waits for a commit index gets it
   immediately (H13)
-- the commit rule: the leader counts what it has synced, and every majority is one of the voters that ``follow`` sets
+- the commit rule: the leader counts what it has synced, and a majority counts only the voters from ``set_members``
 - the step-down of a leader without a majority: after one election timeout instead of 30 s (H11)
 - administrative commands: there are none (H15)
 """
@@ -192,7 +192,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     # -- calls from the group -------------------------------------------------------------------------------------
 
-    def connected(self, node: int, now: float) -> None:
+    def on_connected(self, node: int, now: float) -> None:
         self._now = CLOCK.now = now
         peer = self._get_node(node)
         self._SyncObj__onNodeConnected(peer)
@@ -202,18 +202,18 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._unsent.add(peer)
         self._adapt_timeouts()
 
-    def disconnected(self, node: int, now: float) -> None:
+    def on_disconnected(self, node: int, now: float) -> None:
         self._now = CLOCK.now = now
         self._SyncObj__onNodeDisconnected(self._get_node(node))
         self._adapt_timeouts()
 
-    def follow(self, in_force: CurrentMembers) -> None:
+    def set_members(self, in_force: CurrentMembers) -> None:
         newest, before, self._in_force = in_force.members, self._in_force.members, in_force
         self.admitted = newest is not None
         if newest is before:
             return
         members = () if newest is None else newest.members
-        own = None if newest is None else newest.with_identity(self.identity)
+        own = None if newest is None else newest.find_by_identity(self.identity)
         if own is not None and own.id != self._id:
             check(not self.is_leader, "the id of a leader changed")
             self._id = own.id
@@ -234,7 +234,7 @@ class Raft(SyncObj):  # type: ignore[misc]
 
         self._adapt_timeouts()
 
-    def measured(self, node: int, round_trip_s: float) -> None:
+    def record_round_trip(self, node: int, round_trip_s: float) -> None:
         self._round_trips[node] = round_trip_s
         self._adapt_timeouts()
 
@@ -248,7 +248,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         times = min(max(1.0, _ELECTION_ROUND_TRIPS * round_trip_s / shortest), _TIMEOUT_FACTOR_MAX)
         self._timing = self._configured._replace(election_min=times * shortest, election_max=times * longest)
 
-    def patience_s(self, node: int) -> float:
+    def response_timeout_s(self, node: int) -> float:
         return max(self._timing.election_min, _ELECTION_ROUND_TRIPS * self._round_trips.get(node, 0.0))
 
     def _get_node(self, number: int) -> Any:
@@ -269,8 +269,8 @@ class Raft(SyncObj):  # type: ignore[misc]
     def step(self, now: float, congested: Collection[int]) -> Ready:
         check(not self._committed, "a step before the last one's entries were applied")
         self.tick(now, congested)
-        at_once, after_sync = self._sorted(self.take_messages())
-        return Ready(at_once, self.log.take() if self.log.dirty else None, after_sync)
+        at_once, after_sync = self._partition_messages(self.take_messages())
+        return Ready(at_once, self.log.take_changes() if self.log.dirty else None, after_sync)
 
     def tick(self, now: float, congested: Collection[int] = ()) -> None:
         """Run timers, commit, and collect the messages to send."""
@@ -279,7 +279,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         self._onTick(0.0)
         self._unsent.clear()
 
-    def _sorted(
+    def _partition_messages(
         self, messages: list[tuple[int, Message]]
     ) -> tuple[list[tuple[int, Message]], list[tuple[int, Message]]]:
         """Split messages into those to send at once and those that must wait for the sync (H6).
@@ -296,8 +296,8 @@ class Raft(SyncObj):  # type: ignore[misc]
             (at_once if pair[1]["type"] == "append_entries" else after_sync).append(pair)
         return at_once, after_sync
 
-    def synced(self, index: int) -> None:
-        self.log.synced(index)
+    def on_synced(self, index: int) -> None:
+        self.log.mark_synced(index)
 
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
         """Compact the log, unless a peer is catching up from a snapshot.
@@ -309,10 +309,10 @@ class Raft(SyncObj):  # type: ignore[misc]
         enough = max(applied_index - log.tail_entries // 4, log.first_index)
         linked = self._returning & self._SyncObj__connectedNodes if self.is_leader else ()
         self._returning = {node for node in linked if match.get(node, 0) < enough}
-        is_kept = self._returning and not log.is_long and has_room()
+        is_kept = self._returning and not log.must_compact and has_room()
         return None if is_kept else log.compact(applied_index)
 
-    def installed(self, index: int, term: int) -> None:
+    def on_snapshot_installed(self, index: int, term: int) -> None:
         self.log.reset(index, term)
         self._SyncObj__raftCommitIndex = index
         self._SyncObj__raftLastApplied = index
@@ -334,7 +334,7 @@ class Raft(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftCommitIndex = self._compute_commit_index()
             self._check_quorum(now)
         else:
-            self._elect(now)
+            self._maybe_campaign(now)
         self._SyncObj__applyLogEntries()
         if not self.is_leader:
             self._forwarded.clear()
@@ -366,7 +366,7 @@ class Raft(SyncObj):  # type: ignore[misc]
     def can_commit(self) -> bool:
         return self.is_leader and self._compute_commit_index() > self.commit_index
 
-    def answering(self, now: float) -> frozenset[int]:
+    def responsive_peers(self, now: float) -> frozenset[int]:
         """Return the ids of the peers that responded within the last election timeout."""
         # The followers wait at least an election timeout before they elect another leader. If this one stepped down
         # earlier, for example because their disks are slow, the cluster would only be without a leader.
@@ -375,19 +375,19 @@ class Raft(SyncObj):  # type: ignore[misc]
         return frozenset(node.id for node in self._peers if heard[node] > since)
 
     def _check_quorum(self, now: float) -> None:
-        alive = self.is_voter + len(self.answering(now) & self.voters)
+        alive = self.is_voter + len(self.responsive_peers(now) & self.voters)
         removed = not self.is_voter and self._in_force.at <= self.commit_index  # a leader that removed itself
         if alive < self.majority or removed:
-            self._follow(None)
+            self._become_follower(None)
 
-    def _follow(self, leader: Any) -> None:
+    def _become_follower(self, leader: Any) -> None:
         self._SyncObj__setState(STATE.FOLLOWER)
         self._SyncObj__raftLeader = leader
 
     def _SyncObj__applyLogEntries(self) -> None:
         applied, commit = self.applied_index, self.commit_index
         if commit > applied:
-            self._committed.extend(self.log.between(applied, commit))
+            self._committed.extend(self.log.entries_between(applied, commit))
             self._SyncObj__raftLastApplied = commit
 
     def _SyncObj__sendAppendEntries(self) -> None:
@@ -475,11 +475,11 @@ class Raft(SyncObj):  # type: ignore[misc]
     def _SyncObj__generateRaftTimeout(self) -> float:
         return self._rng.uniform(self._timing.election_min, self._timing.election_max)
 
-    def _elect(self, now: float) -> None:
-        if self._is_overdue(now):
+    def _maybe_campaign(self, now: float) -> None:
+        if self._consume_election_timeout(now):
             self._start_election()
 
-    def _is_overdue(self, now: float) -> bool:
+    def _consume_election_timeout(self, now: float) -> bool:
         """Return whether the election timeout has expired. If so, restart it and forget the leader.
 
         Always False while no peer is connected, unless this node is the only voter.
@@ -487,7 +487,7 @@ class Raft(SyncObj):  # type: ignore[misc]
         if self._SyncObj__raftElectionDeadline > now or not self._SyncObj__connectedToAnyone():
             return False
         self._SyncObj__raftElectionDeadline = now + self._SyncObj__generateRaftTimeout()
-        self._follow(None)
+        self._become_follower(None)
         return True
 
     def _request_votes(self, what: str, term: int) -> None:

@@ -12,16 +12,16 @@ from raftcoord import limits
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
+    TableContent,
     Tables,
+    decode_command_txid,
     format_txid,
-    keyed_records,
+    make_keyed_row_format,
     out_of_bounds_message,
-    txid_of,
 )
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.types import TxId
@@ -47,7 +47,7 @@ class AuditEntry(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, bytes(key), str(who), str(what), str(why)):
-                return cls(txid_of(key), who, what, why)
+                return cls(decode_command_txid(key), who, what, why)
         return None
 
 
@@ -55,7 +55,7 @@ class AuditLog(Table):
     """The audit log, ordered by the clocks of the nodes that recorded the entries."""
 
     name = "acts"
-    rows: ClassVar[Rows] = keyed_records(
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
         name,
         ("key",),
         key=lambda key: (key,),
@@ -65,18 +65,18 @@ class AuditLog(Table):
         since=4,
     )
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self._entries: dict[TxId, AuditEntry] = {act.key: act for act in stored.rows}
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def newest(self) -> Iterator[AuditEntry]:
+    def iter_newest_first(self) -> Iterator[AuditEntry]:
         """Return the entries, newest first."""
         return iter(sorted(self._entries.values(), reverse=True))
 
-    def _append_entry(self, command: AuditEntry, term: int, index: int) -> Done:
+    def _append_entry(self, command: AuditEntry, term: int, index: int) -> ApplyResult:
         if command.key in self._entries or self.ledger[ClusterVersion].number < self.rows.since:
             return UNCHANGED
         self._entries[command.key] = self.pending.puts[command.key] = command

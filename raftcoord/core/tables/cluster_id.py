@@ -9,11 +9,11 @@ from raftcoord import limits
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
     Table,
     TableChange,
+    TableContent,
     TableField,
     Tables,
 )
@@ -60,18 +60,18 @@ class ClusterIdTable(Table):
     name = "founding"
     fields: ClassVar[dict[str, TableField]] = {"cluster": TableField(""), "enrolled": TableField({})}
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.cluster: str = stored.fields.get("cluster", "")
         self.enrolled: Mapping[str, str] = dict(stored.fields.get("enrolled", {}))
 
-    def _set_cluster_id(self, command: SetClusterId, term: int, index: int) -> Done:
+    def _set_cluster_id(self, command: SetClusterId, term: int, index: int) -> ApplyResult:
         if self.cluster:
             return UNCHANGED
         self.cluster = self.pending.fields["cluster"] = command.cluster
         return CHANGED
 
-    def _replace_identity(self, command: ReplaceIdentity, term: int, index: int) -> Done:
+    def _replace_identity(self, command: ReplaceIdentity, term: int, index: int) -> ApplyResult:
         full = len(self.enrolled) >= max(limits.NODES_ALLOWED) and command.name not in self.enrolled
         if full or self.enrolled.get(command.name) == command.identity:
             return UNCHANGED

@@ -13,18 +13,18 @@ from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
+    TableContent,
     Tables,
     are_pairs_within_limits,
     decode_branch_pairs,
+    decode_command_txid,
     format_txid,
-    keyed_records,
+    make_keyed_row_format,
     out_of_bounds_message,
-    txid_of,
 )
 from raftcoord.types import BranchesByTxid, TxId
 
@@ -74,7 +74,7 @@ class Heuristic(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, bytes(txid), str(branch), str(what), int(at_ms)) if type(at_ms) is int:
-                return cls(txid_of(txid), branch, what, at_ms)
+                return cls(decode_command_txid(txid), branch, what, at_ms)
         return None
 
 
@@ -98,7 +98,7 @@ class Acknowledge(NamedTuple):
     def read(cls, row: tuple[Any, ...]) -> Self | None:
         match row:
             case (_, bytes(txid), str(branch), str(who), int(at_ms)) if type(at_ms) is int:
-                return cls(txid_of(txid), branch, who, at_ms)
+                return cls(decode_command_txid(txid), branch, who, at_ms)
         return None
 
 
@@ -141,7 +141,7 @@ class Damages(Table):
     """The ledger table of damage records, both acknowledged and unacknowledged, keyed by (txid, branch)."""
 
     name = "damages"
-    rows: ClassVar[Rows] = keyed_records(
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
         name,
         ("txid", "branch"),
         key=lambda key: (key[0], key[1].encode()),
@@ -151,7 +151,7 @@ class Damages(Table):
         since=1,
     )
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self._damages: dict[tuple[TxId, str], Damage] = {(d.txid, d.branch): d for d in stored.rows}
         self.unseen = sum(not damage.acknowledged_by for damage in self._damages.values())
@@ -176,20 +176,20 @@ class Damages(Table):
             self.pending.puts.pop(key, None)
             self.pending.deletes[key] = None
 
-    def _record_damage(self, command: Heuristic, term: int, index: int) -> Done:
+    def _record_damage(self, command: Heuristic, term: int, index: int) -> ApplyResult:
         if (command.txid, command.branch) in self._damages:
             return UNCHANGED
         self.put(Damage(command.txid, command.branch, command.what, command.at_ms, ""))
         return CHANGED
 
-    def _acknowledge(self, command: Acknowledge, term: int, index: int) -> Done:
+    def _acknowledge(self, command: Acknowledge, term: int, index: int) -> ApplyResult:
         known = self._damages.get((command.txid, command.branch))
         if known is None or known.acknowledged_by:
             return UNCHANGED
         self.put(known._replace(acknowledged_by=command.who))
         return CHANGED
 
-    def _acknowledge_and_close(self, command: Settle, term: int, index: int) -> Done:
+    def _acknowledge_and_close(self, command: Settle, term: int, index: int) -> ApplyResult:
         changed = False
         decisions = self.ledger[Decisions]
         for txid, branches in command.damages:

@@ -24,8 +24,8 @@ from zlib import crc32
 
 import msgpack
 
-from raftcoord.core.tables.table import PartialCacheSpec, Rows, format_txid
-from raftcoord.types import VERDICTS, State, TxId, Verdict, fast_constructor, first_txid_of
+from raftcoord.core.tables.table import PartialCacheSpec, RowFormat, format_txid
+from raftcoord.types import VERDICTS, State, TxId, Verdict, fast_constructor, txid_lower_bound
 
 GROUPED_ROWS_VERSION: Final = 5
 """The first cluster version that stores decisions in groups."""
@@ -95,7 +95,7 @@ class Decision(NamedTuple):
         return STATES[self.verdict]
 
     @property
-    def retirable(self) -> bool:
+    def is_deletable(self) -> bool:
         """Whether the decision may be deleted once the horizon passes it."""
         return not (self.outstanding or self.closed) or self.verdict is Verdict.ABORT
 
@@ -142,7 +142,7 @@ def _decode_row(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
 # -- groups -------------------------------------------------------------------------------------------------------
 
 
-def decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tuple[bytes, int, bytes, int]]:
+def encode_decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tuple[bytes, int, bytes, int]]:
     """Encode ``decisions`` as rows, grouping them where possible.
 
     ``stored_index`` is the log index up to which the ledger is already stored. A later decision has no row yet, so it
@@ -200,7 +200,7 @@ def decode_decisions(key: bytes, flags: int, record: bytes, crc: int) -> list[De
 def end_of_span(txid: bytes) -> bytes:
     """Return the exclusive upper key bound of the time span that contains ``txid``."""
     span = (int.from_bytes(txid[:6]) >> SPAN_BITS) + 1
-    return first_txid_of(span << SPAN_BITS) if span < _SPAN_COUNT else TXID_UPPER_BOUND
+    return txid_lower_bound(span << SPAN_BITS) if span < _SPAN_COUNT else TXID_UPPER_BOUND
 
 
 def group_lookup_sql(txid: bytes) -> tuple[str, tuple[bytes, ...]]:
@@ -217,7 +217,7 @@ def _describe_row(key: object, *_: object) -> str:
     return f"the decision of transaction {format_txid(key)}"
 
 
-ROWS: Final = Rows(
+ROWS: Final = RowFormat(
     sql=(
         "CREATE TABLE decisions(txid BLOB PRIMARY KEY, flags INTEGER NOT NULL, record BLOB NOT NULL, crc INTEGER NOT "
         "NULL) WITHOUT ROWID"

@@ -32,18 +32,18 @@ from raftcoord.core.tables.decision import ROWS, STATES, ClosedBranch, Decision,
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
     TableChange,
+    TableContent,
     Tables,
     are_pairs_within_limits,
     are_strings,
     decode_branch_pairs,
+    decode_command_txid,
     out_of_bounds_message,
-    txid_of,
 )
 from raftcoord.core.tables.version import CAUSES
 from raftcoord.errors import CODE_LENGTH_MAX, check
@@ -59,7 +59,7 @@ class DecideResult(NamedTuple):
     """Whether this command recorded the decision."""
 
 
-Result = DecideResult | Done
+Result = DecideResult | ApplyResult
 """The result of applying a command."""
 
 _make_result: Final = fast_constructor(DecideResult)
@@ -133,7 +133,9 @@ class Decide(NamedTuple):
             or not are_strings(branches)
         ):
             return None
-        return tuple.__new__(cls, (txid_of(txid), known, branches, reason, branch, at_ms, digest, cause, code))
+        return tuple.__new__(
+            cls, (decode_command_txid(txid), known, branches, reason, branch, at_ms, digest, cause, code)
+        )
 
 
 make_decide: Final = fast_constructor(Decide)
@@ -224,9 +226,9 @@ class Decisions(Table):
     """
 
     name = "decisions"
-    rows: ClassVar[Rows] = ROWS
+    rows: ClassVar[RowFormat] = ROWS
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.bound = b""  # bytes compare faster than times, and every decision is compared
         self.gap = (b"", b"")
@@ -246,7 +248,7 @@ class Decisions(Table):
 
     # -- lookups --------------------------------------------------------------------------------------------------
 
-    def is_old(self, txid: TxId) -> bool:
+    def is_before_horizon(self, txid: TxId) -> bool:
         """Return whether ``txid`` is older than the horizon."""
         return txid < self.bound
 
@@ -255,7 +257,7 @@ class Decisions(Table):
         found = self._decisions.get(txid)
         if found is None and txid < self.floor:
             found = self._open.get(txid) or self._unstored.get(txid) or self._read_from_disk(txid)
-        if found is not None and txid < self.bound and found.retirable:
+        if found is not None and txid < self.bound and found.is_deletable:
             return None
         return found
 
@@ -265,7 +267,7 @@ class Decisions(Table):
         After the horizon is lowered, forgotten rows may remain on disk until that change is stored.
         """
         found: Decision | None = self._older(txid)
-        if found is not None and found.retirable and any(low <= txid < high for low, high in self._lowered):
+        if found is not None and found.is_deletable and any(low <= txid < high for low, high in self._lowered):
             return None
         return found
 
@@ -274,9 +276,9 @@ class Decisions(Table):
         found = self.decision(txid)
         if found is not None:
             return found.state
-        return State.FORGOTTEN if txid < self.bound or self.in_gap(txid) else State.UNDECIDED
+        return State.FORGOTTEN if txid < self.bound or self.is_in_lost_range(txid) else State.UNDECIDED
 
-    def in_gap(self, txid: TxId) -> bool:
+    def is_in_lost_range(self, txid: TxId) -> bool:
         """Return whether the decision of ``txid`` may be lost, so that a missing decision proves nothing."""
         since, until = self.gap
         return since <= txid < until
@@ -369,7 +371,7 @@ class Decisions(Table):
         known = self.decision(command.txid)
         if known is not None:
             return DecideResult(known.state, known, False)
-        if command.txid < self.bound or not self.in_gap(command.txid):
+        if command.txid < self.bound or not self.is_in_lost_range(command.txid):
             return FORGOTTEN
         return self._record_decision(command, term, index)
 
@@ -384,7 +386,7 @@ class Decisions(Table):
         self.recorded[verdict] += 1
         return _make_result((STATES[verdict], made, True))
 
-    def _complete(self, command: Complete, term: int, index: int) -> Done:
+    def _complete(self, command: Complete, term: int, index: int) -> ApplyResult:
         changed = False
         for txid, branches in command.acks:
             known = self._open.get(txid)
@@ -396,7 +398,7 @@ class Decisions(Table):
                 changed = True
         return CHANGED if changed else UNCHANGED
 
-    def _close(self, command: Close, term: int, index: int) -> Done:
+    def _close(self, command: Close, term: int, index: int) -> ApplyResult:
         changed = False
         for txid, branches in command.branches:
             changed |= self.close(txid, branches, command.who, command.why, command.at_ms)
@@ -434,7 +436,7 @@ class Decisions(Table):
             self._open.pop(txid, None)
         if txid < self.floor:
             self._unstored[txid] = decision
-        elif txid < self.bound and decision.retirable:
+        elif txid < self.bound and decision.is_deletable:
             self._decisions.pop(txid, None)
         else:
             self._decisions[txid] = decision
@@ -446,10 +448,10 @@ class Decisions(Table):
     def forget_before(self, bound: bytes) -> None:
         self.bound = self.pending.forget_below = bound
         for table in (self._decisions, self._open):
-            for txid in [txid for txid, known in table.items() if txid < bound and known.retirable]:
+            for txid in [txid for txid, known in table.items() if txid < bound and known.is_deletable]:
                 del table[txid]
 
-    def lower(self, bound: bytes) -> bool:
+    def lower_horizon(self, bound: bytes) -> bool:
         """Lower the horizon. Return False, changing nothing, if a decision in the affected range is open."""
         high = self.bound
         if any(bound <= txid < high for txid in self._open):
@@ -459,23 +461,23 @@ class Decisions(Table):
         )
         self.pending = TableChange(forget_below=bound, before=self.pending)
         self._lowered = (*self._lowered, (bound, high))
-        for txid in [txid for txid, known in self._unstored.items() if bound <= txid < high and known.retirable]:
+        for txid in [txid for txid, known in self._unstored.items() if bound <= txid < high and known.is_deletable]:
             del self._unstored[txid]
         self.bound = bound
         return True
 
     # -- memory ---------------------------------------------------------------------------------------------------
 
-    def stored(self, change: TableChange) -> None:
+    def on_stored(self, change: TableChange) -> None:
         if change.before is not None:
-            self.stored(change.before)
+            self.on_stored(change.before)
             self._lowered = self._lowered[1:]
         if self._unstored:
             for txid, put in change.puts.items():
                 if self._unstored.get(txid) is put:
                     del self._unstored[txid]
 
-    def shed(self, stored_index: int, rows_max: int) -> None:
+    def evict_cached_rows(self, stored_index: int, rows_max: int) -> None:
         if len(self._decisions) > rows_max:
             self.keep_newest(rows_max // 2, stored_index)
 

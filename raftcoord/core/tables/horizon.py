@@ -16,17 +16,17 @@ from raftcoord.core.tables.decisions import Decisions
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
     Table,
     TableChange,
+    TableContent,
     TableField,
     Tables,
     out_of_bounds_message,
 )
 from raftcoord.errors import check
-from raftcoord.types import TxId, first_txid_of
+from raftcoord.types import TxId, txid_lower_bound
 
 HORIZON_PSEUDO_BRANCH: Final = "horizon"
 """The branch name under which a lowered horizon is logged in the damage table.
@@ -92,7 +92,7 @@ def is_lowering(damage: Damage) -> bool:
 
 def _txid_bound(horizon_ms: int) -> bytes:
     """Return the smallest txid that is not older than the horizon."""
-    return first_txid_of(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
+    return txid_lower_bound(horizon_ms) if horizon_ms < 1 << 48 else b"\xff" * 17
 
 
 class Horizon(Table):
@@ -101,12 +101,12 @@ class Horizon(Table):
     name = "horizon"
     fields: ClassVar[dict[str, TableField]] = {"horizon_ms": TableField(0)}
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.ms: int = stored.fields.get("horizon_ms", 0)
         ledger[Decisions].bound = _txid_bound(self.ms)
 
-    def _advance(self, command: AdvanceHorizon, term: int, index: int) -> Done:
+    def _advance(self, command: AdvanceHorizon, term: int, index: int) -> ApplyResult:
         if command.before_ms <= self.ms:
             return UNCHANGED
         self.ms = self.pending.fields["horizon_ms"] = command.before_ms
@@ -114,11 +114,11 @@ class Horizon(Table):
             table.forget_before(_txid_bound(command.before_ms))
         return CHANGED
 
-    def _lower(self, command: LowerHorizon, term: int, index: int) -> Done:
+    def _lower(self, command: LowerHorizon, term: int, index: int) -> ApplyResult:
         is_lower = _txid_bound(command.horizon_ms) < _txid_bound(self.ms)
         if command.was_ms != self.ms or not is_lower:
             return UNCHANGED
-        if not self.ledger[Decisions].lower(_txid_bound(command.horizon_ms)):
+        if not self.ledger[Decisions].lower_horizon(_txid_bound(command.horizon_ms)):
             return UNCHANGED
         self.ms = command.horizon_ms
         self.pending = TableChange(fields={"horizon_ms": self.ms}, before=self.pending)

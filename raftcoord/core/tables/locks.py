@@ -41,17 +41,17 @@ from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     Command,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
     TableChange,
+    TableContent,
     TableField,
     Tables,
     are_strings,
-    keyed_records,
+    make_keyed_row_format,
     out_of_bounds_message,
 )
 from raftcoord.core.tables.version import ClusterVersion
@@ -352,7 +352,7 @@ class LockTable(Table):
     """The locks of all programs and transactions. The module docstring describes the rules."""
 
     name = "locks"
-    rows: ClassVar[Rows] = keyed_records(
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
         name,
         ("lease", "number"),
         key=_encode_key,
@@ -363,7 +363,7 @@ class LockTable(Table):
     )
     fields: ClassVar[dict[str, TableField]] = {"lock_number": TableField(0)}
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.leases: dict[str, Lease] = {}
         self.transactions: dict[TxId, Lease] = {}
@@ -412,7 +412,7 @@ class LockTable(Table):
         first = [] if queue is None else [self._tickets[since] for since in queue.unblocked_tickets()]
         return [ticket for ticket in first if ticket.token]
 
-    def full(self, command: Acquire) -> str:
+    def capacity_error(self, command: Acquire) -> str:
         """Return an error message if the request would exceed a limit, else ""."""
         for name in command.names:
             if name in self._queues and len(self._queues[name]) >= limits.LOCK_QUEUE_MAX:
@@ -427,13 +427,13 @@ class LockTable(Table):
 
     # -- the rules ------------------------------------------------------------------------------------------------
 
-    def _acquire(self, command: Acquire, term: int, index: int) -> Done:
+    def _acquire(self, command: Acquire, term: int, index: int) -> ApplyResult:
         lease, number, who, ttl_ms, names, shared, flow, at_ms, wounds, branches = command
         if self.ticket(lease, number) is not None:
             return CHANGED
-        if self.ledger[ClusterVersion].number < self.rows.since or not command.is_valid or self.full(command):
+        if self.ledger[ClusterVersion].number < self.rows.since or not command.is_valid or self.capacity_error(command):
             return UNCHANGED
-        if not self._may_take(command):
+        if not self._can_add_ticket(command):
             return UNCHANGED
         since = self._next_sequence_number(index)
         self._store_lease(Lease(lease, who, ttl_ms, since, branches))
@@ -442,7 +442,7 @@ class LockTable(Table):
         self._unstored.add((lease, number))
         self._enqueue(ticket)
         if self._is_free(ticket):
-            self._hold(ticket, since)
+            self._grant(ticket, since)
         else:
             self._store_ticket(ticket)
             if wounds:
@@ -451,7 +451,7 @@ class LockTable(Table):
                 self._end_deadlock(flows, index)
         return CHANGED
 
-    def _may_take(self, command: Acquire) -> bool:
+    def _can_add_ticket(self, command: Acquire) -> bool:
         """Return whether the lease allows a new ticket. A transaction gets only one, and only while undecided."""
         known = self.leases.get(command.lease)
         if command.branches is None:
@@ -470,7 +470,7 @@ class LockTable(Table):
         left = [ticket.number for ticket in tickets if ticket.state <= TicketState.HELD]
         return ReleaseResult(self._end_tickets(command.lease, left, index).changed, lost)
 
-    def _renew(self, command: Renew, term: int, index: int) -> Done:
+    def _renew(self, command: Renew, term: int, index: int) -> ApplyResult:
         lease = self._program_lease(command.lease)
         if lease is None:
             return UNCHANGED
@@ -480,7 +480,7 @@ class LockTable(Table):
         self._end_tickets(lease.id, left, index)
         return CHANGED
 
-    def _expire(self, command: Expire, term: int, index: int) -> Done:
+    def _expire(self, command: Expire, term: int, index: int) -> ApplyResult:
         ended = [
             lease
             for lease, renewed in command.leases
@@ -488,10 +488,10 @@ class LockTable(Table):
         ]
         for lease in ended:
             self._end_tickets(lease, list(self._by_lease.get(lease, ())), index)
-        return Done(bool(ended))
+        return ApplyResult(bool(ended))
 
-    def _break_lock(self, command: Break, term: int, index: int) -> Done:
-        undecided = self.undecided(command.name)
+    def _break_lock(self, command: Break, term: int, index: int) -> ApplyResult:
+        undecided = self.undecided_holders(command.name)
         held = [
             ticket
             for ticket in self.holders(command.name)
@@ -501,9 +501,9 @@ class LockTable(Table):
         for ticket in held:  # a transaction's ticket is deleted, because no program will read the reason
             if not self._program_lease(ticket.lease):
                 self._end_tickets(ticket.lease, [ticket.number], index)
-        return Done(bool(held))
+        return ApplyResult(bool(held))
 
-    def undecided(self, name: str) -> dict[str, TxId]:
+    def undecided_holders(self, name: str) -> dict[str, TxId]:
         """Return the undecided transactions that hold lock ``name``, keyed by lease.
 
         Transactions whose decision may be lost are omitted.
@@ -548,7 +548,11 @@ class LockTable(Table):
     def may_be_lost(self, txid: TxId) -> bool:
         """Return whether the transaction holds its locks and its decision may have been lost in a cluster recovery."""
         decisions = self.ledger[Decisions]
-        is_lost = decisions.in_gap(txid) and not decisions.is_old(txid) and decisions.decision(txid) is None
+        is_lost = (
+            decisions.is_in_lost_range(txid)
+            and not decisions.is_before_horizon(txid)
+            and decisions.decision(txid) is None
+        )
         return is_lost and self._transaction_ticket(txid).token > 0
 
     def _transaction_ticket(self, txid: TxId) -> Ticket:
@@ -624,7 +628,7 @@ class LockTable(Table):
     def _is_free(self, ticket: Ticket) -> bool:
         return all(self._queues[name].is_free_for(ticket.since, ticket.shared) for name in ticket.names)
 
-    def _hold(self, ticket: Ticket, token: int) -> None:
+    def _grant(self, ticket: Ticket, token: int) -> None:
         if (
             ticket.flow and self.leases[ticket.lease].branches
         ):  # its coordinator continues, even if the program waits for something else
@@ -651,13 +655,13 @@ class LockTable(Table):
         for since in sorted(next_ones):
             ticket = self._tickets[since]
             if not ticket.token and self._is_free(ticket):
-                self._hold(ticket, self._next_sequence_number(index))
+                self._grant(ticket, self._next_sequence_number(index))
 
-    def _end_tickets(self, lease: str, numbers: list[int], index: int) -> Done:
+    def _end_tickets(self, lease: str, numbers: list[int], index: int) -> ApplyResult:
         """Delete the tickets and grant their locks to the next waiters."""
         gone = self._delete_tickets(lease, numbers)
         self._dequeue(gone, index)
-        return Done(bool(gone))
+        return ApplyResult(bool(gone))
 
     def _delete_tickets(self, lease: str, numbers: list[int]) -> list[Ticket]:
         """Delete and return these tickets. Delete the lease too if it has no tickets left.
@@ -711,13 +715,13 @@ class LockTable(Table):
 
     def _blocking_flows(self, flow: int) -> Iterator[int]:
         """Yield the flows whose tickets directly block a waiting ticket of ``flow``."""
-        for ticket in self._waiting(flow):
+        for ticket in self._waiting_tickets(flow):
             for name in ticket.names:
                 for since in self._queues[name].direct_blockers(ticket.since, ticket.shared):
                     if other := self._tickets[since].flow:
                         yield other
 
-    def _waiting(self, flow: int) -> list[Ticket]:
+    def _waiting_tickets(self, flow: int) -> list[Ticket]:
         tickets = [self._tickets[since] for since in self._by_flow[flow]]
         return [ticket for ticket in tickets if not ticket.token]
 
@@ -727,10 +731,10 @@ class LockTable(Table):
         The older flows have waited or worked longer, so they continue.
         """
         by_age = sorted(flows, key=lambda flow: self._by_flow[flow][0])
-        waiting = [ticket for flow in by_age for ticket in self._waiting(flow)]
+        waiting = [ticket for flow in by_age for ticket in self._waiting_tickets(flow)]
         itself = ", and holds it" if len(by_age) == 1 else ""
         told = "; ".join(f"{self.leases[each.lease]} waits for {', '.join(each.names)}{itself}" for each in waiting)
-        self._revoke(self._waiting(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
+        self._revoke(self._waiting_tickets(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
 
     def _preempt_younger_tickets(self, ticket: Ticket, index: int) -> None:
         """Preempt younger conflicting tickets that also have the ``wounds`` flag."""

@@ -19,17 +19,17 @@ from raftcoord import limits
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions
 from raftcoord.core.tables.table import (
     CommandKind,
-    Part,
     Table,
     TableChange,
+    TableContent,
     TableField,
     Tables,
     are_strings,
+    decode_command_txid,
     out_of_bounds_message,
-    txid_of,
 )
 from raftcoord.errors import check
-from raftcoord.types import VERDICTS, TxId, Verdict, first_txid_of
+from raftcoord.types import VERDICTS, TxId, Verdict, txid_lower_bound
 
 
 class RecordLostOutcome(NamedTuple):
@@ -65,7 +65,7 @@ class RecordLostOutcome(NamedTuple):
             case (_, bytes(txid), int(verdict), branches, str(who), str(why), int(at_ms)) if (
                 type(verdict) is int and verdict in VERDICTS and are_strings(branches) and type(at_ms) is int
             ):
-                return cls(txid_of(txid), VERDICTS[verdict], branches, who, why, at_ms)
+                return cls(decode_command_txid(txid), VERDICTS[verdict], branches, who, why, at_ms)
         return None
 
 
@@ -105,11 +105,11 @@ class LostRangeTable(Table):
         "gap": TableField(None, epoch=lambda gap: gap.number, write=lambda gap: gap and list(gap), read=_parse_range)
     }
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.extent: LostRange | None = stored.fields.get("gap")
         if self.extent is not None:
-            ledger[Decisions].gap = (first_txid_of(self.extent.since_ms), first_txid_of(self.extent.until_ms))
+            ledger[Decisions].gap = (txid_lower_bound(self.extent.since_ms), txid_lower_bound(self.extent.until_ms))
 
     def _record_outcome(self, command: RecordLostOutcome, term: int, index: int) -> DecideResult:
         return self.ledger[Decisions].record_lost_outcome(command.decision, term, index)

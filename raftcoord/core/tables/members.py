@@ -27,9 +27,9 @@ from typing import Any, ClassVar, Final, NamedTuple
 import msgpack
 
 from raftcoord import limits
-from raftcoord.core.tables.table import Part, Table, TableField, Tables
+from raftcoord.core.tables.table import Table, TableContent, TableField, Tables
 from raftcoord.errors import ConfigError, LocalProtocolError
-from raftcoord.types import NodeName, checked_name, is_identity
+from raftcoord.types import NodeName, is_identity, validate_name
 
 FORMAT: Final = 1
 
@@ -75,43 +75,43 @@ class Members(NamedTuple):
         """The non-voting member, or None. A cluster has at most one."""
         return next((member for member in self.members if not member.voter), None)
 
-    def named(self, name: str) -> Member | None:
+    def find_by_name(self, name: str) -> Member | None:
         """Return the member with this name, or None."""
         return next((member for member in self.members if member.name == name), None)
 
-    def with_id(self, number: int) -> Member | None:
+    def find_by_id(self, number: int) -> Member | None:
         """Return the member with this id, or None."""
         return next((member for member in self.members if member.id == number), None)
 
-    def with_identity(self, identity: str) -> Member | None:
+    def find_by_identity(self, identity: str) -> Member | None:
         """Return the member whose data directory has this identity, or None."""
         return next((member for member in self.members if member.identity == identity), None)
 
     # -- steps ----------------------------------------------------------------------------------------------------
 
-    def confirmed(self) -> Members:
+    def with_new_epoch(self) -> Members:
         """Return the same members in a new epoch."""
         return self._replace(epoch=self.epoch + 1)
 
-    def added(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
+    def with_learner(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
         """Return the membership with a new learner added.
 
         Raises LocalProtocolError if the name or identity is taken, a learner exists already, or the cluster is full.
         """
-        if self.named(name) is not None:
+        if self.find_by_name(name) is not None:
             raise LocalProtocolError(f"node {name} is a member already")
         self._check_can_add(identity)
         return self._next_epoch(
             (*self.members, Member(self.next_id, name, identity, False, peer, client)), self.next_id + 1
         )
 
-    def promoted(self) -> Members:
+    def with_learner_promoted(self) -> Members:
         """Return the membership with the learner promoted to voter. Raises LocalProtocolError without a learner."""
         if self.learner is None:
             raise LocalProtocolError("there is no learner to promote")
         return self._next_epoch(tuple(member._replace(voter=True) for member in self.members))
 
-    def removed(self, name: NodeName) -> Members:
+    def without_member(self, name: NodeName) -> Members:
         """Return the membership without node ``name``.
 
         Raises LocalProtocolError if there is no such member, or if it is the last voter.
@@ -122,13 +122,13 @@ class Members(NamedTuple):
             raise LocalProtocolError(f"node {name} is the only voter; a cluster needs at least one")
         return self._next_epoch(left)
 
-    def replaced(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
+    def with_member_replaced(self, name: NodeName, identity: str, peer: str, client: str) -> Members:
         """Return the membership with node ``name`` replaced by a new learner.
 
-        Raises LocalProtocolError as ``removed`` and ``added`` do.
+        Raises LocalProtocolError as ``without_member`` and ``with_learner`` do.
         """
-        without = self.removed(name)._replace(epoch=self.epoch, past=self.past)
-        return without.added(name, identity, peer, client)._replace(past=self.past)
+        without = self.without_member(name)._replace(epoch=self.epoch, past=self.past)
+        return without.with_learner(name, identity, peer, client)._replace(past=self.past)
 
     def _next_epoch(self, members: tuple[Member, ...], next_id: int | None = None) -> Members:
         past = self.past
@@ -138,13 +138,13 @@ class Members(NamedTuple):
         return made
 
     def _require_member(self, name: str) -> Member:
-        member = self.named(name)
+        member = self.find_by_name(name)
         if member is None:
             raise LocalProtocolError(f"node {name} is not a member; the members are {', '.join(self.names)}")
         return member
 
     def _check_can_add(self, identity: str) -> None:
-        if self.with_identity(identity) is not None:
+        if self.find_by_identity(identity) is not None:
             raise LocalProtocolError(
                 f"the data {identity[:8]} belongs to another member; give each node its own directory"
             )
@@ -159,7 +159,7 @@ class Members(NamedTuple):
             )
 
 
-def founded(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
+def make_initial_members(names: Mapping[NodeName, tuple[int, str, str, str]]) -> Members:
     """Build the initial membership from each node's (id, identity, peer address, client address).
 
     Raises ConfigError if the number of nodes is not allowed.
@@ -268,7 +268,7 @@ def _parse_names(value: object) -> tuple[NodeName, ...] | None:
 
 def _is_node_name(value: object) -> bool:
     try:
-        checked_name(value, "node")
+        validate_name(value, "node")
     except LocalProtocolError:
         return False
     return True
@@ -308,7 +308,7 @@ class ClusterMembers(Table):
         )
     }
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.members: Members | None = stored.fields.get("members")
 

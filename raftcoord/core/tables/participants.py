@@ -9,13 +9,13 @@ from raftcoord import limits
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
+    TableContent,
     Tables,
-    keyed_records,
+    make_keyed_row_format,
     out_of_bounds_message,
 )
 from raftcoord.types import is_identity
@@ -67,7 +67,7 @@ class Participants(Table):
     """The ledger table that binds each participant name to one identity."""
 
     name = "participants"
-    rows: ClassVar[Rows] = keyed_records(
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
         name,
         ("name",),
         key=lambda name: (name.encode(),),
@@ -77,12 +77,12 @@ class Participants(Table):
         since=2,
     )
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.by_name: Mapping[str, Binding] = {binding.name: binding for binding in stored.rows}
         """The bindings, keyed by name. Each change replaces the mapping."""
 
-    def _bind(self, command: Bind, term: int, index: int) -> Done:
+    def _bind(self, command: Bind, term: int, index: int) -> ApplyResult:
         name, identity, before, who, at_ms = command
         known = self.by_name.get(name)
         now = known.identity if known else ""

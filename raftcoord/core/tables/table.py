@@ -25,20 +25,20 @@ import msgpack
 
 from raftcoord import limits
 from raftcoord.errors import Halt, LocalProtocolError
-from raftcoord.types import BranchesByTxid, TxId, received_txid
+from raftcoord.types import BranchesByTxid, TxId, decode_txid
 
 _pack = msgpack.Packer().pack
 _unpackb = msgpack.unpackb
 
 
-class Done(NamedTuple):
+class ApplyResult(NamedTuple):
     """The result of most rules: whether the command changed anything."""
 
     changed: bool
 
 
-CHANGED: Final = Done(True)
-UNCHANGED: Final = Done(False)
+CHANGED: Final = ApplyResult(True)
+UNCHANGED: Final = ApplyResult(False)
 
 # -- commands -----------------------------------------------------------------------------------------------------
 
@@ -86,10 +86,10 @@ def unreadable_entry_error(what: str) -> Halt:
     )
 
 
-def txid_of(raw: bytes) -> TxId:
+def decode_command_txid(raw: bytes) -> TxId:
     """Convert raw bytes from a log entry to a TxId. Raises Halt if they are not a valid txid."""
     try:
-        return received_txid(raw)
+        return decode_txid(raw)
     except LocalProtocolError as error:
         raise unreadable_entry_error(str(error)) from None
 
@@ -119,7 +119,7 @@ def decode_branch_pairs(rows: tuple[Any, ...]) -> BranchesByTxid:
 
 def _decode_pair(row: Any) -> tuple[TxId, tuple[str, ...]]:
     if type(row) is tuple and len(row) == 2 and type(row[0]) is bytes and are_strings(row[1]):
-        return txid_of(row[0]), row[1]
+        return decode_command_txid(row[0]), row[1]
     raise unreadable_entry_error("a malformed acknowledgement")
 
 
@@ -137,7 +137,7 @@ class PartialCacheSpec(NamedTuple):
     forgettable: str
 
 
-class Rows(NamedTuple):
+class RowFormat(NamedTuple):
     """How a table's items are stored as SQL rows, in node.db and in ledger copies.
 
     Attributes:
@@ -165,7 +165,7 @@ class Rows(NamedTuple):
     many: PartialCacheSpec | None = None
 
 
-def keyed_records(
+def make_keyed_row_format(
     name: str,
     columns: tuple[str, ...],
     *,
@@ -174,7 +174,7 @@ def keyed_records(
     read: Callable[..., Any],
     called: Callable[..., str],
     since: int,
-) -> Rows:
+) -> RowFormat:
     """Define the usual row format: key columns, a MessagePack record and a checksum.
 
     All key ``columns`` but the last must have a fixed length, so that different keys have different checksums.
@@ -196,7 +196,7 @@ def keyed_records(
     primary = " BLOB PRIMARY KEY" if len(columns) == 1 else " BLOB"
     keyed = f", PRIMARY KEY({', '.join(columns)})" if len(columns) > 1 else ""
     made = ", ".join(f"{column}{primary}" for column in columns)
-    return Rows(
+    return RowFormat(
         sql=f"CREATE TABLE {name}({made}, record BLOB NOT NULL, crc INTEGER NOT NULL{keyed}) WITHOUT ROWID",
         columns=(*columns, "record", "crc"),
         keys=len(columns),
@@ -239,7 +239,7 @@ def _no_older_row(key: Any) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class TableContent:
     """A table's content as loaded from disk.
 
     For a partly cached table, ``rows`` holds the pinned rows and the rows with a key of at least ``floor``. ``older``
@@ -253,7 +253,7 @@ class Part:
     older: Callable[[Any], Any] = field(default=_no_older_row, compare=False)
 
 
-EMPTY: Final = Part()
+EMPTY: Final = TableContent()
 
 
 @dataclass(slots=True)
@@ -302,10 +302,10 @@ class Table:
 
     name: ClassVar[str]
     commands: ClassVar[dict[int, CommandKind]] = {}
-    rows: ClassVar[Rows | None] = None
+    rows: ClassVar[RowFormat | None] = None
     fields: ClassVar[dict[str, TableField]] = {}
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         self.ledger = ledger
         self.pending = TableChange()
 
@@ -314,13 +314,13 @@ class Table:
         taken, self.pending = self.pending, TableChange()
         return taken
 
-    def stored(self, change: TableChange) -> None:
+    def on_stored(self, change: TableChange) -> None:
         """Notify the table that ``change`` is on disk and visible through ``Part.older``."""
 
     def forget_before(self, bound: bytes) -> None:
         """Drop finished records with txids below ``bound``, the new horizon."""
 
-    def shed(self, stored_index: int, rows_max: int) -> None:
+    def evict_cached_rows(self, stored_index: int, rows_max: int) -> None:
         """Evict cached rows. All changes up to log index ``stored_index`` must be on disk.
 
         If a table with ``PartialCacheSpec`` has more than ``rows_max`` rows in memory, it keeps half of that number.

@@ -26,10 +26,10 @@ from typing import Any, ClassVar, Final, NamedTuple, Self
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
     Table,
+    TableContent,
     TableField,
     Tables,
     unreadable_entry_error,
@@ -78,11 +78,11 @@ class ClusterVersion(Table):
     name = "version"
     fields: ClassVar[dict[str, TableField]] = {"version": TableField(_DEFAULT_VERSION)}
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.number: int = stored.fields.get("version", _DEFAULT_VERSION)
 
-    def _raise_version(self, command: RaiseVersion, term: int, index: int) -> Done:
+    def _raise_version(self, command: RaiseVersion, term: int, index: int) -> ApplyResult:
         if command.version <= self.number:
             return UNCHANGED
         self.number = self.pending.fields["version"] = command.version

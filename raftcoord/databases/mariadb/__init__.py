@@ -13,7 +13,7 @@ from raftcoord.databases.database import (
     OutboxSql,
     ParticipantSql,
     SchemaSql,
-    Seal,
+    SealSql,
     ServerKind,
     Statements,
     StepSql,
@@ -101,7 +101,7 @@ DATABASE: Final = Database(
             "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account",
             text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
             # A dump rounds a FLOAT to six digits. Only MariaDB can instantly add a column with an expression default.
-            seal=Seal("FLOAT", "/*M! (0 + */ 1000001 /*M! ) */", "seal <> 1000001", inserted=1000001),
+            seal=SealSql("FLOAT", "/*M! (0 + */ 1000001 /*M! ) */", "seal <> 1000001", inserted=1000001),
         ),
         outbox=OutboxSql(
             text=lambda text: f"CONVERT(X'{text.encode().hex()}' USING utf8mb4)",

@@ -81,7 +81,7 @@ class MariaDbChecks(Checks):
             found += yield from _check_binlog_filters()
         return found
 
-    def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
+    def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         ((server, account, own_id, most, of_user),) = (
             yield Statement(_CONNECTION_LIMITS_QUERY, reads=True, outside=True)
         ).rows

@@ -28,7 +28,7 @@ from raftcoord.databases.session import (
     OverlappingSession,
     execute,
 )
-from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, borrow_socket, shut_down, within
+from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, borrow_socket, shut_down_socket, statement_timeout
 from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.types import Branch
@@ -137,7 +137,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
             server = MYSQL if url.startswith(MYSQL.name) else DATABASE
             raise _translate_error(error, getattr(error, "errno", _error_code(error)), server.title) from None
         try:
-            with within(made, given["connect_timeout"]):
+            with statement_timeout(made, given["connect_timeout"]):
                 if tls is not None:
                     made._check_encryption(tls)
                 if "init_command" in parsed.options:
@@ -205,7 +205,7 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 
 
 class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
-    """A PyMySQL session. ``send`` and ``answer`` are the two halves of PyMySQL's ``query``."""
+    """A PyMySQL session. ``send`` and ``read_result`` are the two halves of PyMySQL's ``query``."""
 
     @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
@@ -238,7 +238,7 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
             return super().execute(statement)
         self._queried = self._queried or statement.outside
         self.send(statement)
-        return self.answer(statement)
+        return self.read_result(statement)
 
     def send(self, statement: Statement) -> None:
         try:
@@ -246,7 +246,7 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         except Exception as error:
             raise _translate_error(error, self._error_code(error), self._title) from error
 
-    def answer(self, statement: Statement) -> Result:
+    def read_result(self, statement: Statement) -> Result:
         try:
             return Result([], None, self.connection._read_query_result())
         except Exception as error:
@@ -302,7 +302,7 @@ class MySqlClientSession(_MariaDbSyncSession):
 
         This needs a ping, because the driver clears ``errno`` when the failed cursor is closed.
         """
-        with contextlib.suppress(Exception), within(self, CONNECT_TIMEOUT_S):
+        with contextlib.suppress(Exception), statement_timeout(self, CONNECT_TIMEOUT_S):
             self.connection.ping()
         return self.is_closed()
 
@@ -345,7 +345,7 @@ class MariaDbSession(_MariaDbSyncSession):
         On a pooled connection, close() alone would only reset the session, which would still hold its prepared branch.
         """
         with contextlib.suppress(Exception):
-            shut_down(self.fileno())
+            shut_down_socket(self.fileno())
         super().close()
 
     def _new_cursor(self) -> Any:
@@ -455,7 +455,7 @@ class ConnectorSession(_MariaDbSyncSession):
         self._resume_autocommit(is_closing=True)
         with contextlib.suppress(Exception):
             if not ConnectorSession(self._inner).is_closed():  # a connection back in the pool may still hold the branch
-                shut_down(self._socket_fileno())
+                shut_down_socket(self._socket_fileno())
         with contextlib.suppress(Exception):
             if getattr(self.connection, "_cnx", self._inner) is not None:
                 self._inner.disconnect()
@@ -494,7 +494,7 @@ def _c_extension_fileno(connection: Any) -> int:
 class _AsyncSession(_MariaDbBase, AsyncDriverSession):
     """The base class for asynchronous MariaDB and MySQL sessions."""
 
-    def hang_up(self) -> None:
+    def abort_connection(self) -> None:
         self.connection.close()
 
     async def execute(self, statement: Statement) -> Result:

@@ -60,7 +60,7 @@ def parse_tls_options(options: Options) -> TlsOptions | None:
     for name in ("ssl_key", "ssl_key_password"):
         if name in options and "ssl_cert" not in options:
             raise ConfigError(f"the option {name} of the database URL needs ssl_cert; add that option")
-    ca, capath, cert, key = map(options.path, _TLS_FILE_OPTIONS)
+    ca, capath, cert, key = map(options.get_path, _TLS_FILE_OPTIONS)
     if (ca or capath) and options.get_bool("ssl_verify_cert") is not False:
         mode = max(mode, TlsMode.VERIFY_CA)
     if mode is TlsMode.VERIFY_CA and not (ca or capath):  # anyone can get a certificate from a public authority

@@ -77,7 +77,7 @@ class MariaDbRecipe:
     def _user_arguments(self) -> list[str]:
         return [f"--user={self.user}"] if self.user else []
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         with contextlib.suppress(OSError), socket.create_connection(("127.0.0.1", self._port), timeout=1) as probe:
             return bool(probe.recv(1))
         return False

@@ -8,7 +8,7 @@ from typing import Final
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
 from raftcoord.databases.postgresql.dialect import MARKER_LOOKUP, MAX_PREPARED_ADVICE
-from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, text_of
+from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
@@ -105,9 +105,9 @@ class PostgreSqlChecks(Checks):
             found.append(Finding(what, f'ALTER ROLE "{user}" SET synchronous_commit = on', False))
         return sorted(found, key=lambda finding: not finding.fatal)
 
-    def connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
+    def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
         (row,) = (yield Statement(_LIMITS_QUERY, reads=True, outside=True)).rows
-        server, own_name, user, database = map(text_of, row[:4])
+        server, own_name, user, database = map(to_text, row[:4])
         most, reserved, of_user, of_database = row[4:]
         clients = (yield Statement(_CLIENTS_QUERY, reads=True, outside=True)).rows
         limits = (
@@ -141,7 +141,7 @@ class PostgreSqlChecks(Checks):
         result = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)
         return [str(text) for (text,) in result.rows if gids.parse(text) is None]
 
-    def limited_user(self) -> SqlProgram[str]:
+    def read_unprivileged_user(self) -> SqlProgram[str]:
         result = yield Statement(
             "SELECT CASE WHEN rolsuper THEN '' ELSE rolname::text END FROM pg_roles WHERE rolname = current_user",
             reads=True,
@@ -149,7 +149,7 @@ class PostgreSqlChecks(Checks):
         )
         return str(result.rows[0][0])
 
-    def branch_owners(self) -> SqlProgram[dict[str, str]]:
+    def read_branch_owners(self) -> SqlProgram[dict[str, str]]:
         result = yield Statement("SELECT gid::text, owner::text FROM pg_prepared_xacts", reads=True, outside=True)
         return {str(gid): str(owner) for gid, owner in result.rows}
 

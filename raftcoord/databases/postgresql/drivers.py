@@ -33,10 +33,10 @@ from raftcoord.databases.programs import (
     Result,
     SqlError,
     Statement,
-    text_of,
+    to_text,
 )
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
-from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, shut_down, within
+from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, shut_down_socket, statement_timeout
 from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
@@ -121,7 +121,7 @@ def _first_line(error: Exception) -> str:
 def _libpq_accepts(parse: Callable[[str], object], error: type[Exception], name: str, value: str) -> bool:
     """Return whether the driver's libpq accepts the option. The set of options depends on the libpq version."""
     try:
-        parse(f"postgresql://{Options({name: value}).query()}")
+        parse(f"postgresql://{Options({name: value}).to_query_string()}")
     except error:
         return False
     return True
@@ -322,7 +322,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
         if (name := names.get(statement.sql)) is None:
             name, marks = b"raftcoord_%d" % len(names), tuple(f"${n + 1}" for n in range(len(statement.values)))
             conn.pgconn.send_prepare(name, (statement.sql % marks).encode())
-            self.answer(statement)
+            self.read_result(statement)
             names[statement.sql] = name
         conn.pgconn.send_query_prepared(name, [None if v is None else str(v).encode() for v in statement.values])
         results = conn.wait(psycopg.generators.execute(conn.pgconn))
@@ -336,7 +336,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
     def fileno(self) -> int:
         return int(self.connection.pgconn.socket)
 
-    def forget_notifications(self) -> None:
+    def discard_notifications(self) -> None:
         self.connection.pgconn.notify_handler = None  # psycopg's own handler would collect them
 
     @classmethod
@@ -364,7 +364,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
         except _import_psycopg().Error as error:
             raise _translate_error(error, error.sqlstate) from error
 
-    def answer(self, statement: Statement) -> Result:
+    def read_result(self, statement: Statement) -> Result:
         conn = self.connection
         try:
             with self._watch_standby_warning(statement):
@@ -375,7 +375,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
     def execute(self, statement: Statement) -> Result:
         if not (statement.reads or statement.values):
             self.send(statement)
-            return self.answer(statement)
+            return self.read_result(statement)
         psycopg, conn = _import_psycopg(), self.connection
         try:
             if statement.values and self._prepared is not None:
@@ -397,8 +397,8 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
 class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
     """A session on psycopg 3's AsyncConnection."""
 
-    def hang_up(self) -> None:
-        shut_down(self.connection.fileno())
+    def abort_connection(self) -> None:
+        shut_down_socket(self.connection.fileno())
 
     async def execute(self, statement: Statement) -> Result:
         psycopg, conn = _import_psycopg(), self.connection
@@ -465,7 +465,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
             raise _translate_error(error, error.pgcode) from None
         return cls(made)
 
-    def forget_notifications(self) -> None:
+    def discard_notifications(self) -> None:
         self.connection.notifies.clear()
 
     def is_broken(self) -> bool:
@@ -538,7 +538,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
                 if not after:
                     return Result(rows, _parse_command_tag(cursor.statusmessage), cursor.rowcount)
             conn.rollback()
-            return Result([], text_of(rows[0][0]) if rows else None, -1)
+            return Result([], to_text(rows[0][0]) if rows else None, -1)
         except psycopg2.Error as error:
             raise _translate_error(error, error.pgcode) from error
 
@@ -573,7 +573,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
         made.connection.autocommit = True
         made.connection._usock.settimeout(None)  # the timeout was for connecting; statements may take longer
         try:
-            with within(made, timeout_s):
+            with statement_timeout(made, timeout_s):
                 if wanted and not made.execute(Statement(f"SELECT {wanted}", reads=True)).rows[0][0]:
                     raise ConnectionLost(f"the session is not {parsed.options['target_session_attrs']}")
         except BaseException:
@@ -623,7 +623,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
                         "statements"
                     )
                 rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
-                return Result(rows, text_of(rows[-1][0]) if statement.proof and rows else None, cursor.rowcount)
+                return Result(rows, to_text(rows[-1][0]) if statement.proof and rows else None, cursor.rowcount)
             finally:
                 cursor.close()
         except (pg8000.dbapi.Error, OSError) as error:
@@ -665,7 +665,7 @@ class AsyncpgSession(AsyncDriverSession):
     def has_ended(self) -> bool:
         return not self.is_closed() and not self.is_in_transaction()
 
-    def hang_up(self) -> None:
+    def abort_connection(self) -> None:
         self.connection.terminate()
 
     async def enter(self) -> None:

@@ -70,8 +70,10 @@ def _parse_tls_options(options: Options) -> TlsOptions:
     if options.get("sslrootcert") == "system":
         mode = TlsMode.VERIFY_IDENTITY
     elif "sslrootcert" in options or mode >= TlsMode.VERIFY_CA:
-        ca = Options({"sslrootcert": str(Path.home() / ".postgresql/root.crt"), **options}).path("sslrootcert")
+        ca = Options({"sslrootcert": str(Path.home() / ".postgresql/root.crt"), **options}).get_path("sslrootcert")
         mode = max(mode, TlsMode.VERIFY_CA)
     if "sslcert" in options:
         mode = max(mode, TlsMode.REQUIRED)
-    return TlsOptions(mode, ca, None, options.path("sslcert"), options.path("sslkey"), options.get("sslpassword"))
+    return TlsOptions(
+        mode, ca, None, options.get_path("sslcert"), options.get_path("sslkey"), options.get("sslpassword")
+    )

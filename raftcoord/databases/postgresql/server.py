@@ -110,7 +110,7 @@ class PostgreSqlRecipe:
         settings = [part for name, value in self._settings.items() for part in ("-c", f"{name}={value}")]
         return [str(self.bin / "postgres"), "-D", str(self._directory / "data"), *settings]
 
-    def answers(self) -> bool:
+    def is_ready(self) -> bool:
         ready = [str(self.bin / "pg_isready"), "-q", "-U", "postgres", "-h", "127.0.0.1", "-p", str(self._port)]
         return subprocess.run(ready, check=False).returncode == 0
 

@@ -15,7 +15,7 @@ _URL_FORMAT: Final = FileUrlFormat(("sqlite",))
 
 
 def _connect(module: Any, url: str) -> Any:
-    return module.connect(_URL_FORMAT.file(url), timeout=_BUSY_TIMEOUT_S)
+    return module.connect(_URL_FORMAT.file_path(url), timeout=_BUSY_TIMEOUT_S)
 
 
 DATABASE: Final = Database(

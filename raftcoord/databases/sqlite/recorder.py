@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import closing
 from typing import Any, Final, Self
 
-from raftcoord.databases.programs import CannotPrepare, text_of
+from raftcoord.databases.programs import CannotPrepare, to_text
 from raftcoord.databases.sqlite.file import REPLACE_PATTERN, VIRTUAL_TABLES_QUERY
 from raftcoord.errors import LocalProtocolError
 
@@ -175,7 +175,7 @@ class Recorder:
         with closing(self._connection.cursor()) as cursor:
             cursor.row_factory = None
             program = cursor.execute(f"EXPLAIN /* {version} */ {_strip_leading_comments(sql)}", parameters).fetchall()
-        if any(text_of(row[1]) == "VUpdate" for row in program):
+        if any(to_text(row[1]) == "VUpdate" for row in program):
             raise _unsupported_error(
                 "a statement or trigger that writes to a virtual table, such as an FTS5 index,",
                 "update that table after the commit, for example in a task",

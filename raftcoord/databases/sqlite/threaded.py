@@ -50,7 +50,7 @@ class AiosqliteSession(AsyncDriverSession):
     def is_in_transaction(self) -> bool:
         return bool(self.connection.in_transaction)
 
-    def hang_up(self) -> None:
+    def abort_connection(self) -> None:
         """Do nothing, because there is no socket to shut down."""
 
     def check_changes_recorded(self) -> None:

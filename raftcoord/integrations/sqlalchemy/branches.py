@@ -144,21 +144,21 @@ class _PooledSyncSession(_PooledSessionBase):
         """Set up the connection for a branch. For SQLite, this routes SQLAlchemy's statements through the Recorder."""
         super().enter()
         self._inner.enter()
-        self._lend(self._inner.given)
+        self._set_dbapi_connection(self._inner.given)
 
     def execute(self, statement: Statement) -> Result:
         return self._inner.execute(statement)
 
     def _clean(self) -> None:
-        self._lend(self.connection)
+        self._set_dbapi_connection(self.connection)
         self._inner.clean()
 
     def close(self) -> None:
         """Restore the driver's original connection, and then invalidate it."""
-        self._lend(self.connection)
+        self._set_dbapi_connection(self.connection)
         super().close()
 
-    def _lend(self, connection: Any) -> None:
+    def _set_dbapi_connection(self, connection: Any) -> None:
         if not self._outer.closed and not self._outer.invalidated:
             pooled: Any = self._outer.connection
             pooled.dbapi_connection = connection
@@ -172,8 +172,8 @@ class _PooledOverlappingSession(_PooledSyncSession, OverlappingSession):
     def send(self, statement: Statement) -> None:
         self._inner.send(statement)
 
-    def answer(self, statement: Statement) -> Result:
-        return self._inner.answer(statement)
+    def read_result(self, statement: Statement) -> Result:
+        return self._inner.read_result(statement)
 
 
 class _PooledAsyncSession(_PooledSessionBase):

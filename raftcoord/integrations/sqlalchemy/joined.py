@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 
 from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord.api.tickets import TICKET_HEADER
-from raftcoord.client.txn.joined.join import InvalidTicket, Join, is_temporary, refuse
+from raftcoord.client.txn.joined.join import InvalidTicket, Join, is_retryable_status, reject_ticket
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
@@ -32,9 +32,11 @@ class JoinTicket:
 
     def receipt(self, status: int) -> dict[str, str]:
         """Return the headers to send with the final response, which has this status. Errors need them too."""
-        if not self._is_used and not is_temporary(status):
-            with suppress(InvalidTicket), self._consume().running():
-                raise refuse(f"it got status {status} before the view ran, for example in validation or authentication")
+        if not self._is_used and not is_retryable_status(status):
+            with suppress(InvalidTicket), self._consume().track_request():
+                raise reject_ticket(
+                    f"it got status {status} before the view ran, for example in validation or authentication"
+                )
         return self._join.headers(status)
 
     def add_receipt(self, response: _T) -> _T:
@@ -60,7 +62,7 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
     join = ticket._consume()
 
     def view() -> _T:
-        with join.in_view():
+        with join.track_view():
             if _response_status(result := work()) >= HTTPStatus.BAD_REQUEST:
                 raise ErrorResponse(result)
             shared.session.flush()  # the application may turn a violated constraint into a refusal
@@ -70,7 +72,7 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
         return result
 
     try:
-        with join.running():
+        with join.track_request():
             if shared.session._atomic.request is not None:
                 raise LocalProtocolError("run_joined() cannot be called inside run(), run_joined() or @atomic")
             with shared:

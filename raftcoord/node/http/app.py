@@ -89,7 +89,7 @@ _HTTP_STATUS_BY_CODE: Final = {
 }
 
 
-class Unanswered(Unavailable):
+class NodeTimeout(Unavailable):
     """The node did not respond in time. The request may still be carried out."""
 
 
@@ -99,7 +99,7 @@ class NodeLoopBridge:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
 
-    async def ask(self, query: Callable[[OnAnswer], None], patience_s: float) -> Any:
+    async def call(self, query: Callable[[OnAnswer], None], patience_s: float) -> Any:
         """Call ``query(answer)`` in the node's event loop, and return or raise its result.
 
         After ``patience_s``, raises Unanswered if the query has started. Otherwise it cancels the query and raises
@@ -139,7 +139,7 @@ class NodeLoopBridge:
             try:
                 unasked.pop()
             except IndexError:
-                raise Unanswered("the node has not answered in time; it is safe to ask again") from None
+                raise NodeTimeout("the node has not answered in time; it is safe to ask again") from None
             raise Unavailable("the node does not answer, and nothing was attempted") from None
         if isinstance(value, Exception):
             raise value
@@ -165,7 +165,7 @@ def create_app(
     http = _HttpHandlers(handlers, gate, metrics, cluster)
     return Starlette(
         routes=[
-            *dashboard.routes(),
+            *dashboard.build_routes(),
             Route("/livez", http.serve_liveness),
             Route("/readyz", http.serve_readiness),
             Route("/metrics", http.serve_metrics),
@@ -201,7 +201,7 @@ class _HttpHandlers:
         self._metrics = metrics
         self._cluster = cluster
         self._busy = 0
-        self._served = {each.operation.name: each for each in handlers.methods(Role.OPERATOR).values()}
+        self._served = {each.operation.name: each for each in handlers.methods_for_role(Role.OPERATOR).values()}
         self._operations = {
             **{name: each.operation for name, each in self._served.items()},
             **{each.name: each for each in CLUSTER_OPERATIONS},
@@ -210,7 +210,7 @@ class _HttpHandlers:
 
     async def serve_liveness(self, request: Request) -> Response:
         reject_cross_origin(request)
-        await self._gate.ask(lambda answer: answer(None), _LIVENESS_TIMEOUT_S)
+        await self._gate.call(lambda answer: answer(None), _LIVENESS_TIMEOUT_S)
         return PlainTextResponse("alive\n")
 
     async def serve_readiness(self, request: Request) -> Response:
@@ -228,10 +228,12 @@ class _HttpHandlers:
         handle = self._served[operations.NODE.name].handle
 
         def read_measurements(answer: OnAnswer) -> None:
-            handle(operations.EmptyRequest(), HttpCaller(), lambda status: answer(self._metrics.facts(status)))
+            handle(
+                operations.EmptyRequest(), HttpCaller(), lambda status: answer(self._metrics.read_measurements(status))
+            )
 
-        facts = await self._gate.ask(read_measurements, _READINESS_TIMEOUT_S)
-        return Response(self._metrics.text(facts), media_type=CONTENT_TYPE)
+        facts = await self._gate.call(read_measurements, _READINESS_TIMEOUT_S)
+        return Response(self._metrics.render(facts), media_type=CONTENT_TYPE)
 
     async def serve_openapi(self, request: Request) -> Response:
         check_host(request)
@@ -325,7 +327,7 @@ class _HttpHandlers:
         def query(answer: OnAnswer) -> None:
             def on_answer(value: Any) -> None:
                 if isinstance(value, Exception):
-                    self._handlers.refused(operation, value)
+                    self._handlers.report_refusal(operation, value)
                 answer(value)
 
             try:
@@ -334,8 +336,8 @@ class _HttpHandlers:
                 on_answer(error)
 
         try:
-            return await self._gate.ask(query, patience_s)
-        except Unanswered:
+            return await self._gate.call(query, patience_s)
+        except NodeTimeout:
             if operation.settles:
                 raise InDoubt(request.txid, "the node has not answered in time") from None
             if not operation.repeatable:
@@ -396,7 +398,7 @@ def _error_response(error: Any, status: int = 0) -> Response:
     body = {"error": rpc_error.code, "message": rpc_error.message}
     if (txid := getattr(error, "txid", None)) is not None:
         body["txid"] = str(txid)
-    if codes.needs_action_first(rpc_error):
+    if codes.needs_action_before_retry(rpc_error):
         status = 409  # retrying does not help
     if isinstance(error, ForgottenTxid):  # it may have run before, so this must not look like a refusal
         body["error"], status = "forgotten", 410

@@ -32,7 +32,7 @@ _HTTP_DEFAULTS: Final[dict[type, dict[str, Any]]] = {
     operations.SagaRequest: {"timeout_ms": TIMEOUT_MS, "wait": fields.DECIDED},
     operations.ResolveRequest: {"timeout_ms": TIMEOUT_MS},
     operations.ResolveBranchRequest: {"timeout_ms": TIMEOUT_MS},
-    operations.TakeBackRequest: {"timeout_ms": TIMEOUT_MS},
+    operations.RollBackCallsRequest: {"timeout_ms": TIMEOUT_MS},
     operations.FinishRequest: {"timeout_ms": TIMEOUT_MS},
     operations.AwaitRequest: {"timeout_ms": TIMEOUT_MS},
     operations.WatchRequest: {"after": None, "prefix": "", "timeout_ms": TIMEOUT_MS},
@@ -132,7 +132,9 @@ def build_request(operation: Operation[Any, Any], arguments: Mapping[str, Any]) 
     hints = _hints_of(operation.request)
     values |= {name: _coerce_integers(value, hints[name]) for name, value in arguments.items()}
     count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
-    return operation.given(*(_parse_value(name, values.get(name, defaults.get(name))) for name in names[:count]))
+    return operation.build_request(
+        *(_parse_value(name, values.get(name, defaults.get(name))) for name in names[:count])
+    )
 
 
 def _coerce_integers(value: Any, hint: Any) -> Any:

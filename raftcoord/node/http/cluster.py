@@ -15,7 +15,7 @@ from raftcoord import limits
 from raftcoord.api import answers, fields, lookups, operations
 from raftcoord.api.answers import Row
 from raftcoord.api.fields import WireField
-from raftcoord.api.leader import find_leader, not_voting, voters
+from raftcoord.api.leader import find_leader, find_non_voting_nodes, find_voters
 from raftcoord.api.operations import Operation
 from raftcoord.api.problems import find_problems
 from raftcoord.client.asynchronous import AsyncClient
@@ -96,7 +96,7 @@ class ClusterHandlers:
             nodes.endpoints, cluster_name=nodes.name, name="http", prefer="any", keyring=nodes.keyring
         )
         if nodes.config is not None:
-            self.client._settings.learned.start_from(nodes.config)
+            self.client._settings.learned.seed(nodes.config)
         self.served: Final[dict[Operation[Any, Any], Callable[[Any], Coroutine[Any, Any, dict[str, Any]]]]] = {
             CLUSTER: self._get_status,
             WHY: self._explain_transaction,
@@ -121,8 +121,8 @@ class ClusterHandlers:
             },
             "pages": dict(self._nodes.pages),
             "resources": list(self._nodes.resources),
-            "voters": voters(statuses),
-            "not_voting": not_voting(statuses),
+            "voters": find_voters(statuses),
+            "not_voting": find_non_voting_nodes(statuses),
             "problems": [problem.to_json() for problem in find_problems(statuses)],
         }
 

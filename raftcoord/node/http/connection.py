@@ -124,7 +124,7 @@ class BoundedProtocol(H11Protocol):
         """Whether the connection is closing or closed. Required by SecuredProtocol."""
         return not self.is_open
 
-    def fault(self, reason: str) -> None:
+    def close_on_violation(self, reason: str) -> None:
         """Log ``reason`` as a warning and close the connection. Required by SecuredProtocol."""
         _limited_log.warning("closed the connection of %s: %s", self.client and self.client[0], reason)
         self.close(reason)

@@ -28,7 +28,7 @@ _HEADERS: Final = {
 }
 
 
-def routes() -> list[Route]:
+def build_routes() -> list[Route]:
     """Return one route for each file. ``/`` is the page itself."""
     names = sorted(path.name for path in _STATIC_DIR.iterdir() if path.suffix in _MEDIA_TYPES)
     return [Route("/" if name == _INDEX_FILE else f"/{name}", partial(_serve_static_file, name)) for name in names]

@@ -32,7 +32,7 @@ from starlette.types import Receive, Scope, Send
 from raftcoord import limits
 from raftcoord.config import Address
 from raftcoord.errors import NotTrusted
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.tls.principals import Principal
 from raftcoord.tls.session import TlsSession
 
@@ -90,7 +90,7 @@ _PROBES: Final = frozenset({"/livez", "/readyz"})
 class AuthenticatedApp:
     """ASGI middleware that passes only authenticated requests and health checks to ``app``."""
 
-    def __init__(self, app: Starlette, trust: Trust) -> None:
+    def __init__(self, app: Starlette, trust: Authenticator) -> None:
         self._app = app
         self._trust = trust
 
@@ -108,8 +108,8 @@ class AuthenticatedApp:
 
     def _authenticate(self, scope: Scope) -> Principal:
         session: TlsSession = scope["state"][SESSION]
-        if session.proof is not None:
-            self._trust.keyring.check(session.proof)  # the certificate may have expired since the handshake
+        if session.verified_identity is not None:
+            self._trust.keyring.check(session.verified_identity)  # the certificate may have expired since the handshake
         return self._trust.authenticate(
             session.principal, _parse_token(dict(scope["headers"]).get(b"authorization", b""))
         )

@@ -186,7 +186,7 @@ class Metrics(Collector):
         # Counting is quick. Without ``holds``, a pause of the process would look like a slow observer and lose counts.
         replica.events.attach(self._on_event, holds=True, decisions=False)
 
-    def facts(self, status: NodeStatus) -> NodeMeasurements:
+    def read_measurements(self, status: NodeStatus) -> NodeMeasurements:
         """Return the values that a scrape needs, read from the ledger, the queues and the peers' clock offsets.
 
         Must be called in the node's event loop. ``status`` is the node's current status.
@@ -198,10 +198,10 @@ class Metrics(Collector):
         for name in (name for each in looked for name in each.outstanding if name in outstanding):
             outstanding[name] += 1
         return NodeMeasurements(
-            status, ledger.recorded, self._replica.clock_offsets(), ages_s, self._queues(), outstanding
+            status, ledger.recorded_counts, self._replica.clock_offsets(), ages_s, self._queues(), outstanding
         )
 
-    def text(self, facts: NodeMeasurements) -> bytes:
+    def render(self, facts: NodeMeasurements) -> bytes:
         """Return all metrics in the text format of Prometheus."""
         self._facts = facts
         return generate_latest(self._registry)

@@ -24,7 +24,7 @@ from raftcoord.node.http.connection import BoundedProtocol
 from raftcoord.node.http.guard import AuthenticatedApp
 from raftcoord.node.http.metrics import Metrics
 from raftcoord.node.node import Node
-from raftcoord.node.trust import Trust
+from raftcoord.node.trust import Authenticator
 from raftcoord.rpc.sockets import resolve_bind_address
 from raftcoord.rpc.tls_transport import SecuredProtocol, TlsTransport
 
@@ -37,7 +37,9 @@ def _build_plain_text_response(error: NotTrusted) -> bytes:
     return f"HTTP/1.1 400 Bad Request\r\nContent-Length: {len(text)}\r\nConnection: close\r\n\r\n{text}".encode()
 
 
-def bounded_server(app: Starlette, *, lifespan: Literal["auto", "off"], trust: Trust | None = None) -> Server:
+def create_bounded_server(
+    app: Starlette, *, lifespan: Literal["auto", "off"], trust: Authenticator | None = None
+) -> Server:
     """Return a uvicorn server for ``app`` that limits connections, header size and idle time.
 
     For ``lifespan``, see uvicorn. ``trust`` checks callers over TLS; None for plain HTTP.
@@ -71,14 +73,14 @@ class HttpPort:
     It must be created in the node's event loop. The constructor opens the socket, and ``start`` begins serving.
     """
 
-    def __init__(self, address: Address, node: Node, cluster: ClusterNodes, trust: Trust | None = None) -> None:
+    def __init__(self, address: Address, node: Node, cluster: ClusterNodes, trust: Authenticator | None = None) -> None:
         self._socket = _open_listener(address)
         self.port: Final[int] = self._socket.getsockname()[1]
         self._nodes = cluster
         self._cluster: ClusterHandlers | None = None
-        metrics = Metrics(node.consensus, node.queues, asyncio.get_running_loop().time, node.config.data_dir)
+        metrics = Metrics(node.consensus, node.queue_usage, asyncio.get_running_loop().time, node.config.data_dir)
         app = create_app(node.handlers, NodeLoopBridge(), metrics, self._cluster_handlers)
-        self._server = bounded_server(app, lifespan="off", trust=trust)
+        self._server = create_bounded_server(app, lifespan="off", trust=trust)
         self._thread = threading.Thread(target=self._serve, name="raftcoord-http", daemon=True)
 
     def start(self) -> None:

@@ -57,7 +57,7 @@ def parse_event_id(last_id: str, cluster: str) -> int:
 
 def format_events(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
     """Format ``page`` as server-sent events. Even an empty page sends an id, from which the browser can resume."""
-    news = watched.take(page)
+    news = watched.advance(page)
     text = []
     for each, following in itertools.pairwise([*news, None]):
         assert each is not None
@@ -70,7 +70,7 @@ def format_events(watched: WatchPosition, page: WatchPage, cluster: str) -> str:
     return f"{''.join(text)}id: {cluster}-{page.upto}\n\n"
 
 
-async def _events(
+async def _stream_events(
     cluster: str, first: WatchPage, watched: WatchPosition, ask: Callable[[int], Awaitable[WatchPage]]
 ) -> AsyncIterator[str]:
     yield format_events(watched, first, cluster)
@@ -105,7 +105,7 @@ class OutcomeStream(StreamingResponse):
     ) -> None:
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # nginx would buffer the events
         super().__init__(
-            _events(cluster, first, WatchPosition(after), ask), media_type=EVENT_STREAM_TYPE, headers=headers
+            _stream_events(cluster, first, WatchPosition(after), ask), media_type=EVENT_STREAM_TYPE, headers=headers
         )
         self._ended = ended
 

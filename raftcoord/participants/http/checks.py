@@ -41,7 +41,7 @@ _KILL_DELAY_RANGE_S: Final = (0.05, 0.5)
 """The range of the random delay before the service is killed in a load round, in seconds."""
 
 
-class NotChecked(Exception):
+class CheckSkipped(Exception):
     """A check was skipped because it needs an option, such as --run. The message names the option."""
 
 
@@ -72,7 +72,7 @@ def check_all(service: ServiceUnderTest) -> Iterator[ObligationResult]:
     for claim, fix, check in OBLIGATIONS:
         try:
             check(service)
-        except NotChecked as why:
+        except CheckSkipped as why:
             yield ObligationResult(claim, None, str(why), "")
         except (ObligationBroken, ServiceFailed) as error:
             yield ObligationResult(claim, False, str(error), fix)
@@ -96,11 +96,11 @@ def _check_join(service: ServiceUnderTest) -> None:
 def _check_yes_vote_is_durable(service: ServiceUnderTest) -> None:
     done, undone = service.prepare_new(), service.prepare_new()
     killed = service.restart()
-    lost = {done, undone} - service.prepared()
+    lost = {done, undone} - service.list_prepared()
     require(not lost, f"GET prepared does not list {min(lost, default='')}, which voted yes{killed}")
     require(service.commit(done) is COMMITTED, "a branch that voted yes could not be committed")
     require(service.abort(undone) is ABORTED, "a branch that voted yes could not be aborted")
-    require(not {done, undone} & service.prepared(), "GET prepared still lists a branch after its outcome")
+    require(not {done, undone} & service.list_prepared(), "GET prepared still lists a branch after its outcome")
 
 
 def _check_commit(service: ServiceUnderTest) -> None:
@@ -158,7 +158,7 @@ def _check_prepare_of_finished(service: ServiceUnderTest) -> None:
 
 
 def _check_repeated_prepare(service: ServiceUnderTest) -> None:
-    txid, payload = TxId.new(), service.payload()
+    txid, payload = TxId.new(), service.next_payload()
     with ThreadPoolExecutor(_THREADS) as threads:
         votes = list(threads.map(lambda _: service.prepare(txid, payload), range(_THREADS)))
     votes.append(service.prepare(txid, payload))
@@ -172,7 +172,7 @@ def _check_repeated_prepare(service: ServiceUnderTest) -> None:
         "a repeated prepare returned a different result; store the result with the branch, and return the stored "
         "result",
     )
-    other = service.payload()
+    other = service.next_payload()
     if other != payload:
         vote = service.prepare(txid, other)
         require(vote.kind is VoteKind.NO, f"a prepared txid with another payload returned {vote.kind.name}, not no")
@@ -181,7 +181,7 @@ def _check_repeated_prepare(service: ServiceUnderTest) -> None:
 
 def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
     for _ in range(_THREADS):
-        txid, payload = TxId.new(), service.payload()
+        txid, payload = TxId.new(), service.next_payload()
         with ThreadPoolExecutor(2) as threads:
             preparing = threads.submit(service.prepare, txid, payload)
             aborting = threads.submit(service.abort, txid)
@@ -189,7 +189,7 @@ def _check_abort_during_prepare(service: ServiceUnderTest) -> None:
             state = aborting.result()
         require(state is ABORTED, f"POST abort concurrent with POST prepare returned {state}")
         require(
-            txid not in service.prepared(),
+            txid not in service.list_prepared(),
             "a branch is still prepared after concurrent POST abort and POST prepare requests",
         )
 
@@ -209,18 +209,20 @@ def _check_invalid_payload(service: ServiceUnderTest) -> None:
 
 def _check_kill_under_load(service: ServiceUnderTest) -> None:
     if not service.can_restart:
-        raise NotChecked("the service's start command is not known; pass --run so that the check can kill the service")
+        raise CheckSkipped(
+            "the service's start command is not known; pass --run so that the check can kill the service"
+        )
     for _ in range(_KILL_ROUNDS):
         branches = _load_until_killed(service)
         service.start()
-        prepared = service.prepared()
+        prepared = service.list_prepared()
         for each in branches:
             _check_branch_after_kill(service, each, prepared)
 
 
 def _check_signatures(service: ServiceUnderTest) -> None:
     if not service.service.is_signed:
-        raise NotChecked("no secret is set, which is safe only for a local service; pass --secret-file")
+        raise CheckSkipped("no secret is set, which is safe only for a local service; pass --secret-file")
     for secret, what in ((b"another secret of some length", "with another secret"), (b"", "without a signature")):
         other = Service(service.service.url, secret)
         try:
@@ -256,7 +258,7 @@ def _load_until_killed(service: ServiceUnderTest) -> list[_LoadBranch]:
             branch = _LoadBranch()
             branches.append(branch)
             try:
-                branch.is_yes = service.prepare(branch.txid, service.payload()).kind is VoteKind.YES
+                branch.is_yes = service.prepare(branch.txid, service.next_payload()).kind is VoteKind.YES
                 if not branch.is_yes or random.random() < 0.2:  # as if its coordinator had crashed
                     continue
                 branch.outcome = random.choice(("commit", "commit", "abort"))
@@ -301,7 +303,7 @@ def _check_branch_after_kill(service: ServiceUnderTest, branch: _LoadBranch, pre
 
 
 def _require_no_vote(service: ServiceUnderTest, txid: TxId, why: str) -> None:
-    vote = service.prepare(txid, service.payload())
+    vote = service.prepare(txid, service.next_payload())
     require(vote.kind is VoteKind.NO, f"POST prepare of a txid that {why} returned {vote.kind.name}, not no")
 
 

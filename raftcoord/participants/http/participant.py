@@ -42,7 +42,7 @@ from raftcoord.participants.interface import (
 )
 from raftcoord.participants.pending import PreparedCache
 from raftcoord.rpc.http_service import CALL_S, Service, ServiceFailed
-from raftcoord.types import Payload, TxId, Vote, VoteKind, checked_cluster_id
+from raftcoord.types import Payload, TxId, Vote, VoteKind, validate_cluster_id
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
@@ -96,7 +96,7 @@ class HttpParticipant(Participant):
 
     def join(self, cluster: str) -> None:
         """Let the service store the cluster's id. Raises WrongCluster if it has stored another one."""
-        known = self._join({"cluster": checked_cluster_id(cluster)}).cluster
+        known = self._join({"cluster": validate_cluster_id(cluster)}).cluster
         if known != cluster:
             raise WrongCluster(
                 f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "

@@ -55,7 +55,7 @@ def request_vote(service: Service, txid: TxId, payload: Payload, timeout_s: floa
 
 def send_prepare(service: Service, txid: TxId, payload: Payload, timeout_s: float) -> dict[str, Any]:
     """Send POST prepare, and return the response for ``read_vote``."""
-    response = service.ask("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
+    response = service.request_json("POST", "prepare", {"txid": str(txid), "payload": payload}, timeout_s)
     _check_txid("POST prepare", response, txid)
     return response
 
@@ -92,7 +92,7 @@ def has_reason(response: dict[str, Any]) -> bool:
 
 def send_outcome(service: Service, verb: str, txid: TxId, timeout_s: float) -> ServiceState:
     """Send POST commit or POST abort, and return the state of the branch afterwards."""
-    response = service.ask("POST", verb, {"txid": str(txid)}, timeout_s)
+    response = service.request_json("POST", verb, {"txid": str(txid)}, timeout_s)
     _check_txid(f"POST {verb}", response, txid)
     state = response.get("state")
     if isinstance(state, str) and state in tuple(ServiceState):
@@ -102,7 +102,7 @@ def send_outcome(service: Service, verb: str, txid: TxId, timeout_s: float) -> S
 
 def list_prepared(service: Service, timeout_s: float) -> PreparedList:
     """Send GET prepared."""
-    response = service.ask("GET", "prepared", None, timeout_s)
+    response = service.request_json("GET", "prepared", None, timeout_s)
     match response:
         case {"identity": identity, "prepared": list(txids)} if is_identity(identity):
             try:
@@ -118,7 +118,7 @@ def list_prepared(service: Service, timeout_s: float) -> PreparedList:
 
 def join_service(service: Service, given: dict[str, str], timeout_s: float) -> JoinReply:
     """Send POST join with the identity and cluster in ``given``."""
-    response = service.ask("POST", "join", given, timeout_s)
+    response = service.request_json("POST", "join", given, timeout_s)
     match response:
         case {"identity": identity} if is_identity(identity) and isinstance(response.get("cluster", ""), str):
             return JoinReply(identity, response.get("cluster", ""))

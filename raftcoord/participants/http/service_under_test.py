@@ -73,7 +73,7 @@ class ServiceUnderTest:
         except ValueError as error:
             raise ConfigError(f"--run cannot be parsed ({error}); use shell quoting") from None
         try:
-            self.payload()
+            self.next_payload()
         except ValueError as error:
             raise ConfigError(
                 f"--payload is not JSON ({error}); put it in single quotes, with double quotes inside, such as "
@@ -160,7 +160,7 @@ class ServiceUnderTest:
 
     # -- requests -------------------------------------------------------------------------------------------------
 
-    def payload(self) -> Payload:
+    def next_payload(self) -> Payload:
         """Return a new payload, with the next number substituted for "{n}"."""
         return json.loads(self._payload.replace(_NUMBER_PLACEHOLDER, str(next(self._numbers))))
 
@@ -171,7 +171,7 @@ class ServiceUnderTest:
     def check_payload(self) -> None:
         """Raise ConfigError unless the service votes yes to --payload."""
         txid = TxId.new()
-        vote = self.prepare(txid, self.payload())
+        vote = self.prepare(txid, self.next_payload())
         if vote.kind is not VoteKind.YES:
             raise ConfigError(
                 f"the service voted {vote.kind.name} on --payload ({vote.reason or 'without a reason'}). Use a "
@@ -183,7 +183,7 @@ class ServiceUnderTest:
     def prepare_new(self) -> TxId:
         """Prepare a new branch and return its txid. Raises ObligationBroken unless the service votes yes."""
         txid = TxId.new()
-        vote = self.prepare(txid, self.payload())
+        vote = self.prepare(txid, self.next_payload())
         require(
             vote.kind is VoteKind.YES,
             f"the service accepted --payload earlier, but now votes {vote.kind.name} "
@@ -200,7 +200,7 @@ class ServiceUnderTest:
         """Send POST abort, and return the state of the branch."""
         return send_outcome(self.service, "abort", txid, CALL_S)
 
-    def prepared(self) -> frozenset[TxId]:
+    def list_prepared(self) -> frozenset[TxId]:
         """Return the txids that GET prepared lists."""
         return list_prepared(self.service, CALL_S).txids
 

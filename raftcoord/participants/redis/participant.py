@@ -30,7 +30,7 @@ from raftcoord.participants.managed import (
     GROUP_COMMIT_S,
     ManagedParticipant,
     clock_ms,
-    outcome_rule,
+    outcome_transition,
     vote_from_record,
 )
 from raftcoord.participants.records import RETRY_DELAYS_S, DatabaseBusy
@@ -45,7 +45,7 @@ from raftcoord.participants.redis.records import (
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
-from raftcoord.types import TxId, Vote, checked_cluster_id
+from raftcoord.types import TxId, Vote, validate_cluster_id
 
 _T = TypeVar("_T")
 _log: Final = logging.getLogger("raftcoord.participants")
@@ -115,11 +115,11 @@ class RedisParticipant(ManagedParticipant):
 
     def cluster(self) -> str:
         """Return the id of the cluster that the state belongs to, or ""."""
-        return self._with_records(RedisRecords.fields).get("cluster", "")
+        return self._with_records(RedisRecords.read_fields).get("cluster", "")
 
     def join(self, cluster: str) -> None:
         """Store the cluster's id, or raise WrongCluster if another one is stored."""
-        checked_cluster_id(cluster)
+        validate_cluster_id(cluster)
         self._check_joined(cluster, self._with_records(lambda records: records.setdefault("cluster", cluster)))
 
     def cluster_named(self, name: str) -> str:
@@ -132,14 +132,14 @@ class RedisParticipant(ManagedParticipant):
 
     def name_cluster(self, name: str, cluster: str) -> None:
         """Store the id of the cluster ``name``, unless an id is already stored."""
-        self._with_records(lambda records: records.setdefault(f"@{name}", checked_cluster_id(cluster)))
+        self._with_records(lambda records: records.setdefault(f"@{name}", validate_cluster_id(cluster)))
 
     def count_prepared(self) -> Mapping[str, int]:
         """Return the number of prepared branches for each cluster id."""
         counts = {}
         for name, cluster in {"": self.cluster(), **self._named_clusters()}.items():
             with self.using(name):
-                if txids := self._with_records(RedisRecords.prepared):
+                if txids := self._with_records(RedisRecords.list_prepared):
                     counts[cluster] = len(txids)
         return counts
 
@@ -147,8 +147,8 @@ class RedisParticipant(ManagedParticipant):
         """Return the txids of all prepared branches, and delete branches whose retention period has ended."""
 
         def read(records: RedisRecords) -> set[TxId]:
-            records.forget(clock_ms() - self._retention_ms)
-            return records.prepared()
+            records.prune_finished(clock_ms() - self._retention_ms)
+            return records.list_prepared()
 
         return self._with_records(read)
 
@@ -158,7 +158,7 @@ class RedisParticipant(ManagedParticipant):
         self._redis_connections.close()
 
     def _named_clusters(self) -> dict[str, str]:
-        fields = self._with_records(RedisRecords.fields)
+        fields = self._with_records(RedisRecords.read_fields)
         return {field[1:]: cluster for field, cluster in fields.items() if field.startswith("@")}
 
     def _with_records(self, work: Callable[[RedisRecords], _T]) -> _T:
@@ -244,7 +244,7 @@ class RedisParticipant(ManagedParticipant):
     def _try_outcome(
         self, records: RedisRecords, request: Commit | Abort, branch: BranchRecord
     ) -> tuple[bool, Exception | None]:
-        action, state = outcome_rule(request, branch.state)
+        action, state = outcome_transition(request, branch.state)
         if action is Action.DONE:
             return True, None
         commands = WatchedCommands(records.connection)

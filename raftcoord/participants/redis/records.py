@@ -69,15 +69,15 @@ class RedisRecords:
         """Set ``field`` in the participant's state hash unless it exists, and return the stored value."""
         return str(self._run_script("setdefault", field, value).decode())
 
-    def fields(self) -> dict[str, str]:
+    def read_fields(self) -> dict[str, str]:
         """Return all fields of the participant's state hash."""
         words = [each.decode() for each in self._run_script("fields")]
         return dict(zip(words[::2], words[1::2], strict=True))
 
-    def prepared(self) -> set[TxId]:
+    def list_prepared(self) -> set[TxId]:
         return {TxId.parse(each.decode()) for each in self._run_script("prepared")}
 
-    def forget(self, before_ms: int) -> None:
+    def prune_finished(self, before_ms: int) -> None:
         """Delete branches that were created and finished before ``before_ms``."""
         for _ in range(_DELETE_BATCHES_MAX):
             if not self._run_script("forget", str(before_ms), _DELETE_BATCH):

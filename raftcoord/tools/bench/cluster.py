@@ -35,12 +35,12 @@ from raftcoord.tools.bench.measurement import (
     run_benchmark,
 )
 from raftcoord.tools.bench.usage import CpuMeter
-from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, assign_banks_to_processes
 from raftcoord.tools.drills.faults.nodes import kill_leader
 from raftcoord.tools.drills.node_link import NodeLink, create_links, wait_for_leader
 from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, OnEvent
-from raftcoord.tools.drills.runner import run
+from raftcoord.tools.drills.runner import run_interruptibly
 from raftcoord.tools.drills.trial import Trial, run_trial
 from raftcoord.types import State, TxId, Verdict
 
@@ -134,7 +134,7 @@ def bench_decide(
                 await link.stop()
 
     if config is not None:
-        return run(measure_running_cluster(config), fast=True)
+        return run_interruptibly(measure_running_cluster(config), fast=True)
     plan = ClusterPlan(options.nodes, options.seed, clients=0, tls=options.tls, delay_s=options.delay_ms / 1000)
     return run_benchmark(plan, lambda cluster: measure_on(tuple(cluster.links.values()), cluster.local))
 
@@ -160,7 +160,7 @@ def bench_clusters(options: BenchOptions, on_result: OnResult = lambda measured:
                 running.append(DrillCluster(directory, plan))
                 stack.callback(running[-1].shut_down)
                 await stack.enter_async_context(running[-1].running())
-            nodes = [(cluster.local, (await cluster.leader()).name) for cluster in running]
+            nodes = [(cluster.local, (await cluster.find_leader()).name) for cluster in running]
             results = []
             for in_flight in (0,) if options.rate_per_s else options.in_flight:
                 rounds: dict[int, list[Measurement]] = {count: [] for count in _CLUSTER_COUNTS}
@@ -222,14 +222,16 @@ def bench_transfer(options: BenchOptions, on_result: OnResult = lambda measured:
     Requests go to the leader, or to all nodes round-robin if ``options.prefer`` is "any".
     """
     source = OrderGenerator(options.seed, banks=1, accounts=_ACCOUNTS)
-    opening, orders = source.opening(), source.orders()
-    plan = ClusterPlan(options.nodes, options.seed, opening, spread_banks(opening, 1), clients=0, tls=options.tls)
+    opening, orders = source.opening_balances(), source.orders()
+    plan = ClusterPlan(
+        options.nodes, options.seed, opening, assign_banks_to_processes(opening, 1), clients=0, tls=options.tls
+    )
 
     def request() -> Request:
         return "submit", [TxId.new(), next(orders).payloads(), CALL_TIMEOUT_MS, "decided"]
 
     async def work(cluster: DrillCluster) -> BenchReport:
-        leader = (await cluster.leader()).name
+        leader = (await cluster.find_leader()).name
         links = [link for link in cluster.links.values() if options.prefer != LEADER or link.name == leader]
         meter = CpuMeter.for_cluster(cluster.local, leader, [process.pid for process in cluster.participants.values()])
         through = ", ".join(link.name for link in links)
@@ -245,7 +247,7 @@ def bench_locks(options: BenchOptions, on_result: OnResult = lambda measured: No
     numbers = itertools.count()
 
     async def work(cluster: DrillCluster) -> BenchReport:
-        meter = CpuMeter.for_cluster(cluster.local, (await cluster.leader()).name)
+        meter = CpuMeter.for_cluster(cluster.local, (await cluster.find_leader()).name)
         async with AsyncClient.from_config(cluster.config) as client:
 
             async def lock() -> None:
@@ -293,7 +295,7 @@ def bench_failover(
     if nodes not in (3, 5, 7):
         raise ConfigError(f"a failover needs 3, 5 or 7 nodes, not {nodes}")
     source = OrderGenerator(seed, banks=1)
-    opening = source.opening()
+    opening = source.opening_balances()
     rng = random.Random(seed)
 
     async def work(trial: Trial) -> DrillReport:
@@ -305,5 +307,7 @@ def bench_failover(
             trial.load.stop()
         return await trial.finish("bench failover")
 
-    plan = ClusterPlan(nodes, seed, opening, spread_banks(opening, 1), prefer=LEADER, delay_s=delay_ms / 1000)
+    plan = ClusterPlan(
+        nodes, seed, opening, assign_banks_to_processes(opening, 1), prefer=LEADER, delay_s=delay_ms / 1000
+    )
     return run_trial(plan, on_event, work)

@@ -30,7 +30,12 @@ from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench import transfer_process
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, run_benchmark
-from raftcoord.tools.bench.round_trips import CountingProxy, delayed_config, delayed_url, measure_round_trip_ms
+from raftcoord.tools.bench.round_trips import (
+    CountingProxy,
+    measure_round_trip_ms,
+    proxy_database_url,
+    write_proxied_config,
+)
 from raftcoord.tools.bench.transfer_process import ACCOUNTS, COORDINATED, PLAIN
 from raftcoord.tools.bench.transferrers import BRANCHES, drivers_for
 from raftcoord.tools.bench.usage import (
@@ -38,14 +43,14 @@ from raftcoord.tools.bench.usage import (
     DATABASES,
     NODES,
     CpuMeter,
+    cpu_per_operation_us,
     cpu_time_between,
     node_pids,
-    per_operation_us,
 )
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
-from raftcoord.tools.drills.database_banks import make_banks
+from raftcoord.tools.drills.database_banks import create_bank_database
 from raftcoord.tools.drills.runner import run_in_stoppable_thread
 from raftcoord.types import Branch
 
@@ -148,8 +153,8 @@ class Bank:
             raise ConfigError(f"{error}; or choose other pairs with --pairs") from None
         try:
             self._server.start()
-            self.banks = make_banks(self._server, branch)
-            self.banks.open({Branch(branch): {str(account): _OPENING_CENTS for account in range(ACCOUNTS)}})
+            self.banks = create_bank_database(self._server, branch)
+            self.banks.create_tables({Branch(branch): {str(account): _OPENING_CENTS for account in range(ACCOUNTS)}})
         except BaseException:
             self.close()
             raise
@@ -162,13 +167,13 @@ class Bank:
         """The PID of the main server process, which may fork a child per connection."""
         return self._server.pid
 
-    def count(self) -> tuple[int, int]:
+    def audit_payments(self) -> tuple[int, int]:
         """Return the number of payments and their sum in cents.
 
         Raises RaftcoordError if the sum does not match the change in balances, or if a branch is still prepared.
         """
-        ((payments, moved),) = self.banks.rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
-        gained, prepared = self.banks.balance_cents() - ACCOUNTS * _OPENING_CENTS, self.banks.prepared()
+        ((payments, moved),) = self.banks.fetch_rows("SELECT count(*), coalesce(sum(cents), 0) FROM payments")
+        gained, prepared = self.banks.read_balance_cents() - ACCOUNTS * _OPENING_CENTS, self.banks.list_prepared()
         if moved != gained or prepared:
             raise RaftcoordError(
                 f"the payments total {moved} cents, the accounts gained {gained}, and {len(prepared)} branches are "
@@ -281,8 +286,8 @@ def _compare_variants(
     measured: dict[str, list[RoundResult]] = {PLAIN: [], COORDINATED: []}
     ratios = []
     with ExitStack() as stack:
-        config = delayed_config(stack, cluster.config, options.round_trip_ms)
-        urls = [delayed_url(stack, bank.banks.url, options.round_trip_ms) for bank in banks]
+        config = write_proxied_config(stack, cluster.config, options.round_trip_ms)
+        urls = [proxy_database_url(stack, bank.banks.url, options.round_trip_ms) for bank in banks]
         round_trip_ms = measure_round_trip_ms(*urls)
         worker_pool = _TransferProcessPool(cluster, threads, f"{pair}-{workers}", banks, options.driver, config, urls)
         stack.callback(worker_pool.close)
@@ -304,7 +309,7 @@ def _compare_variants(
             "the payments in the databases differ from the payments that were counted. This is a bug in raftcoord; "
             "please report it"
         )
-    ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), ratio_without_nodes(plain, coordinated)
+    ratio, without_nodes = _ratio(coordinated.rate_per_s, plain.rate_per_s), cpu_ratio_without_nodes(plain, coordinated)
     all_ratios = ratio, min(ratios), max(ratios), without_nodes
     return Comparison(pair, workers, processes, plain, coordinated, *all_ratios, round_trip_ms=round_trip_ms)
 
@@ -316,12 +321,14 @@ def aggregate_rounds(turns: Sequence[RoundResult]) -> Throughput:
     roles = turns[0].used_s if all(turn.used_s for turn in turns) else ()
     used_s = {role: sum(turn.used_s[role] for turn in turns) for role in roles}
     p50, p99 = percentile(took_ms, 50), percentile(took_ms, 99)
-    return Throughput(len(took_ms), seconds, len(took_ms) / seconds, p50, p99, per_operation_us(used_s, len(took_ms)))
+    return Throughput(
+        len(took_ms), seconds, len(took_ms) / seconds, p50, p99, cpu_per_operation_us(used_s, len(took_ms))
+    )
 
 
 def _count_transfers(banks: Sequence[Bank]) -> int:
     """Return the number of stored transfers. Raises RaftcoordError if the two banks disagree."""
-    (paid, moved), (received, gained) = (bank.count() for bank in banks)
+    (paid, moved), (received, gained) = (bank.audit_payments() for bank in banks)
     if paid != received or moved + gained:
         raise RaftcoordError(
             f"one database has {paid} payments that total {moved} cents, but the other has {received} that total "
@@ -330,7 +337,7 @@ def _count_transfers(banks: Sequence[Bank]) -> int:
     return paid
 
 
-def ratio_without_nodes(plain: Throughput, coordinated: Throughput) -> float:
+def cpu_ratio_without_nodes(plain: Throughput, coordinated: Throughput) -> float:
     """Return the CPU time of a plain transfer divided by that of a coordinated transfer.
 
     The nodes' CPU time is excluded. Return NaN if CPU time is unavailable.

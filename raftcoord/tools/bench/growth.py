@@ -25,7 +25,7 @@ from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.limits import COPY_SPARE_BYTES
 from raftcoord.tools.bench.cluster import Request, make_decide_request, make_request_operation
-from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, ClosedLoop, as_json, run_benchmark
+from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, ClosedLoop, round_json_numbers, run_benchmark
 from raftcoord.tools.bench.usage import disk_bytes, node_pids, resident_bytes
 from raftcoord.tools.drills.cluster import READY_TIMEOUT_S, ClusterPlan, DrillCluster
 from raftcoord.tools.drills.node_link import LEADER_TIMEOUT_S, NodeLink
@@ -123,7 +123,7 @@ class GrowthReport:
     interrupted: bool = False
 
     def to_json(self) -> dict[str, Any]:
-        return {"benchmark": "growth", **as_json(asdict(self))}
+        return {"benchmark": "growth", **round_json_numbers(asdict(self))}
 
 
 def bench_growth(options: GrowthOptions, on_event: OnEvent = lambda event: None) -> GrowthReport:
@@ -131,7 +131,7 @@ def bench_growth(options: GrowthOptions, on_event: OnEvent = lambda event: None)
 
     On Ctrl-C, return a partial report. If no step has completed yet, raise KeyboardInterrupt.
     """
-    check_disk(options, Path(tempfile.gettempdir()))
+    check_disk_space(options, Path(tempfile.gettempdir()))
     report = GrowthReport(options.nodes)
     plan = ClusterPlan(options.nodes, seed=1, clients=1, prefer=LEADER)
     try:
@@ -143,7 +143,7 @@ def bench_growth(options: GrowthOptions, on_event: OnEvent = lambda event: None)
     return report
 
 
-def check_disk(options: GrowthOptions, directory: Path) -> None:
+def check_disk_space(options: GrowthOptions, directory: Path) -> None:
     """Raise ConfigError if ``directory`` has no room for the cluster."""
     free = shutil.disk_usage(directory).free
     if free < options.disk_bytes:
@@ -172,7 +172,7 @@ class GrowthBenchmark:
             await self.decide(made, goal)
             self._record_growth_step(goal, goal - made, perf_counter() - began_s)
             made = goal
-        leader = await self._cluster.leader()
+        leader = await self._cluster.find_leader()
         follower = next(name for name in self._cluster.nodes if name != leader.name)
         self._report.restart = await self._measure_recovery(follower, emptied=False)
         self._report.copy = await self._measure_recovery(follower, emptied=True)
@@ -215,7 +215,7 @@ class GrowthBenchmark:
 
     async def _send_decisions(self, made: int, goal: int) -> ClosedLoop:
         """Send the remaining decisions to the current leader, stopping at the first failure."""
-        leader = await self._cluster.leader()
+        leader = await self._cluster.find_leader()
         begun = itertools.count(1)
 
         def request() -> Request:
@@ -224,7 +224,7 @@ class GrowthBenchmark:
 
         loop = ClosedLoop(make_request_operation([self._cluster.links[NodeName(leader.name)]], request))
         for _ in range(min(_IN_FLIGHT, goal - made)):
-            loop.begin()
+            loop.start_operation()
         async with self._report_progress(lambda: f"{made + loop.answered:,} of {self._decisions:,} decisions"):
             answered = 0
             while not await wait_until(lambda: not loop.open, STALL_TIMEOUT_S):
@@ -276,7 +276,7 @@ class GrowthBenchmark:
                 else:
                     await start_interruptibly(cluster, name)
                 await self._wait_until_caught_up(name, index)
-                back = NodeRecovery(name, perf_counter() - began_s, pauses.longest_s())
+                back = NodeRecovery(name, perf_counter() - began_s, pauses.longest_stall_s())
         finally:
             watching.cancel()
         self._emit_event(
@@ -286,7 +286,7 @@ class GrowthBenchmark:
 
     async def _fetch_applied_index(self) -> int:
         """Return the leader's applied index."""
-        leader = await self._cluster.leader()
+        leader = await self._cluster.find_leader()
         node = await self._cluster.links[NodeName(leader.name)].request("node", timeout_s=LEADER_TIMEOUT_S)
         return int(node["applied_index"])
 
@@ -344,7 +344,7 @@ class StallMonitor:
         self._longest_s = 0.0
         self._decided_s = perf_counter()
 
-    def longest_s(self) -> float:
+    def longest_stall_s(self) -> float:
         """Return the longest gap between decisions, including the time since the latest decision."""
         return max(self._longest_s, perf_counter() - self._decided_s)
 
@@ -352,5 +352,5 @@ class StallMonitor:
         while True:
             with contextlib.suppress(Unavailable, Overloaded, InDoubt):
                 await self._client.decide(TxId.new(), Verdict.COMMIT, timeout=_DECIDE_TIMEOUT_S)
-                self._longest_s, self._decided_s = self.longest_s(), perf_counter()
+                self._longest_s, self._decided_s = self.longest_stall_s(), perf_counter()
             await asyncio.sleep(_DECIDE_EVERY_S)

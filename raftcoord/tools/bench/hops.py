@@ -72,7 +72,7 @@ def bench_hops(seconds: float = 5.0, nodes: int = 3) -> BenchReport:
         raise ConfigError(f"this benchmark measures replication, so it needs 3, 5 or 7 nodes, got {nodes}")
 
     async def work(cluster: DrillCluster) -> BenchReport:
-        leader = NodeName((await cluster.leader()).name)
+        leader = NodeName((await cluster.find_leader()).name)
         calls: list[tuple[float, float]] = []
         operation = make_request_operation([cluster.links[leader]], make_decide_request)
         await measure("decide", leader, operation, 1, seconds, calls=calls)
@@ -158,7 +158,7 @@ def trace_path(directory: Path, name: str) -> Path:
     return directory / f"{name}.hops.json"
 
 
-def run(arguments: list[str]) -> int:
+def run_traced_node(arguments: list[str]) -> int:
     """Run a node that timestamps decision events and writes them to its trace file on exit."""
     events: deque[tuple[float, str]] = deque(maxlen=_TRACE_EVENTS_MAX)
 
@@ -176,4 +176,4 @@ def run(arguments: list[str]) -> int:
 
 
 if __name__ == "__main__":
-    sys.exit(run(sys.argv[1:]))
+    sys.exit(run_traced_node(sys.argv[1:]))

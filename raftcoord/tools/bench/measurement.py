@@ -17,7 +17,7 @@ from typing import Any, Final, TypeVar
 from raftcoord._internal.loops import wait_until
 from raftcoord.client.transport.leader import LEADER, prefers_leader
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
-from raftcoord.tools.bench.usage import CpuMeter, cpu_time_between, per_operation_us
+from raftcoord.tools.bench.usage import CpuMeter, cpu_per_operation_us, cpu_time_between
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.report import round_for_json
@@ -123,16 +123,16 @@ class BenchReport:
 
     def to_json(self) -> dict[str, Any]:
         results = [asdict(result) for result in self.results]
-        return {"benchmark": self.benchmark, "nodes": self.nodes, "results": as_json(results)}
+        return {"benchmark": self.benchmark, "nodes": self.nodes, "results": round_json_numbers(results)}
 
 
-def as_json(value: Any) -> Any:
+def round_json_numbers(value: Any) -> Any:
     """Recursively round the numbers in ``value`` and replace NaN with None."""
     match value:
         case dict():
-            return {name: as_json(each) for name, each in value.items()}
+            return {name: round_json_numbers(each) for name, each in value.items()}
         case list():
-            return [as_json(each) for each in value]
+            return [round_json_numbers(each) for each in value]
         case _:
             return round_for_json(value)
 
@@ -169,7 +169,14 @@ class Measurement:
         count = len(took_ms)
         latencies = percentile(took_ms, 50), percentile(took_ms, 99), max(took_ms, default=math.nan)
         return cls(
-            what, through, in_flight, seconds, count, count / seconds, *latencies, per_operation_us(used_s or {}, count)
+            what,
+            through,
+            in_flight,
+            seconds,
+            count,
+            count / seconds,
+            *latencies,
+            cpu_per_operation_us(used_s or {}, count),
         )
 
 
@@ -196,9 +203,9 @@ class ClosedLoop:
     def start(self, in_flight: int) -> None:
         """Start ``in_flight`` concurrent operations."""
         for _ in range(in_flight):
-            self.begin()
+            self.start_operation()
 
-    def begin(self) -> None:
+    def start_operation(self) -> None:
         self.open += 1
         began_s = perf_counter()
 
@@ -216,7 +223,7 @@ class ClosedLoop:
         self._operation(done)
 
     def _start_next(self) -> None:
-        self.begin()
+        self.start_operation()
 
 
 class FixedRateLoop(ClosedLoop):
@@ -234,7 +241,7 @@ class FixedRateLoop(ClosedLoop):
             return
         due = int((perf_counter() - self._began_s) * self._rate_per_s)
         for _ in range(self._begun, due):
-            self.begin()
+            self.start_operation()
         self._begun = due
         if self.open > IN_FLIGHT_MAX:
             self.failed = Unavailable(

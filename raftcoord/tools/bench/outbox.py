@@ -28,8 +28,8 @@ from raftcoord.outbox.messages import OutboxMessage, ensure_tables, find_outbox_
 from raftcoord.outbox.relay import OutboxRelay
 from raftcoord.outbox.targets.common import format_error
 from raftcoord.outbox.targets.urls import BrokerUrl
-from raftcoord.processes.local_process import wait
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.local_process import wait_until
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.bench.measurement import BenchReport
 from raftcoord.tools.bench.plain_senders import SENDERS_BY_SCHEME, Send
 from raftcoord.tools.database_servers import DatabaseServer, _die_with_parent
@@ -201,7 +201,7 @@ class _OutboxBacklog:
 @contextmanager
 def _temporary_broker(scheme: str) -> Iterator[str]:
     """Run a temporary Redis or NATS server on a free loopback port, and yield its URL."""
-    (port,) = free_ports(1)
+    (port,) = find_free_ports(1)
 
     def is_listening() -> bool:
         with socket.socket() as probe:
@@ -219,7 +219,7 @@ def _temporary_broker(scheme: str) -> Iterator[str]:
         ) as process,
     ):
         try:
-            if not wait(is_listening, _TIMEOUT_S):
+            if not wait_until(is_listening, _TIMEOUT_S):
                 raise Unavailable(f"{_SERVERS[scheme][0]} has not started: start a broker yourself, and use --to URL")
             yield f"{scheme}://127.0.0.1:{port}"
         finally:

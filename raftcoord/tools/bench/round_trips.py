@@ -75,7 +75,7 @@ class CountingProxy:
                     server.sendall(data)
 
 
-def delayed_url(stack: ExitStack, url: str, delay_ms: float) -> str:
+def proxy_database_url(stack: ExitStack, url: str, delay_ms: float) -> str:
     """Return a URL that reaches the database through a delaying proxy, or ``url`` itself if ``delay_ms`` is 0.
 
     The proxy is closed when ``stack`` exits.
@@ -83,7 +83,7 @@ def delayed_url(stack: ExitStack, url: str, delay_ms: float) -> str:
     return stack.enter_context(closing(CountingProxy(url, delay_ms))).url if delay_ms else url
 
 
-def delayed_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
+def write_proxied_config(stack: ExitStack, config: Config, delay_ms: float) -> Path:
     """Write a cluster.yaml that routes clients through delaying proxies, and return its path.
 
     The proxies are closed when ``stack`` exits. If ``delay_ms`` is 0, return the original file's path.

@@ -19,7 +19,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.participants.serve import serve_http
 from raftcoord.processes.commands import python
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.http_service import Service
 from raftcoord.tools.bench.measurement import BenchOptions, BenchReport, Measurement, run_benchmark
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
@@ -33,7 +33,7 @@ def bench_calls(options: BenchOptions, on_result: Callable[[Measurement], None] 
     """Benchmark sequential service calls on a throwaway cluster."""
 
     async def work(cluster: DrillCluster) -> BenchReport:
-        (port,) = free_ports(1)
+        (port,) = find_free_ports(1)
         url = f"http://127.0.0.1:{port}"
         cluster.add_program("service", python(__name__, "service", str(port)))
         cluster.add_program("adapter", python(__name__, "adapter", url, str(cluster.config_path)))
@@ -52,7 +52,7 @@ def _measure_calls(config: Config, url: str, seconds: float) -> tuple[Measuremen
 
         def request_directly() -> float:
             began_s = perf_counter()
-            service.ask("POST", "prepare", {"txid": str(TxId.new()), "payload": _PAYLOAD})
+            service.request_json("POST", "prepare", {"txid": str(TxId.new()), "payload": _PAYLOAD})
             return perf_counter() - began_s
 
         def call() -> float:

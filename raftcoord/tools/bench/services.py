@@ -27,7 +27,7 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes import daemon
 from raftcoord.processes.commands import python
-from raftcoord.processes.local_process import wait
+from raftcoord.processes.local_process import wait_until
 from raftcoord.tools.bench import service_process
 from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds
 from raftcoord.tools.bench.measurement import STALL_TIMEOUT_S, BenchOptions, BenchReport, run_benchmark
@@ -111,7 +111,7 @@ class _CheckoutServices:
             raise ConfigError(str(error)) from None
         stack.callback(server.stop)
         server.start()
-        self._sessions = {name: self._create_tables(server.make(name)) for name in NAMES}
+        self._sessions = {name: self._create_tables(server.create_database(name)) for name in NAMES}
         self._log = stack.enter_context(tempfile.TemporaryFile("a+b"))  # noqa: SIM115
         listeners = {name: stack.enter_context(socket.create_server(("127.0.0.1", 0))) for name in NAMES}
         self._ports = {name: each.getsockname()[1] for name, each in listeners.items()}
@@ -133,7 +133,7 @@ class _CheckoutServices:
 
     def _create_tables(self, url: str) -> DriverSession:
         session = self._stack.enter_context(closing(drivers.connect(url)))
-        session.run(session.dialect.create_marks())
+        session.run(session.dialect.create_marker_table())
         execute(session, "CREATE TABLE entries (id SERIAL PRIMARY KEY, ref TEXT)")
         execute(session, "CREATE TABLE items (id INTEGER PRIMARY KEY, sold INTEGER)")
         execute(session, f"INSERT INTO items SELECT generate_series(0, {ITEMS - 1}), 0")
@@ -160,7 +160,7 @@ class _CheckoutServices:
 
     def warm_up(self, buyers: int, seconds: float) -> None:
         """Wait until a joined checkout succeeds, then run each variant for ``seconds`` to open the connections."""
-        if not wait(lambda: bool(self.run_round(JOINED, DISTINCT, buyers, 0).took_ms), _START_TIMEOUT_S):
+        if not wait_until(lambda: bool(self.run_round(JOINED, DISTINCT, buyers, 0).took_ms), _START_TIMEOUT_S):
             raise self._make_error_with_log_tail("the services did not start")
         for kind in (SEPARATE, JOINED):
             self.run_round(kind, DISTINCT, buyers, seconds)
@@ -212,7 +212,7 @@ class _CheckoutServices:
         def column(name: str, query: str) -> list[object]:
             return [row[0] for row in execute(self._sessions[name], query, reads=True).rows]
 
-        is_settled = wait(lambda: not column(ORDERS, "SELECT gid FROM pg_prepared_xacts"), STALL_TIMEOUT_S)
+        is_settled = wait_until(lambda: not column(ORDERS, "SELECT gid FROM pg_prepared_xacts"), STALL_TIMEOUT_S)
         orders, stock, payment = (column(name, "SELECT ref FROM entries ORDER BY ref") for name in NAMES)
         in_doubt = {ref for ref, status in self.failed.items() if status in (None, 202)}
         if not (

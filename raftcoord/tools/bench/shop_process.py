@@ -190,7 +190,7 @@ class CoordinatedShop(Shop):
         table = store.tasks.table
         waiting = table.where(state=JobState.WAITING)
         store.tasks.update(f"{waiting} AND {HAS_LEASE}", state=JobState.DONE)  # leased by the previous worker
-        model = store.tasks.select(f"{waiting} LIMIT 1")[0].row(is_step=False)
+        model = store.tasks.select(f"{waiting} LIMIT 1")[0].to_row(is_step=False)
         same = {name: table.literal(value) for name, value in model.items() if name not in ("id", "due_ms")}
         into, rest = f"{table.name} (id, due_ms, {', '.join(same)})", ", ".join(same.values())
         self._insert_backlog_rows(

@@ -23,7 +23,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.processes.commands import python
 from raftcoord.resolver.listing import cluster_of
 from raftcoord.tools.bench.measurement import BenchReport, run_benchmark
-from raftcoord.tools.bench.round_trips import delayed_config, delayed_url, measure_round_trip_ms
+from raftcoord.tools.bench.round_trips import measure_round_trip_ms, proxy_database_url, write_proxied_config
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.runner import run_in_stoppable_thread
@@ -78,7 +78,7 @@ class ShopDatabase:
     ) -> None:
         self.name, self.cluster, self._stop = name, cluster, stop
         self.pids: list[int | None] = []
-        database = registry.named(name)
+        database = registry.get_database(name)
         if database.server is None:
             directory = stack.enter_context(tempfile.TemporaryDirectory(prefix="raftcoord-bench-"))
             self.url = f"{name}:///{quote(directory)}/shop.db"
@@ -91,17 +91,17 @@ class ShopDatabase:
                 raise ConfigError(f"{error}; or choose another database with --database") from None
             stack.callback(server.stop)
             server.start()
-            self.url, self.pids = server.make("shop"), [server.pid]
+            self.url, self.pids = server.create_database("shop"), [server.pid]
         self.session = session = stack.enter_context(closing(drivers.connect(self.url)))
-        session.run(session.dialect.create_marks())
+        session.run(session.dialect.create_marker_table())
         session.run(session.dialect.add_owner(Owner(cluster_of(cluster.config), BRANCH)))
         suffix = database.statements.table
         for table in ("orders", "intents", "results", "jobs"):
             execute(session, f"CREATE TABLE {table} (id VARCHAR(32) PRIMARY KEY, body VARCHAR(64)){suffix}")
         execute(session, f"CREATE TABLE items (id INTEGER PRIMARY KEY, sold INTEGER){suffix}")
         execute(session, f"INSERT INTO items VALUES {', '.join(f'({item}, 0)' for item in range(ITEMS))}")
-        self._client_config = delayed_config(stack, cluster.config, delay_ms)
-        self._client_url = delayed_url(stack, self.url, delay_ms)
+        self._client_config = write_proxied_config(stack, cluster.config, delay_ms)
+        self._client_url = proxy_database_url(stack, self.url, delay_ms)
         self.round_trip_ms = measure_round_trip_ms(self._client_url) if database.server else math.nan
 
     def sleep(self, seconds: float) -> None:
@@ -135,7 +135,7 @@ def run_on_databases(
 
     The cluster has only one node, because single-database commits do not go through the cluster.
     """
-    for database in map(registry.named, names):
+    for database in map(registry.get_database, names):
         if delay_ms and database.server is None:
             raise ConfigError(f"--round-trip needs a database server, and {database.title} has none; omit the option")
 

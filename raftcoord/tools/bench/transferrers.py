@@ -39,12 +39,18 @@ def drivers_for(name: str, kinds: Sequence[str]) -> list[Driver] | None:
     """
     known = {driver.name: driver for each in registry.DATABASES if each.server for driver in each.drivers}
     if name in ("", SQLALCHEMY):
-        return [registry.named(kind).synchronous_driver() or registry.named(kind).drivers[0] for kind in kinds]
+        return [
+            registry.get_database(kind).synchronous_driver() or registry.get_database(kind).drivers[0] for kind in kinds
+        ]
     if name not in known:
         raise ConfigError(f"there is no driver {name!r} for a server; use one of {', '.join(known)}, {SQLALCHEMY}")
     if not known[name].installed:
         raise ConfigError(f"the driver {name} is not installed; install it, or choose another one")
-    return [known[name]] * len(kinds) if all(known[name] in registry.named(kind).drivers for kind in kinds) else None
+    return (
+        [known[name]] * len(kinds)
+        if all(known[name] in registry.get_database(kind).drivers for kind in kinds)
+        else None
+    )
 
 
 class Transfer(NamedTuple):
@@ -63,7 +69,7 @@ class Transfer(NamedTuple):
 
 
 def _native_tpc_sql(driver: Driver) -> NativeTpcSql:
-    by_hand = registry.named(driver.kind).statements.by_hand
+    by_hand = registry.get_database(driver.kind).statements.by_hand
     assert by_hand is not None
     return by_hand
 

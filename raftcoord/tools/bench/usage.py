@@ -15,7 +15,7 @@ from typing import Final, Self
 
 from raftcoord.errors import ConfigError
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.tools.database_servers import children_of
+from raftcoord.tools.database_servers import list_child_pids
 
 LEADER, FOLLOWERS, NODES = "leader", "followers", "nodes"
 CLIENTS, PARTICIPANTS, DATABASES = "clients", "participants", "databases"
@@ -74,7 +74,7 @@ def cpu_time_between(before: Mapping[str, float], after: Mapping[str, float]) ->
     return {role: after[role] - before[role] for role in after} if before and after else {}
 
 
-def per_operation_us(used_s: Mapping[str, float], operations: int) -> dict[str, float]:
+def cpu_per_operation_us(used_s: Mapping[str, float], operations: int) -> dict[str, float]:
     """Return the CPU microseconds per operation for each role, or {} if there were no operations."""
     return {role: seconds * 1e6 / operations for role, seconds in used_s.items()} if operations else {}
 
@@ -128,7 +128,7 @@ def _process_tree_cpu_s(pid: int) -> float:
     for _ in range(_READ_ATTEMPTS_MAX):
         ended_s = _reaped_children_cpu_s(pid)
         with contextlib.suppress(OSError):
-            living_s = sum(map(_process_cpu_s, (pid, *children_of(pid))))
+            living_s = sum(map(_process_cpu_s, (pid, *list_child_pids(pid))))
             if _reaped_children_cpu_s(pid) == ended_s:
                 return living_s + ended_s
     raise LookupError(pid)

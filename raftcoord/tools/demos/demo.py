@@ -20,7 +20,7 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, check
 from raftcoord.tools.drills import orders as order_files
-from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.cluster import ClusterPlan, assign_banks_to_processes
 from raftcoord.tools.drills.faults.databases import (
     LEDGER,
     ORDERS,
@@ -102,7 +102,7 @@ def run_demo(options: DemoOptions, on_event: OnEvent = lambda event: None) -> Dr
     """
     orders = load_orders(options, DEFAULT_ORDER_COUNT)
     opening = opening_balances_for(orders)
-    processes = spread_banks(opening, _OTHER_PROCESSES)
+    processes = assign_banks_to_processes(opening, _OTHER_PROCESSES)
     plan = ClusterPlan(options.nodes, options.seed, opening, processes, prefer=LEADER, tls=options.tls)
     in_flight = options.in_flight or IN_FLIGHT
 

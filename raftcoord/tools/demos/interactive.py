@@ -18,9 +18,9 @@ from typing import Final, NamedTuple
 from raftcoord.client.transport.leader import LEADER
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.node.http.cluster import ClusterNodes, load_cluster_nodes
-from raftcoord.tls.keyring import keyring_for
+from raftcoord.tls.keyring import load_keyring
 from raftcoord.tools.demos.demo import DemoOptions, describe_audit, describe_faults
-from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, spread_banks
+from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster, assign_banks_to_processes
 from raftcoord.tools.drills.faults.nodes import kill, pause
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps
 from raftcoord.tools.drills.orders import ORDERS_MAX, OrderGenerator
@@ -63,12 +63,12 @@ def run_interactive_demo(
     orders = OrderGenerator(
         options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
     )
-    opening = orders.opening()
+    opening = orders.opening_balances()
     plan = ClusterPlan(
         options.nodes,
         options.seed,
         opening,
-        spread_banks(opening, _BANKS),
+        assign_banks_to_processes(opening, _BANKS),
         clients=_CLIENTS,
         prefer=LEADER,
         breakable_links=True,
@@ -77,7 +77,7 @@ def run_interactive_demo(
 
     async def hold(trial: Trial) -> DrillReport:
         load, controls, config = trial.load, FaultControls(trial), trial.cluster.config
-        nodes = load_cluster_nodes(config, keyring_for(config.tls))
+        nodes = load_cluster_nodes(config, load_keyring(config.tls))
         serve: Callable[[ClusterNodes, FaultControls], AbstractAsyncContextManager[str]] = serve_dashboard
         with trial.interruptible():
             async with asyncio.TaskGroup() as group, serve(nodes, controls) as address, trial.report_progress():
@@ -87,7 +87,7 @@ def run_interactive_demo(
                 on_ready(DemoConnectionInfo(address, str(trial.cluster.config_path)))
                 await trial.sleep(math.inf)
                 load.stop()
-                await controls.repair()
+                await controls.heal_all()
                 await paying
             report = await trial.finish("demo --hold", keep=options.keep)
         did = [
@@ -132,7 +132,7 @@ class FaultControls:
         elif is_node and not broken:
             yield "cut off"
 
-    async def act(self, what: str, name: str) -> None:
+    async def apply_action(self, what: str, name: str) -> None:
         """Apply the fault or repair ``what`` to process ``name``. Raises LocalProtocolError if it is not available."""
         async with self._lock:
             offers = self.available_actions()
@@ -151,7 +151,7 @@ class FaultControls:
             act = {"kill": kill, "pause": pause, "cut off": self._isolate_node}[what]
             self._broken[name][what] = await self._trial.inject(partial(act, name=name))
 
-    async def repair(self) -> None:
+    async def heal_all(self) -> None:
         """Heal all active faults."""
         async with self._lock:
             for name, broken in self._broken.items():

@@ -1,7 +1,8 @@
 """The dashboard for ``demo --hold``, with buttons that inject faults.
 
 The demo process serves it on loopback, so it works even when every node is down. It uses the same cross-origin
-protection as a node's HTTP port (node/http/guard.py). Nodes do not serve ``act``, so their dashboards lack the buttons.
+protection as a node's HTTP port (node/http/guard.py). Nodes do not serve ``apply_action``, so their dashboards lack the
+buttons.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from raftcoord.node.http import dashboard
 from raftcoord.node.http.app import EXCEPTION_HANDLERS, parse_operation
 from raftcoord.node.http.as_json import build_request, response_to_json
 from raftcoord.node.http.cluster import CLUSTER, CLUSTER_OPERATIONS, ClusterHandlers, ClusterNodes
-from raftcoord.node.http.port import bounded_server
+from raftcoord.node.http.port import create_bounded_server
 from raftcoord.tls.principals import Role
 from raftcoord.tools.demos.interactive import FaultControls
 
@@ -63,7 +64,7 @@ class _DashboardHandler:
         operation, given = await parse_operation(request, _OPERATIONS_BY_NAME)
         asked = build_request(operation, given)
         if operation is ACT:
-            acting = asyncio.run_coroutine_threadsafe(self._controls.act(*asked), self._loop)
+            acting = asyncio.run_coroutine_threadsafe(self._controls.apply_action(*asked), self._loop)
             await asyncio.wrap_future(acting)
             answer: Any = {"done": True}
         elif operation in CLUSTER_OPERATIONS:
@@ -80,9 +81,9 @@ class _DashboardHandler:
 async def serve_dashboard(nodes: ClusterNodes, controls: FaultControls) -> AsyncIterator[str]:
     """Serve the dashboard for the duration of the block, and yield its URL."""
     handler = _DashboardHandler(nodes, controls, asyncio.get_running_loop())
-    routes = [*dashboard.routes(), Route("/v1/{name}", handler.handle_request, methods=["GET", "POST"])]
+    routes = [*dashboard.build_routes(), Route("/v1/{name}", handler.handle_request, methods=["GET", "POST"])]
     app = Starlette(routes=routes, exception_handlers=EXCEPTION_HANDLERS, lifespan=handler.open)
-    server = bounded_server(app, lifespan="auto")
+    server = create_bounded_server(app, lifespan="auto")
     with socket.create_server(("127.0.0.1", 0)) as listening:
         serving = asyncio.create_task(asyncio.to_thread(server.run, [listening]))  # a thread gets no signals
         try:

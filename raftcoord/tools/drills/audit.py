@@ -28,7 +28,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord.api.explain import Why
 from raftcoord.tools.drills.client_history import Told, to_recorded_calls
 from raftcoord.tools.drills.orders import HOME_BANK, OpeningBalances, Order, format_cents
-from raftcoord.tools.history.checker import judge
+from raftcoord.tools.history.checker import verify_history
 from raftcoord.types import State, TxId
 
 VIOLATIONS_SHOWN_MAX: Final = 100
@@ -187,7 +187,7 @@ class _Auditor:
 
         The participants' resolve calls are not recorded. No drill runs long enough for decisions to be forgotten.
         """
-        found = judge(to_recorded_calls(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
+        found = verify_history(to_recorded_calls(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
         for violation in found.violations:
             yield AuditViolation(violation.kind, violation.txid, violation.what)
 
@@ -270,7 +270,7 @@ class _Auditor:
                 written[txid].append((bank, account, cents))
             for txid, rows in written.items():
                 order = self.attempts.get(txid)
-                if order is not None and bank in order.banks and rows != [s for s in order.sides if s[0] == bank]:
+                if order is not None and bank in order.banks and rows != [s for s in order.postings if s[0] == bank]:
                     yield AuditViolation(
                         "not as ordered", txid, f"{bank} has recorded {rows}, but the order is {order}"
                     )
@@ -291,7 +291,7 @@ class _Auditor:
         moves: dict[tuple[str, str], int] = defaultdict(int)
         touched: dict[tuple[str, str], TxId] = {}
         for txid, order in self.attempts.items():
-            for bank, account, cents in order.sides:
+            for bank, account, cents in order.postings:
                 touched[bank, account] = txid
                 if self.outcome[txid] is State.COMMITTED:
                     moves[bank, account] += cents

@@ -29,14 +29,14 @@ from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker
 from raftcoord.processes import daemon
-from raftcoord.tls.keyring import keyring_for
+from raftcoord.tls.keyring import load_keyring
 from raftcoord.tls.principals import Principal, Role
 from raftcoord.tools.drills.audit import Books
 from raftcoord.tools.drills.orders import OpeningBalances
 from raftcoord.types import Branch, State, TxId
 
 
-def open_banks(directory: Path, opening: OpeningBalances) -> dict[Branch, Path]:
+def create_bank_databases(directory: Path, opening: OpeningBalances) -> dict[Branch, Path]:
     """Create a database with the opening accounts for each bank, and return the paths."""
     paths = {bank: directory / f"{bank}.db" for bank in opening}
     for bank, path in paths.items():
@@ -109,7 +109,7 @@ async def _serve_banks(config: Config, name: str, banks: Mapping[str, Path]) -> 
     with contextlib.ExitStack() as stack:
         workers = []
         for bank, path in banks.items():
-            keyring = keyring_for(config.tls, principal=Principal(Role.PARTICIPANT, bank))
+            keyring = load_keyring(config.tls, principal=Principal(Role.PARTICIPANT, bank))
             participant = stack.enter_context(closing(SqliteParticipant(path)))
             workers.append(Worker(participant, bank, addresses, Env.real(), keyring=keyring))
 

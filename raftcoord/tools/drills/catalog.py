@@ -288,10 +288,10 @@ def get_drill(name: str) -> Drill:
         raise ConfigError(f"there is no drill {name!r}{hint}") from None
 
 
-def run(which: str | Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
+def run_drill(which: str | Drill, options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillReport:
     """Run a drill and return its report. Raises ConfigError for an unknown name or unsupported options."""
     drill = get_drill(which) if isinstance(which, str) else which
     drill.check(options)
-    details = RunDetails.now(drill.argument, drill.claim, options)
+    details = RunDetails.for_current_run(drill.cli_argument, drill.claim, options)
     report = drill.run(options, on_event) if drill.run is not None else under_load.run(drill, options, on_event)
     return replace(report, details=details)

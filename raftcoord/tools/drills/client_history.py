@@ -18,16 +18,16 @@ from typing import Final, Literal, NamedTuple
 
 from raftcoord.errors import check
 from raftcoord.tools.drills.orders import Order
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, CallStatus, RecordedCall
 from raftcoord.types import Answer, State, TxId
 
 Op = Literal["submit", "resolve"]
 Certainty = Literal["known", "unknown", "not attempted"]
 
-_ENDING_BY_CERTAINTY: Final[dict[Certainty, Ending]] = {
-    "known": Ending.ANSWERED,
-    "unknown": Ending.OPEN,
-    "not attempted": Ending.NOT_ATTEMPTED,
+_ENDING_BY_CERTAINTY: Final[dict[Certainty, CallStatus]] = {
+    "known": CallStatus.ANSWERED,
+    "unknown": CallStatus.OPEN,
+    "not attempted": CallStatus.NOT_ATTEMPTED,
 }
 
 
@@ -105,7 +105,7 @@ class History:
         """Longest gap between two consecutive COMMITTED responses."""
         self._in_doubt: dict[TxId, None] = {}
 
-    def begin(self, txid: TxId, order: Order) -> None:
+    def record_attempt(self, txid: TxId, order: Order) -> None:
         """Record that a client is about to submit ``order`` as ``txid``."""
         check(txid not in self.attempts, f"txid {txid} is submitted twice by the drill")
         self.attempts[txid] = order

@@ -27,15 +27,15 @@ from raftcoord.config import Config
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import InDoubt, RaftcoordError, Unavailable
-from raftcoord.processes.certificates import enable_tls, prepare
+from raftcoord.processes.certificates import enable_tls, ensure_certificates
 from raftcoord.processes.commands import NODE, python
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.local_process import LocalProcess
 from raftcoord.rpc.codes import RpcError
 from raftcoord.tools.drills.audit import Books, LedgerRow
-from raftcoord.tools.drills.banks import list_prepared_txids, open_banks, read_books
+from raftcoord.tools.drills.banks import create_bank_databases, list_prepared_txids, read_books
 from raftcoord.tools.drills.database_banks import DrillDatabases, PlannedDatabase
-from raftcoord.tools.drills.failpoints import NodePoint
+from raftcoord.tools.drills.failpoints import NodeCrashPoint
 from raftcoord.tools.drills.faults.record import Leader
 from raftcoord.tools.drills.network import BreakableNetwork
 from raftcoord.tools.drills.node_link import create_links, fetch_statuses, is_active_member, wait_for_leader
@@ -97,7 +97,7 @@ class ClusterPlan:
         return {bank: accounts for opening in (self.opening, *in_databases) for bank, accounts in opening.items()}
 
 
-def spread_banks(opening: OpeningBalances, processes: int) -> dict[str, tuple[Branch, ...]]:
+def assign_banks_to_processes(opening: OpeningBalances, processes: int) -> dict[str, tuple[Branch, ...]]:
     """Assign banks to processes, and return the banks keyed by process name.
 
     The first bank is the home bank, which gets its own process. The others share at most ``processes`` processes.
@@ -121,13 +121,13 @@ class DrillCluster:
         self.directory = directory
         self.plan = plan
         self.rng = random.Random(plan.seed)
-        self.files = open_banks(directory, plan.opening)
+        self.files = create_bank_databases(directory, plan.opening)
         self.databases = DrillDatabases(plan.databases, directory)
         self.clients: list[AsyncClient] = []
         self.programs: dict[str, LocalProcess] = {}
         """Client programs started by faults and benchmarks. ``shut_down`` kills any that are still running."""
         self.locks_held_s: list[float] = []
-        self.points_hit: Counter[NodePoint] = Counter()
+        self.points_hit: Counter[NodeCrashPoint] = Counter()
         self.on_attempt: Callable[[TxId, Order], None] = lambda txid, order: None
         """Callback that registers transactions started by a fault's own programs with the audit."""
         self._certificates: list[Path] = []
@@ -137,12 +137,12 @@ class DrillCluster:
         if plan.user_nodes is not None:
             self._processes = plan.user_nodes
             if plan.user_nodes.config.tls is not None:
-                self._certificates = prepare(plan.user_nodes.config, plan.opening)
+                self._certificates = ensure_certificates(plan.user_nodes.config, plan.opening)
         else:
             config = write_local_config(directory, plan.nodes)
             if plan.tls:
                 config = enable_tls(config)
-                prepare(config, plan.opening)
+                ensure_certificates(config, plan.opening)
             if plan.breakable_links or plan.delay_s:
                 self._network = BreakableNetwork(config, random.Random(plan.seed))
             self._processes = self._make_local_cluster(config)
@@ -217,7 +217,7 @@ class DrillCluster:
                 await self._network.start()
                 stack.push_async_callback(self._network.stop)
                 for one, other in itertools.combinations(self.nodes, 2):
-                    self._network.slow(one, other, self.plan.delay_s)
+                    self._network.set_delay(one, other, self.plan.delay_s)
             await asyncio.gather(asyncio.to_thread(self._processes.start_all), *map(self.start, self.participants))
             self._running.update(self.nodes)
             for link in self.links.values():
@@ -238,14 +238,14 @@ class DrillCluster:
         path.write_text(dataclasses.replace(self.config, resources=resources).to_yaml(), encoding="utf-8")
         config = Config.load(path)
         if config.tls is not None:
-            prepare(config)
+            ensure_certificates(config)
         self._processes = self._make_local_cluster(config)
 
     async def _wait_until_connected(self) -> None:
         banks = set(self.plan.opening)
 
         async def is_connected() -> bool:
-            statuses = await self.node_statuses()
+            statuses = await self.fetch_node_statuses()
             return len(statuses) == len(self.nodes) and all(
                 node["leader"] is not None and banks <= set(node["participants"]) for node in statuses.values()
             )
@@ -350,7 +350,7 @@ class DrillCluster:
         """Delete the data directory of a killed node."""
         await asyncio.to_thread(shutil.rmtree, self.data_dir(name))
 
-    def swap_data(self, one: str, other: str) -> None:
+    def swap_data_dirs(self, one: str, other: str) -> None:
         """Exchange the data directories of two killed nodes."""
         aside = self.directory / "swapped"
         self.data_dir(one).rename(aside)
@@ -401,24 +401,24 @@ class DrillCluster:
         self._running.add(name)
         return False
 
-    async def node_statuses(self) -> dict[str, dict[str, Any]]:
+    async def fetch_node_statuses(self) -> dict[str, dict[str, Any]]:
         """Return the status of each responsive node, keyed by name."""
         return await fetch_statuses(self.links.values())
 
-    async def leader(self) -> Leader:
+    async def find_leader(self) -> Leader:
         """Return the leader of the latest term. Raises Unavailable if none is elected in time."""
         return await wait_for_leader(self.links.values())
 
-    async def busiest_node(self) -> str:
+    async def find_busiest_node(self) -> str:
         """Return the node that is coordinating the most transactions."""
-        statuses = await self.node_statuses()
+        statuses = await self.fetch_node_statuses()
         return max(self.nodes, key=lambda name: statuses[name]["running"] if name in statuses else -1)
 
     async def wait_until_active(self, name: str) -> bool:
         """Return whether the node becomes a leader or an active follower within READY_TIMEOUT_S."""
 
         async def is_member() -> bool:
-            return is_active_member((await self.node_statuses()).get(name))
+            return is_active_member((await self.fetch_node_statuses()).get(name))
 
         return await wait_until(is_member, READY_TIMEOUT_S)
 
@@ -429,7 +429,7 @@ class DrillCluster:
         """
 
         async def find_refusing_peers() -> list[str]:
-            statuses = await self.node_statuses()
+            statuses = await self.fetch_node_statuses()
             others = [other for other in statuses if other != name and statuses[other]["peers"][name]["refused"]]
             return others or ([""] if is_active_member(statuses.get(name)) else [])
 
@@ -452,7 +452,7 @@ class DrillCluster:
 
         return await wait_until(any_can_decide, READY_TIMEOUT_S)
 
-    async def outcome(self, txid: TxId) -> State:
+    async def resolve_outcome(self, txid: TxId) -> State:
         """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
 
         async def try_resolve() -> State | None:
@@ -472,7 +472,7 @@ class DrillCluster:
     async def count_prepared(self) -> int | None:
         """Return the number of prepared branches, or None if a database is unreachable."""
         try:
-            return len(list_prepared_txids(self.files)) + len(await asyncio.to_thread(self.databases.prepared))
+            return len(list_prepared_txids(self.files)) + len(await asyncio.to_thread(self.databases.list_prepared))
         except ConnectionLost:
             return None
 
@@ -486,7 +486,7 @@ class DrillCluster:
 
         async def is_free() -> bool:
             try:
-                return not waiting.intersection(await asyncio.to_thread(self.databases.prepared))
+                return not waiting.intersection(await asyncio.to_thread(self.databases.list_prepared))
             except ConnectionLost:
                 return False
 
@@ -511,7 +511,7 @@ class DrillCluster:
         return "; ".join(left)
 
     async def _list_unfinished_work(self) -> list[str]:
-        statuses = await self.node_statuses()
+        statuses = await self.fetch_node_statuses()
         left = [f"node {name} does not answer" for name in self.nodes if name not in statuses]
         if self.plan.user_nodes is not None:  # transactions of other programs do not count
             banks = set(self.plan.opening)
@@ -529,13 +529,13 @@ class DrillCluster:
             return [*left, "a database does not answer"]
         return [*left, f"{prepared} branches prepared"] if prepared else left
 
-    async def ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
+    async def fetch_ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
         """Fetch the ledger rows for ``txids`` from every node. Raises Unavailable if a node does not respond."""
         asked = tuple(txids)
         until_s = asyncio.get_running_loop().time() + LEDGER_TIMEOUT_S
-        rows = await asyncio.gather(*(link.rows(asked, until_s) for link in self.links.values()))
+        rows = await asyncio.gather(*(link.fetch_ledger_rows(asked, until_s) for link in self.links.values()))
         return dict(zip(self.links, rows, strict=True))
 
-    def books(self) -> dict[str, Books]:
+    def read_all_books(self) -> dict[str, Books]:
         """Read the current books of every bank, whether it is a participant or a database."""
-        return {bank: read_books(path) for bank, path in self.files.items()} | self.databases.books()
+        return {bank: read_books(path) for bank, path in self.files.items()} | self.databases.read_books()

@@ -29,7 +29,7 @@ from dataclasses import replace
 from typing import Any, Final, NamedTuple, TypeVar
 
 from raftcoord.client.synchronous import Client
-from raftcoord.databases.registry import DATABASES, VARIANTS, named
+from raftcoord.databases.registry import DATABASES, VARIANTS, get_database
 from raftcoord.errors import RaftcoordError
 from raftcoord.tools import database_servers as servers
 from raftcoord.tools.drills import crash_program, programs
@@ -47,7 +47,7 @@ from raftcoord.tools.drills.crash_program import (
 )
 from raftcoord.tools.drills.database_banks import AccountProbe, PlannedDatabase
 from raftcoord.tools.drills.options import PROGRAM, SERVER, DrillOptions
-from raftcoord.tools.drills.programs import HeldAtPoint, JournalReader, Point
+from raftcoord.tools.drills.programs import HeldAtPoint, JournalReader, ProgramCrashPoint
 from raftcoord.tools.drills.report import DrillReport, Event, OnEvent, round_for_json
 from raftcoord.tools.drills.runner import run_in_stoppable_thread
 from raftcoord.tools.drills.trial import run_and_report
@@ -85,7 +85,7 @@ class CrashCase(NamedTuple):
     """One cell of the crash matrix. ``victim`` is PROGRAM or the kind of server to kill."""
 
     drivers: DriverPair
-    point: Point
+    point: ProgramCrashPoint
     victim: str
 
     def __str__(self) -> str:
@@ -133,7 +133,7 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
             for pair in wanted
         ]
     installed = [pair for pair in wanted if pair.first.installed and pair.second.installed]
-    absent = servers.missing(variants=options.mysql)
+    absent = servers.find_missing_servers(variants=options.mysql)
     missing = {each.name: absent[each.title] for each in (*DATABASES, *VARIANTS) if each.title in absent}
     here = [pair for pair in installed if not {pair.first.kind, pair.second.kind} & missing.keys()]
     picked = select_covering_pairs(here) if options.few else here
@@ -158,7 +158,7 @@ def run(options: DrillOptions, on_event: OnEvent = lambda event: None) -> DrillR
     databases = {
         name: PlannedDatabase(kind, {Branch(_bank_name(lane)): {ACCOUNT: OPENING_CENTS} for lane in range(lanes)})
         for kind in _database_kinds(picked)
-        for its_lane in range(1 if named(kind).server else lanes)
+        for its_lane in range(1 if get_database(kind).server else lanes)
         for name in _database_names(kind, its_lane)
     }
     return run_and_report(ClusterPlan(options.nodes, options.seed, databases=databases, clients=0), run_matrix)
@@ -211,7 +211,7 @@ def _bank_name(lane: int) -> str:
 
 def _database_names(kind: str, lane: int) -> tuple[Branch, Branch]:
     """Return the names of the two databases of ``kind`` that worker number ``lane`` uses."""
-    head = kind if named(kind).server else f"{kind}-{lane + 1}"
+    head = kind if get_database(kind).server else f"{kind}-{lane + 1}"
     return Branch(f"{head}-a"), Branch(f"{head}-b")
 
 
@@ -222,14 +222,14 @@ def _generate_cases(pairs: Sequence[DriverPair], options: DrillOptions) -> Itera
     """
     victims = options.victims or (PROGRAM, SERVER)
     if PROGRAM in victims:
-        yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in Point)
+        yield from (CrashCase(pair, point, PROGRAM) for pair in pairs for point in ProgramCrashPoint)
     if SERVER in victims:
         on_servers = {
-            pair: [kind for kind in _database_kinds([pair]) if named(kind).server is not None] for pair in pairs
+            pair: [kind for kind in _database_kinds([pair]) if get_database(kind).server is not None] for pair in pairs
         }
         served = [pair for pair in pairs if on_servers[pair]]
         for pair in served[:1] if options.few else served:
-            yield from (CrashCase(pair, point, kind) for kind in on_servers[pair] for point in Point)
+            yield from (CrashCase(pair, point, kind) for kind in on_servers[pair] for point in ProgramCrashPoint)
 
 
 class _WorkerAccounts(NamedTuple):
@@ -251,10 +251,10 @@ class _Program:
 
     def __init__(self, cluster: DrillCluster, job: CrashJob) -> None:
         self.process = cluster.add_program(job.name, programs.build_command(crash_program.run, job))
-        self._journal = JournalReader(job.journal)
+        self._journal = JournalReader(job.journal_path)
         self.process.start()
 
-    def wait_until_held(self) -> TxId:
+    def wait_for_crash_point(self) -> TxId:
         """Wait until the program reaches its crash point, and return its txid."""
         return self._wait_for_entry(HeldAtPoint).txid
 
@@ -266,7 +266,7 @@ class _Program:
     def _wait_for_entry(self, kind: type[_Entry]) -> _Entry:
         deadline = time.monotonic() + PROGRAM_TIMEOUT_S
         while True:
-            has_ended, _ = self.process.ended()  # checked first, so that the journal has its last entry
+            has_ended, _ = self.process.poll_exit()  # checked first, so that the journal has its last entry
             for entry in self._journal.read_new():
                 if isinstance(entry, kind):
                     return entry
@@ -347,7 +347,7 @@ class _MatrixRunner:
         """Run one case: kill the victim at the crash point, wait until both accounts are unlocked, and check them."""
         drivers = case.drivers
         accounts = lane.accounts[drivers.first.kind][0], lane.accounts[drivers.second.kind][1]
-        before = [account.balance_cents() for account in accounts]
+        before = [account.read_balance_cents() for account in accounts]
         first, second = (account.banks for account in accounts)
         job = CrashJob(
             f"program-{next(self._numbers)}",
@@ -360,25 +360,25 @@ class _MatrixRunner:
             case.point,
         )
         program = _Program(self._cluster, job)
-        txid = program.wait_until_held()
+        txid = program.wait_for_crash_point()
         if case.victim == PROGRAM:
             since = time.monotonic()
             program.process.kill()
             told = ProgramOutcome.KILLED
         else:
             self._cluster.databases.servers[case.victim].kill()
-            program.process.hang_up()
+            program.process.send_sighup()
             self._cluster.databases.start_server(case.victim)
             since = time.monotonic()
             told = program.wait_for_outcome()
-        while not all(account.is_free(self._cluster_id, txid) for account in accounts):
+        while not all(account.is_unlocked(self._cluster_id, txid) for account in accounts):
             if time.monotonic() - since > UNLOCK_TIMEOUT_S or self._stop.is_set():
                 still = f"{txid}: still locked after {UNLOCK_TIMEOUT_S:g} s"
                 return CaseResult(case, "", told, UNLOCK_TIMEOUT_S, (still,))
             time.sleep(_POLL_INTERVAL_S)
         free_s = time.monotonic() - since
         state = self._client.status(txid).state
-        moved = tuple(account.balance_cents() - cents for account, cents in zip(accounts, before, strict=True))
+        moved = tuple(account.read_balance_cents() - cents for account, cents in zip(accounts, before, strict=True))
         wrong = tuple(f"{txid}: {what}" for what in _find_contradictions(case, state, told, moved))
         return CaseResult(case, str(state), told, free_s, wrong)
 
@@ -388,7 +388,7 @@ class _MatrixRunner:
         while True:
             waiting = self._client.transactions("open", limit=_OPEN_ROWS_MAX)
             left = [f"{row['txid']}: the ledger still waits for {', '.join(row['outstanding'])}" for row in waiting]
-            found = ((each.banks.name, txid) for each in accounts for txid in each.prepared(self._cluster_id))
+            found = ((each.banks.name, txid) for each in accounts for txid in each.list_prepared(self._cluster_id))
             left += dict.fromkeys(f"{txid}: still prepared in {name}" for name, txid in found)
             if not left or time.monotonic() > deadline or self._stop.is_set():
                 break
@@ -403,5 +403,5 @@ def _find_contradictions(case: CrashCase, state: State, told: ProgramOutcome, mo
         yield f"the ledger says {state}, and {moved[0]:+} and {moved[1]:+} cents were moved"
     if (told is ProgramOutcome.COMMITTED and not is_committed) or (told is ProgramOutcome.ABORTED and is_committed):
         yield f"the program was told {told}, and the ledger says {state}"
-    if told is ProgramOutcome.KILLED and is_committed is not case.point.decided:
+    if told is ProgramOutcome.KILLED and is_committed is not case.point.is_decided:
         yield f"the program was killed {case.point}, and the ledger says {state}"

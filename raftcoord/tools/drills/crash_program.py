@@ -20,7 +20,7 @@ from raftcoord.databases.database import Driver
 from raftcoord.databases.registry import DATABASES
 from raftcoord.errors import Aborted, ConfigError, InDoubt
 from raftcoord.tools.drills.client_history import Told
-from raftcoord.tools.drills.programs import HeldAtPoint, Journal, Point, PointReporter
+from raftcoord.tools.drills.programs import CrashPointReporter, HeldAtPoint, Journal, ProgramCrashPoint
 from raftcoord.types import State, TxId
 
 TRANSFER_CENTS: Final = 10
@@ -44,21 +44,21 @@ class CrashJob(NamedTuple):
     stop: str
 
     @property
-    def journal(self) -> Path:
+    def journal_path(self) -> Path:
         return Path(self.directory) / f"{self.name}.journal"
 
 
 def run(job: CrashJob) -> None:
     """Run the transfer and write its result to the journal."""
-    journal, txids = Journal(job.journal), list[TxId]()
+    journal, txids = Journal(job.journal_path), list[TxId]()
 
-    def on_point(point: Point, txid: TxId) -> None:
+    def on_point(point: ProgramCrashPoint, txid: TxId) -> None:
         if point == job.stop:
             txids.append(txid)
             journal.write(HeldAtPoint(txid))
             signal.sigwait({signal.SIGHUP})
 
-    reporter = PointReporter(on_point)
+    reporter = CrashPointReporter(on_point)
     state: State | None = State.COMMITTED
     try:
         if any(DRIVERS[name].asynchronous for name in job.drivers):
@@ -76,7 +76,7 @@ def _payment_sql(bank: str, cents: int) -> str:
     return f"UPDATE accounts SET cents = cents + ({cents}) WHERE bank = '{bank}' AND account = '{ACCOUNT}'"
 
 
-def _pay(job: CrashJob, reporter: PointReporter) -> None:
+def _pay(job: CrashJob, reporter: CrashPointReporter) -> None:
     with Client.from_config(job.config) as client:
         connections = [DRIVERS[name].connect(url) for name, url in zip(job.drivers, job.urls, strict=True)]
         client.events.attach(reporter, holds=True)
@@ -88,7 +88,7 @@ def _pay(job: CrashJob, reporter: PointReporter) -> None:
                 execute(tx.enlist(connection, branch), _payment_sql(job.bank, cents))
 
 
-async def _pay_async(job: CrashJob, reporter: PointReporter) -> None:
+async def _pay_async(job: CrashJob, reporter: CrashPointReporter) -> None:
     async with AsyncClient.from_config(job.config) as client:
         connections = [
             await maybe_await(DRIVERS[name].connect(url)) for name, url in zip(job.drivers, job.urls, strict=True)
@@ -121,7 +121,7 @@ class DriverPair(NamedTuple):
         return f"{self.first.kind}-{self.second.kind}"
 
     @property
-    def asynchronous(self) -> bool:
+    def is_async(self) -> bool:
         """Whether the program uses AsyncClient. sqlite3 works with both clients."""
         return self.first.asynchronous or self.second.asynchronous
 
@@ -140,7 +140,7 @@ def driver_pairs() -> Iterator[DriverPair]:
             drivers = [each for each in DRIVERS.values() if each.asynchronous is asynchronous or each.everywhere]
             firsts, seconds = ([each for each in drivers if each.kind == kind] for kind in (first_kind, second_kind))
             for pair in map(DriverPair._make, product(firsts, seconds)):
-                if pair.asynchronous is asynchronous and (first_kind != second_kind or pair.first == pair.second):
+                if pair.is_async is asynchronous and (first_kind != second_kind or pair.first == pair.second):
                     yield pair
 
 

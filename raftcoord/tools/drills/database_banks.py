@@ -1,13 +1,13 @@
 """Test banks stored in PostgreSQL, MariaDB or SQLite, with an accounts table and a payments table.
 
-    home = make_banks(DatabaseServer("postgresql"), "bank-home")
+    home = create_bank_database(DatabaseServer("postgresql"), "bank-home")
     home.open({Branch("bank-home"): {"1": 10_000}})
     with client.transaction() as tx:
         pay(order, tx.txid, tx.enlist(home_connection, home.name), tx.enlist(other_connection, other.name))
     home.books(), home.prepared()
 
-``books`` and ``prepared`` read the databases through connections of their own, and not through the code under audit.
-Only the paying program commits orders.
+``read_books`` and ``list_prepared`` read the databases through connections of their own, and not through the code under
+audit. Only the paying program commits orders.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftcoord.databases import drivers
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import ConnectionLost, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.database_servers import DatabaseServer
@@ -84,7 +84,7 @@ class DatabaseBanks:
             raise ConnectionLost(str(error)) from error
         return connection
 
-    def open(self, opening: OpeningBalances) -> None:
+    def create_tables(self, opening: OpeningBalances) -> None:
         """Create the bank tables, the marker table and the opening accounts."""
         rows = (
             f"('{bank}', '{account}', {cents})"
@@ -94,7 +94,7 @@ class DatabaseBanks:
         with self.autocommit_session() as session:
             for table in _TABLES:
                 session.execute(Statement(table, outside=True))
-            session.run(session.dialect.create_marks())
+            session.run(session.dialect.create_marker_table())
             while some := list(islice(rows, _INSERT_BATCH_ROWS)):
                 session.execute(Statement(f"INSERT INTO accounts VALUES {', '.join(some)}", outside=True))
 
@@ -103,33 +103,33 @@ class DatabaseBanks:
         with self.autocommit_session() as session:
             session.run(session.dialect.add_owner(Owner(cluster, self.name)))
 
-    def books(self) -> dict[Branch, Books]:
+    def read_books(self) -> dict[Branch, Books]:
         """Read each bank's balances and payments. The read is not atomic, so no payments may be in progress.
 
         Prepared branches do not identify their bank, so they are all listed under the first bank.
         """
         balances: dict[str, dict[str, int]] = defaultdict(dict)
         finished: dict[str, dict[TxId, State]] = defaultdict(dict)
-        for bank, account, cents in self.rows("SELECT bank, account, cents FROM accounts"):
+        for bank, account, cents in self.fetch_rows("SELECT bank, account, cents FROM accounts"):
             balances[bank][account] = int(cents)
         payments: dict[str, list[Payment]] = defaultdict(list)
-        for bank, txid, account, cents in self.rows("SELECT bank, txid, account, cents FROM payments"):
+        for bank, txid, account, cents in self.fetch_rows("SELECT bank, txid, account, cents FROM payments"):
             finished[bank][TxId.parse(txid)] = State.COMMITTED
             payments[bank].append(Payment(TxId.parse(txid), account, int(cents)))
         banks = [Branch(bank) for bank in {**balances, **finished}]
-        prepared = {bank: tuple(self.prepared()) for bank in banks[:1]}
+        prepared = {bank: tuple(self.list_prepared()) for bank in banks[:1]}
         return {bank: Books(balances[bank], finished[bank], prepared.get(bank, ()), payments[bank]) for bank in banks}
 
-    def prepared(self) -> list[TxId]:
+    def list_prepared(self) -> list[TxId]:
         """Return the txids of the prepared branches visible from this database, for any cluster."""
         with self.autocommit_session() as session:
             return [each.gid.txid for each in session.run(session.dialect.list_prepared(None))]
 
-    def balance_cents(self) -> int:
-        ((cents,),) = self.rows("SELECT coalesce(sum(cents), 0) FROM accounts")
+    def read_balance_cents(self) -> int:
+        ((cents,),) = self.fetch_rows("SELECT coalesce(sum(cents), 0) FROM accounts")
         return int(cents)
 
-    def rows(self, sql: str) -> list[tuple[Any, ...]]:
+    def fetch_rows(self, sql: str) -> list[tuple[Any, ...]]:
         """Run ``sql`` on a separate connection and return its rows."""
         with self.autocommit_session() as session:
             return session.execute(Statement(sql, reads=True)).rows
@@ -144,7 +144,7 @@ class DatabaseBanks:
             session.close()
 
 
-def make_banks(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
+def create_bank_database(server: DatabaseServer | None, name: str, directory: Path | None = None) -> DatabaseBanks:
     """Create an empty database for resource ``name`` on ``server``.
 
     If ``server`` is None, create an SQLite file in ``directory``.
@@ -155,7 +155,7 @@ def make_banks(server: DatabaseServer | None, name: str, directory: Path | None 
         with contextlib.closing(sqlite3.connect(path)) as made:
             made.execute("PRAGMA journal_mode = WAL")
         return DatabaseBanks(name, f"sqlite:///{path}")
-    return DatabaseBanks(name, server.make(name.replace("-", "_")))
+    return DatabaseBanks(name, server.create_database(name.replace("-", "_")))
 
 
 class PlannedDatabase(NamedTuple):
@@ -187,15 +187,15 @@ class DrillDatabases:
         with self._lock:
             for kind in dict.fromkeys(database.kind for database in self._planned.values()):
                 try:
-                    if (server := named(kind).server) is not None:
+                    if (server := get_database(kind).server) is not None:
                         self.servers[kind] = DatabaseServer(kind, durable=True, settings=server.with_replicas)
                         self.start_server(kind)
                 except ServerNotInstalled as error:
                     raise ConfigError(str(error)) from error
             for name, (kind, opening) in self._planned.items():
-                self.banks[name] = make_banks(self.servers.get(kind), name, self._directory)
+                self.banks[name] = create_bank_database(self.servers.get(kind), name, self._directory)
                 if opening:
-                    self.banks[name].open(opening)
+                    self.banks[name].create_tables(opening)
 
     def start_server(self, kind: str) -> None:
         """Start or restart a server, and wait until it accepts connections.
@@ -208,23 +208,23 @@ class DrillDatabases:
                 return
             except RuntimeError as error:
                 if is_last:
-                    raise RaftcoordError(f"{named(kind).title} did not start: {error}") from None
+                    raise RaftcoordError(f"{get_database(kind).title} did not start: {error}") from None
 
     def stop(self) -> None:
         """Stop the servers and delete their data. Their logs are copied to the directory of the drill."""
         with self._lock:
             for kind, server in self.servers.items():
                 with contextlib.suppress(OSError):
-                    shutil.copyfile(server.log, self._directory / f"{named(kind).title}.log")
+                    shutil.copyfile(server.log, self._directory / f"{get_database(kind).title}.log")
                 server.stop()
             self.servers.clear()
 
-    def prepared(self, kind: str = "") -> list[TxId]:
+    def list_prepared(self, kind: str = "") -> list[TxId]:
         """Return the prepared txids in the databases of ``kind`` (default: all databases)."""
         chosen = [name for name, database in self._planned.items() if kind in ("", database.kind)]
-        return [txid for name in chosen for txid in self.banks[name].prepared()]
+        return [txid for name in chosen for txid in self.banks[name].list_prepared()]
 
-    def books(self) -> dict[str, Books]:
+    def read_books(self) -> dict[str, Books]:
         """Read every bank's books, keyed by bank name.
 
         If a bank has rows in the wrong database, those rows appear under the key "BANK in DATABASE".
@@ -232,7 +232,7 @@ class DrillDatabases:
         return {
             bank if bank in self._planned[Branch(name)].opening else f"{bank} in {name}": books
             for name, banks in self.banks.items()
-            for bank, books in banks.books().items()
+            for bank, books in banks.read_books().items()
         }
 
 
@@ -247,18 +247,18 @@ class AccountProbe:
         self._where = f"WHERE bank = '{bank}' AND account = '{account}'"
         self._session: DriverSession | None = None
 
-    def balance_cents(self) -> int:
+    def read_balance_cents(self) -> int:
         ((cents,),) = self._query(f"SELECT cents FROM accounts {self._where}")
         return int(cents)
 
-    def prepared(self, cluster: str) -> list[TxId]:
+    def list_prepared(self, cluster: str) -> list[TxId]:
         """Return the txids that ``cluster`` has prepared in this resource."""
         listed = self._with_session(lambda session: session.run(session.dialect.list_prepared(cluster)))
         return [each.gid.txid for each in listed if each.gid.branch == self.banks.name]
 
-    def is_free(self, cluster: str, txid: TxId) -> bool:
+    def is_unlocked(self, cluster: str, txid: TxId) -> bool:
         """Return whether ``txid`` is no longer prepared and the account can be updated."""
-        if txid in self.prepared(cluster):
+        if txid in self.list_prepared(cluster):
             return False
         try:
             self._query(f"UPDATE accounts SET cents = cents {self._where}")
@@ -293,7 +293,7 @@ def pay(order: Order, txid: TxId, home: Any, other: Any, mark: str = "%s") -> No
     The home bank is always updated first, even if it is the payee. This fixed lock order prevents deadlocks across
     databases. ``mark`` is the driver's parameter placeholder.
     """
-    for bank, account, cents in sorted(order.sides, key=lambda side: side[0] != HOME_BANK):
+    for bank, account, cents in sorted(order.postings, key=lambda side: side[0] != HOME_BANK):
         post_to_account(home if bank == HOME_BANK else other, order.order_id, txid, bank, account, cents, mark)
 
 

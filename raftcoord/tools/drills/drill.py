@@ -18,7 +18,7 @@ from raftcoord.tools.drills.faults.record import DrillFault
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import CLUSTER_SIZES, FLAGS, RATE_MAX, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, OnEvent
-from raftcoord.types import checked_name
+from raftcoord.types import validate_name
 
 DURATION_S: Final = 15.0
 RATE_PER_S: Final = 200.0
@@ -107,7 +107,7 @@ class Drill:
         return tuple(FAULTS[name] for name in names)
 
     @property
-    def argument(self) -> str:
+    def cli_argument(self) -> str:
         """The command-line argument that selects this drill."""
         return self.file or self.name
 
@@ -223,7 +223,7 @@ def parse(text: str, path: Path) -> Drill:
 
 def _parse_name(value: Value) -> str:
     try:
-        return checked_name(value.text(), "drill")
+        return validate_name(value.text(), "drill")
     except LocalProtocolError as error:
         raise value.error(str(error)) from None
 
@@ -239,9 +239,9 @@ def _parse_step(item: Value) -> DrillStep:
     kind = cast("StepKind", key)
     match kind:
         case "load":
-            return DrillStep(value.place, kind, number=value.number(0.1, RATE_MAX, "orders per second"))
+            return DrillStep(value.location, kind, number=value.number(0.1, RATE_MAX, "orders per second"))
         case "wait":
-            return DrillStep(value.place, kind, number=value.number(0, WAIT_S_MAX, "seconds"))
+            return DrillStep(value.location, kind, number=value.number(0, WAIT_S_MAX, "seconds"))
         case "expect":
             expected = value.mapping([], EXPECTATIONS)
             if len(expected) != 1:
@@ -250,14 +250,14 @@ def _parse_step(item: Value) -> DrillStep:
                     f"{', '.join(EXPECTATIONS)}"
                 )
             ((name, seconds),) = expected.items()
-            return DrillStep(value.place, kind, name, seconds.number(0, WAIT_S_MAX, "seconds"))
+            return DrillStep(value.location, kind, name, seconds.number(0, WAIT_S_MAX, "seconds"))
         case "fault" | "heal":
             name, known = value.text(), (*FAULTS, *([ALL_FAULTS] if kind == "heal" else []))
             if name not in known:
                 raise value.error(
                     f"there is no fault {name!r}; the faults are {', '.join(known)}{did_you_mean(name, known)}"
                 )
-            return DrillStep(value.place, kind, name)
+            return DrillStep(value.location, kind, name)
 
 
 def _check_faults(items: list[Value], steps: tuple[DrillStep, ...], nodes: int) -> None:

@@ -23,9 +23,9 @@ from raftcoord.limits import NodeBounds
 from raftcoord.node.main import Overrides, main
 from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering, Submitting, Voted
 from raftcoord.tools.drills.failpoints import (
+    CrashPointHit,
     FailpointConfig,
-    NodePoint,
-    PointHit,
+    NodeCrashPoint,
     SlowJournalDisk,
     read_failpoints,
     try_claim,
@@ -58,7 +58,7 @@ class Failpoints:
         """Return the wall-clock time with the configured offset applied."""
         return real_ms + self._config.clock_ms
 
-    def sync_s(self) -> float:
+    def sync_delay_s(self) -> float:
         """Return the extra delay for each fsync."""
         return self._config.sync_ms / 1000
 
@@ -69,19 +69,19 @@ class Failpoints:
         match event:
             case Submitting(txid, branches):
                 self._pending_votes[txid] = set(branches)
-                self._on_point(NodePoint.SUBMITTED, txid)
+                self._on_point(NodeCrashPoint.SUBMITTED, txid)
             case Voted(txid, branch, Vote(kind=VoteKind.YES)) if txid in self._pending_votes:
                 self._pending_votes[txid].discard(branch)
                 if not self._pending_votes[txid]:
-                    self._on_point(NodePoint.VOTED, txid)
+                    self._on_point(NodeCrashPoint.VOTED, txid)
             case Decided(txid, State.COMMITTED):
                 self._decided = txid
-                self._on_point(NodePoint.DECIDED, txid)
-            case Delivering(txid) if txid == self._decided and not self._has_sent and point is NodePoint.REPLIED:
+                self._on_point(NodeCrashPoint.DECIDED, txid)
+            case Delivering(txid) if txid == self._decided and not self._has_sent and point is NodeCrashPoint.REPLIED:
                 # The next loop iteration writes the reply, runs this callback, and only then delivers the outcome.
                 asyncio.get_running_loop().call_soon(self._on_point, point, txid)
             case Acknowledged(txid) if txid in self._pending_votes:
-                self._on_point(NodePoint.ACKNOWLEDGED, txid)
+                self._on_point(NodeCrashPoint.ACKNOWLEDGED, txid)
         if isinstance(event, Asking | Delivering) and not self._has_sent:
             self._has_sent = True
             asyncio.get_running_loop().call_soon(self._on_iteration_end)
@@ -89,10 +89,10 @@ class Failpoints:
     def _on_iteration_end(self) -> None:
         self._has_sent = False
 
-    def _on_point(self, point: NodePoint, txid: TxId) -> None:
+    def _on_point(self, point: NodeCrashPoint, txid: TxId) -> None:
         if point is not self._config.point:
             return
-        if try_claim(self._directory, PointHit(self._name, txid)):
+        if try_claim(self._directory, CrashPointHit(self._name, txid)):
             os.kill(os.getpid(), signal.SIGKILL)
         self._config = self._config._replace(point=None)
 
@@ -109,7 +109,7 @@ def run(arguments: list[str]) -> int:
     real_ms: Final = env.wall_ms
     env = dataclasses.replace(env, wall_ms=lambda: failpoints.wall_ms(real_ms()))
     bounds = NodeBounds(retire_every_ms=RETIRE_INTERVAL_MS)
-    return main(arguments, Overrides(env, failpoints, bounds=bounds, disk=SlowJournalDisk(failpoints.sync_s)))
+    return main(arguments, Overrides(env, failpoints, bounds=bounds, disk=SlowJournalDisk(failpoints.sync_delay_s)))
 
 
 if __name__ == "__main__":

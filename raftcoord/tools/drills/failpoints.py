@@ -22,7 +22,7 @@ MODULE: Final = "raftcoord.tools.drills.failpoint_node"
 _CLAIM_FILE: Final = "point.json"
 
 
-class NodePoint(enum.StrEnum):
+class NodeCrashPoint(enum.StrEnum):
     """The points at which a transaction's coordinator can be killed, in protocol order."""
 
     SUBMITTED = "after the submit, before a branch was asked"
@@ -32,12 +32,12 @@ class NodePoint(enum.StrEnum):
     ACKNOWLEDGED = "after a branch has committed, before that is recorded"
 
     @property
-    def outcome(self) -> State:
+    def expected_outcome(self) -> State:
         """The outcome that a transaction must have if its coordinator crashes at this point.
 
         Only the coordinator can propose COMMIT, so a crash before the proposal must lead to an abort.
         """
-        return State.ABORTED if self in (NodePoint.SUBMITTED, NodePoint.VOTED) else State.COMMITTED
+        return State.ABORTED if self in (NodeCrashPoint.SUBMITTED, NodeCrashPoint.VOTED) else State.COMMITTED
 
 
 class FailpointConfig(NamedTuple):
@@ -49,12 +49,12 @@ class FailpointConfig(NamedTuple):
         sync_ms: The extra delay for each journal fsync.
     """
 
-    point: NodePoint | None = None
+    point: NodeCrashPoint | None = None
     clock_ms: int = 0
     sync_ms: int = 0
 
 
-class PointHit(NamedTuple):
+class CrashPointHit(NamedTuple):
     """Records that node ``name`` killed itself during transaction ``txid``."""
 
     name: str
@@ -72,14 +72,14 @@ def read_failpoints(directory: Path, name: str) -> FailpointConfig:
         point, *others = json.loads(_config_path(directory, name).read_text(encoding="utf-8"))
     except FileNotFoundError:
         return FailpointConfig()
-    return FailpointConfig(None if point is None else NodePoint(point), *others)
+    return FailpointConfig(None if point is None else NodeCrashPoint(point), *others)
 
 
 def _config_path(directory: Path, name: str) -> Path:
     return directory / f"{name}.wish.json"
 
 
-def try_claim(directory: Path, hit: PointHit) -> bool:
+def try_claim(directory: Path, hit: CrashPointHit) -> bool:
     """Try to claim the crash point by creating the claim file.
 
     Return False if another node has already claimed it. A node that gets True must kill itself.
@@ -92,13 +92,13 @@ def try_claim(directory: Path, hit: PointHit) -> bool:
     return True
 
 
-def read_claim(directory: Path) -> PointHit | None:
+def read_claim(directory: Path) -> CrashPointHit | None:
     """Return the node and transaction that reached the crash point, or None if no node has reached it yet."""
     try:
         name, txid = json.loads((directory / _CLAIM_FILE).read_text(encoding="utf-8"))
     except (FileNotFoundError, json.JSONDecodeError):  # the file is missing, or not written yet
         return None
-    return PointHit(name, TxId.parse(txid))
+    return CrashPointHit(name, TxId.parse(txid))
 
 
 def clear_claim(directory: Path) -> None:

@@ -101,7 +101,7 @@ def _render_drill(run: DrillRun, *, titled: bool) -> Markup:
     title = [element("h2", run.name)] if titled else []
     report = run.report
     if report is None:
-        why = element("p", element("span", run.verdict, class_="word"), f": {run.why}", class_="verdict")
+        why = element("p", element("span", run.verdict, class_="word"), f": {run.error_message}", class_="verdict")
         return element("section", *title, why, id=_section_id(run.name))
     return element(
         "section",

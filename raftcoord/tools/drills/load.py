@@ -37,7 +37,7 @@ class LoadClient(Protocol):
     async def resolve(self, txid: TxId, *, timeout: float) -> Answer: ...
 
 
-class Load:
+class LoadGenerator:
     """Submits orders through ``clients``, round-robin.
 
     Attributes:
@@ -82,7 +82,7 @@ class Load:
                 if self.in_flight >= in_flight_max:
                     self.held_back += 1
                     continue
-                open_transactions.create_task(self.attempt(order))
+                open_transactions.create_task(self.submit_order(order))
 
     async def pay_all(self, orders: Iterable[Order], in_flight: int, give_up_s: float) -> list[Order]:
         """Pay every order, ``in_flight`` at a time, retrying after aborts.
@@ -111,7 +111,7 @@ class Load:
         failures = 0
         while not self._stopped.is_set():
             pause_s = backoff(failures, RETRY_S_MIN, RETRY_S_MAX)
-            response = await self.attempt(order)
+            response = await self.submit_order(order)
             while response.certainty == "unknown" and loop.time() < give_up_at:
                 await asyncio.sleep(self._add_jitter(pause_s))
                 response = await self._resolve(response.txid, response.client)
@@ -138,11 +138,11 @@ class Load:
 
     # -- one call and its answer -----------------------------------------------------------------------------------
 
-    async def attempt(self, order: Order) -> Told:
+    async def submit_order(self, order: Order) -> Told:
         """Submit ``order`` as a new transaction, and record and return the response."""
         txid = TxId.new()
         client = self._last_client = (self._last_client + 1) % len(self._clients)
-        self.history.begin(txid, order)
+        self.history.record_attempt(txid, order)
         self.in_flight += 1
         try:
             return await self._submit(txid, client, order)

@@ -21,7 +21,7 @@ from typing import Final, cast
 
 from raftcoord._internal.loops import wait_until
 from raftcoord.config import Address, Config
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 
 BUFFER_BYTES_MAX: Final = 256 << 10
 """Bytes buffered per connection and direction before backpressure applies. Roughly the size of a socket buffer."""
@@ -168,7 +168,7 @@ class BreakableNetwork:
         names = [node.name for node in config.nodes]
         taken = {address.port for node in config.nodes for address in (node.peer, node.client)}
         pairs = list(permutations(names, 2))
-        free = [port for port in free_ports(len(pairs) + len(taken)) if port not in taken]
+        free = [port for port in find_free_ports(len(pairs) + len(taken)) if port not in taken]
         self._ports: dict[NodePair, int] = dict(zip(pairs, free, strict=False))
         self.lines: Mapping[NodePair, OneWayLink] = {pair: OneWayLink(rng) for pair in pairs}
         self._servers: list[asyncio.Server] = []
@@ -211,7 +211,7 @@ class BreakableNetwork:
         self.cut(one_side, other_side)
         self.cut(other_side, one_side)
 
-    def slow(self, one: str, other: str, delay_s: float) -> None:
+    def set_delay(self, one: str, other: str, delay_s: float) -> None:
         """Delay messages between two nodes by ``delay_s`` in each direction."""
         for pair in ((one, other), (other, one)):
             self.lines[pair].delay_s = delay_s

@@ -22,7 +22,7 @@ from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
-from raftcoord.tls.keyring import Keyring, keyring_for
+from raftcoord.tls.keyring import Keyring, load_keyring
 from raftcoord.tools.drills.audit import LedgerRow
 from raftcoord.types import NodeName, State, TxId
 
@@ -86,7 +86,7 @@ class NodeLink:
                 raise Unavailable(f"node {self.name} closed the connection; check that it is running") from None
             raise codes.to_error(error) from None
 
-    async def rows(self, txids: Iterable[TxId], until_s: float) -> dict[TxId, LedgerRow]:
+    async def fetch_ledger_rows(self, txids: Iterable[TxId], until_s: float) -> dict[TxId, LedgerRow]:
         """Fetch this node's ledger rows for ``txids``. Raises Unavailable after loop time ``until_s``."""
         rows: dict[TxId, LedgerRow] = {}
         waiting = iter(txids)
@@ -108,7 +108,7 @@ class NodeLink:
     async def fetch_open_decisions(self) -> list[Row]:
         """Fetch this node's newest decisions that still have unacknowledged branches."""
         operation = operations.TRANSACTIONS
-        wanted = operation.encode(operation.given("open", limits.ROWS_MAX, None))
+        wanted = operation.encode(operation.build_request("open", limits.ROWS_MAX, None))
         return operation.answer.read(await self.request(operation.method, wanted)).rows
 
     async def _fetch_row(self, txid: TxId, until_s: float) -> LedgerRow:
@@ -145,7 +145,7 @@ class NodeLink:
 
 def create_links(config: Config, seed: int) -> dict[NodeName, NodeLink]:
     """Create an unstarted link to each node, keyed by node name."""
-    keyring = keyring_for(config.tls)
+    keyring = load_keyring(config.tls)
     return {node.name: NodeLink(node, random.Random(seed), keyring) for node in config.nodes}
 
 

@@ -107,7 +107,7 @@ class DrillOptions:
         }
         return replace(self, **defaults)
 
-    def arguments(self) -> list[str]:
+    def to_cli_arguments(self) -> list[str]:
         """Format the seed, a non-default node count and the drill-specific options as command-line arguments."""
         words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
         for name in (each for each in FLAGS if each in self.specified_names()):

@@ -66,7 +66,7 @@ class Order:
         return (self.bank_from, self.bank_to)
 
     @property
-    def sides(self) -> tuple[tuple[Branch, str, int], tuple[Branch, str, int]]:
+    def postings(self) -> tuple[tuple[Branch, str, int], tuple[Branch, str, int]]:
         """The debit and the credit, each as (bank, account, balance change in cents)."""
         return (self.bank_from, self.account_from, -self.cents), (self.bank_to, self.account_to, self.cents)
 
@@ -248,7 +248,7 @@ class OrderGenerator:
                 rng.choice(("", "HH", "LO", "IN", "LE")),
             )
 
-    def opening(self, cents: int = 10**9) -> OpeningBalances:
+    def opening_balances(self, cents: int = 10**9) -> OpeningBalances:
         """Return the opening balances of all accounts. Each non-empty paying account starts with ``cents``."""
         opening: dict[Branch, Mapping[str, int]] = {
             HOME_BANK: {str(n): 0 if self._is_empty_account(n) else cents for n in range(1, self.accounts + 1)}

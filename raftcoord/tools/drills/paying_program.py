@@ -26,12 +26,12 @@ from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, p
 from raftcoord.tools.drills.orders import Order
 from raftcoord.tools.drills.programs import (
     Begun,
+    CrashPointReporter,
     HeldAtPoint,
     Journal,
     JournalReader,
     LeftToResolver,
-    Point,
-    PointReporter,
+    ProgramCrashPoint,
 )
 from raftcoord.types import Branch, State, TxId
 
@@ -69,7 +69,7 @@ class PayingJob(NamedTuple):
     def report_ready(self) -> None:
         print(f"raftcoord program {self.name} ready", flush=True)
 
-    def point_file(self, point: str) -> Path:
+    def crash_point_path(self, point: str) -> Path:
         """Return the path of the file that arms the crash point ``point``.
 
         Programs share one file and workers share another. The first process to reach the point deletes the file and
@@ -78,7 +78,7 @@ class PayingJob(NamedTuple):
         kind = self.name.partition("-")[0]  # both programs and workers send refunds
         return Path(self.directory) / f"kill a {kind} {point}"
 
-    def file(self, what: str) -> Path:
+    def file_path(self, what: str) -> Path:
         """Return the path of the program's "journal", "orders" or "stop" file.
 
         If the stop file exists, the program halts in the middle of its next commit.
@@ -95,11 +95,11 @@ class Payer:
     def __init__(self, job: PayingJob, node: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
         self._job = job
         self._node = node
-        self._journal = Journal(job.file("journal"))
+        self._journal = Journal(job.file_path("journal"))
         self._banks = banks
         self._connections: tuple[Any, ...] = ()
         self._leaves_commit = False
-        node.events.attach(PointReporter(self._on_crash_point), holds=True)
+        node.events.attach(CrashPointReporter(self._on_crash_point), holds=True)
 
     def pay(self, order: Order, begun: TxId | None) -> None:
         """Retry ``order`` until it commits.
@@ -152,10 +152,10 @@ class Payer:
             self._disconnect()
         return response._replace(returned_s=time.monotonic())
 
-    def _on_crash_point(self, point: Point, txid: TxId) -> None:
-        if point is not Point.AFTER_DECISION:
+    def _on_crash_point(self, point: ProgramCrashPoint, txid: TxId) -> None:
+        if point is not ProgramCrashPoint.AFTER_DECISION:
             return
-        if self._job.file("stop").exists():
+        if self._job.file_path("stop").exists():
             self._journal.write(HeldAtPoint(txid))
             while True:
                 signal.pause()
@@ -215,8 +215,8 @@ def pay_all(job: PayingJob) -> None:
     """Pay the job's remaining orders."""
     config = Config.load(Path(job.config))
     home, other = (DatabaseBanks(name, config.resource(name).url()) for name in job.resources)
-    orders = [Order(*row) for row in json.loads(job.file("orders").read_text(encoding="utf-8"))]
-    paid, doubtful = recover_from_journal(job.file("journal"))
+    orders = [Order(*row) for row in json.loads(job.file_path("orders").read_text(encoding="utf-8"))]
+    paid, doubtful = recover_from_journal(job.file_path("journal"))
     prefer = LEADER if job.client % 2 else ANY  # so that some decisions go through followers
     with Client.from_config(config, name=job.name, prefer=prefer) as node:
         payer = Payer(job, node, (home, other))

@@ -123,7 +123,7 @@ def _parse_entry(line: bytes) -> Entry:
     return _ENTRY_TYPES[kind](**row)
 
 
-class Point(enum.StrEnum):
+class ProgramCrashPoint(enum.StrEnum):
     """A moment in a transaction block at which a program can be stopped or killed."""
 
     BEFORE_PREPARE = "before the first prepare"
@@ -133,15 +133,15 @@ class Point(enum.StrEnum):
     BETWEEN_COMMITS = "between commits"
 
     @property
-    def decided(self) -> bool:
+    def is_decided(self) -> bool:
         """Whether COMMIT is in the ledger at this point."""
-        return self in (Point.AFTER_DECISION, Point.BETWEEN_COMMITS)
+        return self in (ProgramCrashPoint.AFTER_DECISION, ProgramCrashPoint.BETWEEN_COMMITS)
 
 
-class PointReporter:
+class CrashPointReporter:
     """A client observer that calls ``reached`` at each crash point, before the transaction continues."""
 
-    def __init__(self, reached: Callable[[Point, TxId], None]) -> None:
+    def __init__(self, reached: Callable[[ProgramCrashPoint, TxId], None]) -> None:
         self._on_point = reached
         self._asked: TxId | None = None
         self._delivered: TxId | None = None
@@ -150,12 +150,16 @@ class PointReporter:
         match event:
             case Asking(txid):
                 is_first, self._asked = txid != self._asked, txid
-                self._on_point(Point.BEFORE_PREPARE if is_first else Point.BETWEEN_PREPARES, txid)
+                self._on_point(
+                    ProgramCrashPoint.BEFORE_PREPARE if is_first else ProgramCrashPoint.BETWEEN_PREPARES, txid
+                )
             case Deciding(txid, Verdict.COMMIT):
-                self._on_point(Point.BEFORE_DECISION, txid)
+                self._on_point(ProgramCrashPoint.BEFORE_DECISION, txid)
             case Delivering(txid):
                 is_first, self._delivered = txid != self._delivered, txid
-                self._on_point(Point.AFTER_DECISION if is_first else Point.BETWEEN_COMMITS, txid)
+                self._on_point(
+                    ProgramCrashPoint.AFTER_DECISION if is_first else ProgramCrashPoint.BETWEEN_COMMITS, txid
+                )
 
 
 if __name__ == "__main__":

@@ -42,7 +42,7 @@ class RunDetails:
     began: str = ""
 
     @classmethod
-    def now(cls, argument: str, claim: str, options: DrillOptions) -> RunDetails:
+    def for_current_run(cls, argument: str, claim: str, options: DrillOptions) -> RunDetails:
         """Describe a run that starts now on this machine. ``argument`` selects the drill on the command line."""
         cores = os.cpu_count() or 1
         machine = (
@@ -54,7 +54,7 @@ class RunDetails:
 
 def format_command(argument: str, options: DrillOptions) -> str:
     """Return the command that runs a drill with the given options."""
-    return " ".join(("raftcoord drill run", argument, *options.arguments()))
+    return " ".join(("raftcoord drill run", argument, *options.to_cli_arguments()))
 
 
 @dataclass(slots=True)
@@ -112,7 +112,7 @@ class DrillReport:
         return not self.violations
 
     @property
-    def broken(self) -> bool:
+    def has_violations(self) -> bool:
         return not self.held
 
     @property

@@ -33,7 +33,8 @@ def run_on_cluster(
     """Start the cluster described by ``plan``, run ``work`` on it, and return the result.
 
     Termination signals raise KeyboardInterrupt. The cluster's directory is kept if ``keep(result)`` is true. It is also
-    kept after any error except KeyboardInterrupt, and a note on the error gives its path. See ``run`` for ``fast``.
+    kept after any error except KeyboardInterrupt, and a note on the error gives its path. See ``run_interruptibly`` for
+    ``fast``.
     """
 
     async def on_cluster() -> T:
@@ -49,7 +50,7 @@ def run_on_cluster(
     with _working_directory() as directory:
         cluster = DrillCluster(directory, plan)
         try:
-            result = run(on_cluster(), fast=fast)
+            result = run_interruptibly(on_cluster(), fast=fast)
         finally:
             with _ignore_signals():
                 cluster.shut_down()
@@ -58,13 +59,13 @@ def run_on_cluster(
     return result
 
 
-def run(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
+def run_interruptibly(work: Coroutine[Any, Any, T], *, fast: bool = False) -> T:
     """Run a coroutine like asyncio.run, but convert termination signals to KeyboardInterrupt.
 
     ``fast`` selects uvloop if it is installed. Do not use it when recording a client history: uvloop caches time() per
     iteration, in whole milliseconds, so responses would appear to arrive too early.
     """
-    with asyncio.Runner(loop_factory=loops.fast() if fast else None) as runner:
+    with asyncio.Runner(loop_factory=loops.get_uvloop_factory() if fast else None) as runner:
         return runner.run(_cancel_on_signal(work))
 
 

@@ -45,7 +45,7 @@ class SeriesPlan:
                     "summary": drill.summary,
                     "claim": drill.claim,
                     "steps": user_nodes.add_setup_and_cleanup(drill.describe_steps(options), drill.all_faults, options),
-                    "command": format_command(drill.argument, options),
+                    "command": format_command(drill.cli_argument, options),
                 }
                 for drill, options in self.drills
             ],
@@ -68,14 +68,14 @@ class DrillRun(NamedTuple):
         return "INTERRUPTED" if isinstance(self.error, KeyboardInterrupt) else "NOT RUN"
 
     @property
-    def why(self) -> str:
+    def error_message(self) -> str:
         """The error message, or "Ctrl-C" for a KeyboardInterrupt, which has no message."""
         return str(self.error or "") or "Ctrl-C"
 
     def to_json(self) -> dict[str, Any]:
         if self.report is not None:
             return self.report.to_json()
-        return {"drill": self.name, "held": None, "verdict": f"{self.verdict}: {self.name}: {self.why}"}
+        return {"drill": self.name, "held": None, "verdict": f"{self.verdict}: {self.name}: {self.error_message}"}
 
 
 class SeriesRow(NamedTuple):
@@ -102,7 +102,7 @@ class SeriesReport:
         return [run.report for run in self.runs if run.report is not None]
 
     @property
-    def broken(self) -> bool:
+    def has_violations(self) -> bool:
         return any(not report.held for report in self.reports)
 
     @property
@@ -120,7 +120,7 @@ class SeriesReport:
 
     def to_json(self) -> dict[str, Any]:
         return {
-            "held": len(self.reports) == len(self.runs) and not self.broken and not self.interrupted,
+            "held": len(self.reports) == len(self.runs) and not self.has_violations and not self.interrupted,
             "drills": [run.to_json() for run in self.runs],
             "left_out": [each._asdict() for each in self.left_out],
             "not_begun": list(self.not_begun),
@@ -207,7 +207,7 @@ def run(
         if len(names) > 1:
             on_event(Event(0.0, "step", f"drill {number} of {len(names)}: {drill.name}"))
         try:
-            report = catalog.run(drill, options, on_event)
+            report = catalog.run_drill(drill, options, on_event)
         except (RaftcoordError, KeyboardInterrupt) as error:
             runs.append(DrillRun(drill.name, None, error))
         else:

@@ -21,7 +21,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord._internal.loops import wait_until
 from raftcoord.admin import job_changes
-from raftcoord.admin.jobs import Homes, Selection, change, open_homes
+from raftcoord.admin.jobs import HomeDatabases, Selection, apply_change, open_homes
 from raftcoord.databases.programs import Statement
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.steps.history import JobRow
@@ -44,7 +44,7 @@ from raftcoord.tools.drills.faults.databases import (
 from raftcoord.tools.drills.faults.nodes import kill_leader, kill_node
 from raftcoord.tools.drills.faults.record import FaultAction
 from raftcoord.tools.drills.options import DrillOptions
-from raftcoord.tools.drills.programs import Point
+from raftcoord.tools.drills.programs import ProgramCrashPoint
 from raftcoord.tools.drills.report import DrillReport, OnEvent
 from raftcoord.tools.drills.shop_program import (
     AFTER_CHARGE,
@@ -55,7 +55,7 @@ from raftcoord.tools.drills.shop_program import (
     KEY_PREFIX,
     CustomerScenario,
 )
-from raftcoord.tools.drills.shop_provider import Provider, Sale, audit_provider
+from raftcoord.tools.drills.shop_provider import FakeProvider, Sale, audit_provider
 from raftcoord.tools.drills.trial import Trial, run_trial
 from raftcoord.types import TxId
 
@@ -82,7 +82,7 @@ def run(name: str, options: DrillOptions, on_event: OnEvent = lambda event: None
     if name == POSTGRESQL_DRILL_NAME and (lack := describe_missing_postgresql()):
         raise ConfigError(lack)
     kind = "postgresql" if name == POSTGRESQL_DRILL_NAME else "sqlite"
-    opening = shop_program.make_order_generator(options.seed).opening(_OPENING_CENTS)
+    opening = shop_program.make_order_generator(options.seed).opening_balances(_OPENING_CENTS)
     databases = {resource: each._replace(kind=kind) for resource, each in plan_two_databases(opening).items()}
     plan = ClusterPlan(options.nodes, options.seed, databases=databases, clients=1, node_module=options.node_module)
     return run_trial(plan, on_event, lambda trial: _ShopTrial(trial, options).run(name))
@@ -92,25 +92,25 @@ def describe_missing_postgresql() -> str:
     """Return a message if PostgreSQL or psycopg is not installed, otherwise ""."""
     if importlib.util.find_spec("psycopg") is None:
         return "psycopg is not installed (pip install 'psycopg[binary]')"
-    return database_servers.missing().get("PostgreSQL", "")
+    return database_servers.find_missing_servers().get("PostgreSQL", "")
 
 
-def release_crashed_jobs(homes: Homes) -> list[JobRow]:
+def release_crashed_jobs(homes: HomeDatabases) -> list[JobRow]:
     """Release and return the jobs that were put on hold because their workers kept dying.
 
     These are the held jobs with at least JOB_DEATHS_MAX failures. A job with fewer failures was held for another
     reason, and is left alone.
     """
-    held = homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.HELD])
+    held = homes.list_unfinished(limits.JOB_PAGE_ROWS, states=[JobState.HELD])
     return [
         job
         for job in held
         if job.failures >= limits.JOB_DEATHS_MAX
-        and change(homes.select(Selection([job.id])), job_changes.release).count
+        and apply_change(homes.select(Selection([job.id])), job_changes.release).count
     ]
 
 
-def give_up_declined(homes: Homes) -> int:
+def give_up_declined_undos(homes: HomeDatabases) -> int:
     """Give up the failing undo jobs of declined orders, and return how many there were.
 
     If a program is killed before it records that a charge was refused, a worker repeats the charge. A second refusal
@@ -119,7 +119,7 @@ def give_up_declined(homes: Homes) -> int:
     """
     ids = [
         job.id
-        for job in homes.unfinished(limits.JOB_PAGE_ROWS, states=[JobState.UNDOING])
+        for job in homes.list_unfinished(limits.JOB_PAGE_ROWS, states=[JobState.UNDOING])
         if job.failures
         and CustomerScenario.for_order(int(job.key.removeprefix(KEY_PREFIX))) is CustomerScenario.IS_DECLINED
     ]
@@ -135,7 +135,7 @@ class _ShopTrial:
         cluster = trial.cluster
         trial.recovery_timeout_s = trial.settle_timeout_s = SETTLE_TIMEOUT_S
         self._rng = random.Random(options.seed)
-        self._provider = Provider(cluster.directory)
+        self._provider = FakeProvider(cluster.directory)
         self._home = cluster.databases.banks[LEDGER]
         self._programs = PayingPrograms(
             cluster,
@@ -177,7 +177,7 @@ class _ShopTrial:
         )
 
     def _create_tables(self) -> None:
-        self._provider.create()
+        self._provider.create_table()
         with self._home.autocommit_session() as session:
             session.execute(Statement(shop_program.SALES_TABLE, outside=True))
 
@@ -215,7 +215,7 @@ class _ShopTrial:
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[FaultAction]] = {
             "program": self._cycle_kill_faults(
-                self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *Point, _ANY_MOMENT
+                self._programs.all, AFTER_CHARGE, BEFORE_CHARGE, AFTER_REFUND, *ProgramCrashPoint, _ANY_MOMENT
             ),
             "worker": self._cycle_kill_faults(self._workers, AFTER_MAIL, BEFORE_MAIL, _ANY_MOMENT),
             "node": itertools.cycle((kill_leader, kill_node)),
@@ -243,8 +243,8 @@ class _ShopTrial:
 
     async def _audit_provider(self) -> dict[str, int | float]:
         await self._wait_for_jobs()
-        calls = await asyncio.to_thread(self._provider.calls)
-        rows = await asyncio.to_thread(self._home.rows, "SELECT txid, charge, order_id, cents FROM sales")
+        calls = await asyncio.to_thread(self._provider.read_calls)
+        rows = await asyncio.to_thread(self._home.fetch_rows, "SELECT txid, charge, order_id, cents FROM sales")
         self._trial.emit_event("audit", f"{len(calls)} calls in the provider's books, {len(rows)} orders")
         found = audit_provider(calls, [Sale(TxId.parse(txid), *rest) for txid, *rest in rows])
         self._trial.broken += found.violations
@@ -275,8 +275,8 @@ class _ShopTrial:
 
     def _unfinished_jobs(self) -> list[JobRow]:
         with open_homes(self._trial.cluster.config) as homes:
-            self._given_up += give_up_declined(homes)
-            return homes.unfinished(limits.JOB_PAGE_ROWS)
+            self._given_up += give_up_declined_undos(homes)
+            return homes.list_unfinished(limits.JOB_PAGE_ROWS)
 
     async def _release_held_jobs(self) -> None:
         def release() -> list[JobRow]:

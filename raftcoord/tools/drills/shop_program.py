@@ -33,8 +33,8 @@ from raftcoord.tools.drills.paying_program import (
     PayingJob,
     recover_from_journal,
 )
-from raftcoord.tools.drills.programs import Begun, Journal, PointReporter
-from raftcoord.tools.drills.shop_provider import Provider, ProviderCall
+from raftcoord.tools.drills.programs import Begun, CrashPointReporter, Journal
+from raftcoord.tools.drills.shop_provider import FakeProvider, ProviderCall
 from raftcoord.types import State, TxId
 
 _log: Final = logging.getLogger(__name__)
@@ -76,9 +76,9 @@ class Shop:
     """Defines the shop's step and task, and handles its requests. Each process has one instance."""
 
     def __init__(self, job: PayingJob) -> None:
-        config, provider = Config.load(Path(job.config)), Provider(Path(job.directory))
+        config, provider = Config.load(Path(job.config)), FakeProvider(Path(job.directory))
         self._job = job
-        self._journal = Journal(job.file("journal"))
+        self._journal = Journal(job.file_path("journal"))
         self._banks = [DatabaseBanks(name, config.resource(name).url()) for name in job.resources]
         self._attempts: dict[TxId, Attempt] = {}
 
@@ -88,19 +88,19 @@ class Shop:
             if CustomerScenario.for_order(order_id) is CustomerScenario.IS_DECLINED:
                 raise Refused("the card was declined")
             self.crash_if_armed(BEFORE_CHARGE)
-            provider.receive(ProviderCall("charge", key, f"ch-{key}", order_id, cents))
+            provider.record_call(ProviderCall("charge", key, f"ch-{key}", order_id, cents))
             self.crash_if_armed(AFTER_CHARGE)
             return f"ch-{key}"
 
         @charge.undo
         def refund(key: str, charge_id: str) -> None:
-            provider.receive(ProviderCall("refund", key, charge_id))
+            provider.record_call(ProviderCall("refund", key, charge_id))
             self.crash_if_armed(AFTER_REFUND)
 
         @task(name="mail")
         def mail(key: str, charge_id: str) -> None:
             self.crash_if_armed(BEFORE_MAIL)
-            provider.receive(ProviderCall("mail", key, charge_id))
+            provider.record_call(ProviderCall("mail", key, charge_id))
             self.crash_if_armed(AFTER_MAIL)
 
         self._charge, self._mail = charge, mail
@@ -157,7 +157,7 @@ class Shop:
 
     def crash_if_armed(self, point: str) -> None:
         with contextlib.suppress(FileNotFoundError):
-            self._job.point_file(point).unlink()
+            self._job.crash_point_path(point).unlink()
             os.kill(os.getpid(), signal.SIGKILL)
 
 
@@ -166,12 +166,12 @@ def sell(job: PayingJob) -> None:
 
     After a restart, the interrupted order is retried first, unless its scenario is GIVES_UP.
     """
-    paid, begun = recover_from_journal(job.file("journal"))
+    paid, begun = recover_from_journal(job.file_path("journal"))
     last = max((0, *paid, *begun))
     first = last + 1 if last in paid or CustomerScenario.for_order(last) is CustomerScenario.GIVES_UP else last
     with Client.from_config(job.config, name=job.name, undo_after=_UNDO_AFTER_S) as client:
         shop = Shop(job)
-        client.events.attach(PointReporter(lambda point, txid: shop.crash_if_armed(point)), holds=True)
+        client.events.attach(CrashPointReporter(lambda point, txid: shop.crash_if_armed(point)), holds=True)
         job.report_ready()
         for order in itertools.islice(
             make_order_generator(job.seed).orders(), job.client % job.programs, None, job.programs

@@ -44,19 +44,19 @@ class Sale(NamedTuple):
     cents: int
 
 
-class Provider:
+class FakeProvider:
     """A fake provider that records its calls in an SQLite file in ``directory``. All methods block."""
 
     def __init__(self, directory: Path) -> None:
         self._path = directory / "provider.db"
 
-    def create(self) -> None:
+    def create_table(self) -> None:
         self._execute("CREATE TABLE calls (action, key, charge, order_id, cents)")
 
-    def receive(self, call: ProviderCall) -> None:
+    def record_call(self, call: ProviderCall) -> None:
         self._execute("INSERT INTO calls VALUES (?, ?, ?, ?, ?)", call)
 
-    def calls(self) -> list[ProviderCall]:
+    def read_calls(self) -> list[ProviderCall]:
         return [ProviderCall(*row) for row in self._execute("SELECT * FROM calls ORDER BY rowid")]
 
     def _execute(self, sql: str, values: Sequence[object] = ()) -> list[Any]:

@@ -221,5 +221,5 @@ class _TransferTrial:
 
 
 async def _count_payments(banks: DatabaseBanks) -> int:
-    ((count,),) = await asyncio.to_thread(banks.rows, "SELECT count(*) FROM payments")
+    ((count,),) = await asyncio.to_thread(banks.fetch_rows, "SELECT count(*) FROM payments")
     return int(count)

@@ -21,7 +21,7 @@ from raftcoord.tools.drills.audit import AuditViolation, audit
 from raftcoord.tools.drills.client_history import History, Interval, build_timeline
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 from raftcoord.tools.drills.faults.record import FaultAction, FaultSteps, HookFailed, Leader, PromiseBroken
-from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.load import LoadGenerator
 from raftcoord.tools.drills.report import (
     DrillReport,
     Event,
@@ -73,8 +73,8 @@ class Trial:
     def __init__(self, cluster: DrillCluster, on_event: OnEvent) -> None:
         self.cluster = cluster
         self.history = History()
-        cluster.on_attempt = self.history.begin
-        self.load = Load(cluster.clients, self.history, cluster.rng)
+        cluster.on_attempt = self.history.record_attempt
+        self.load = LoadGenerator(cluster.clients, self.history, cluster.rng)
         self.recovery_timeout_s, self.settle_timeout_s = RECOVERY_TIMEOUT_S, SETTLE_TIMEOUT_S
         self.faults: list[FaultRecord] = []
         self.broken: list[AuditViolation] = []
@@ -269,11 +269,13 @@ class Trial:
         attempts = self.history.attempts
         self.emit_event("audit", f"{len(attempts)} transactions: answers to clients, every node, every bank")
         try:
-            ledgers = await self.cluster.ledgers(attempts)
+            ledgers = await self.cluster.fetch_ledgers(attempts)
         except Unavailable as error:
             self.add_violation("unreachable", f"the audit was not possible: {error}")
             return {}
-        found = audit(attempts, self.history.responses, ledgers, self.cluster.plan.accounts, self.cluster.books())
+        found = audit(
+            attempts, self.history.responses, ledgers, self.cluster.plan.accounts, self.cluster.read_all_books()
+        )
         self.broken += found.violations
         return dict(found.figures)
 

@@ -11,7 +11,7 @@ from raftcoord._internal.loops import wait_until
 from raftcoord.processes.commands import NODE
 from raftcoord.tools.drills import failpoints
 from raftcoord.tools.drills.client_history import latency_during_faults
-from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.cluster import ClusterPlan, assign_banks_to_processes
 from raftcoord.tools.drills.drill import ALL_FAULTS, DURATION_S, EXPECTATIONS, RATE_PER_S, Drill, DrillStep
 from raftcoord.tools.drills.faults.record import PromiseBroken
 from raftcoord.tools.drills.faults.table import FAULTS
@@ -35,13 +35,13 @@ def run(drill: Drill, options: DrillOptions, on_event: OnEvent = lambda event: N
     orders = OrderGenerator(
         options.seed, banks=_BANKS, accounts=_ACCOUNTS_PER_BANK, empty_every=_EMPTY_ACCOUNT_INTERVAL
     )
-    opening, faults = orders.opening(), drill.all_faults
+    opening, faults = orders.opening_balances(), drill.all_faults
     needs_failpoints = any(fault.rigged for fault in faults) and options.node_module == NODE
     plan = ClusterPlan(
         drill.nodes or options.nodes,
         options.seed,
         opening,
-        spread_banks(opening, 1),
+        assign_banks_to_processes(opening, 1),
         prefer=drill.prefer,
         node_module=failpoints.MODULE if needs_failpoints else options.node_module,
         breakable_links=any(fault.breaks_links for fault in faults),

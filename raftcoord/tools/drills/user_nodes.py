@@ -20,7 +20,7 @@ from raftcoord.client.transport.leader import ANY
 from raftcoord.config import Config
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable, did_you_mean
 from raftcoord.limits import ROWS_MAX
-from raftcoord.processes.local_process import wait
+from raftcoord.processes.local_process import wait_until
 from raftcoord.tools.drills.faults.record import DrillFault, HookFailed
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.types import TxId
@@ -171,7 +171,7 @@ class UserNodes:
         self._down.add(name)
         self._paused.discard(name)
         self._run_hook(action, name)
-        if not wait(lambda: not self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
+        if not wait_until(lambda: not self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise HookFailed(
                 f"the command to {action} {name} has returned, but {name} is still listening after "
                 f"{_STATE_CHANGE_TIMEOUT_S:g} s"
@@ -181,7 +181,7 @@ class UserNodes:
     def start(self, name: str, *, wait_ready: bool = True) -> None:
         """Run the start hook, and wait until the node is listening if ``wait_ready`` is set."""
         self._run_hook(START, name)
-        if wait_ready and not wait(lambda: self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
+        if wait_ready and not wait_until(lambda: self._is_listening(name), _STATE_CHANGE_TIMEOUT_S):
             raise RaftcoordError(
                 f"the command to start {name} has returned, but {name} is not listening after "
                 f"{_STATE_CHANGE_TIMEOUT_S:g} s"

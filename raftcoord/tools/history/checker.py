@@ -1,11 +1,11 @@
 """Checks that a client history is consistent with a write-once ledger replicated through one log.
 
-``judge`` finds a violation if and only if no order of events is possible in which the ledger and the log give these
-answers. Tests compare it with a general search. A record that contradicts itself also counts as a violation.
+``verify_history`` finds a violation if and only if no order of events is possible in which the ledger and the log give
+these answers. Tests compare it with a general search. A record that contradicts itself also counts as a violation.
 
 A general search is not necessary, because the only events of a transaction are one write and the passing of the
-horizon. ``judge`` looks at each call once, and keeps the few calls of each transaction that rules.py needs. Then it
-compares the transactions with one log:
+horizon. ``verify_history`` looks at each call once, and keeps the few calls of each transaction that rules.py needs.
+Then it compares the transactions with one log:
 
     two terms        an index has one entry, and an entry one term
     falling terms    a later entry has the same or a higher term (Raft figure 3, Log Matching)
@@ -47,12 +47,12 @@ class HistoryReport:
     transactions: int
 
     @property
-    def valid(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether the history is consistent with a write-once ledger."""
         return not self.violations
 
 
-def judge(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
+def verify_history(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
     """Check a client history and return the violations found.
 
     The calls can be in any order. operations.py lists the calls that the history must contain.
@@ -106,7 +106,8 @@ def _check_one_term_per_index(evidences: Iterable[Evidence], p: Assumptions) -> 
         other = first.setdefault(o.index, o)
         if other.term != o.term:
             what = (
-                f"{o} returned {o.answer}, and {other} of transaction {other.txid} returned {other.answer}: "
+                f"{o} returned {o.response_text}, "
+                f"and {other} of transaction {other.txid} returned {other.response_text}: "
                 "an index has one entry, with one term"
             )
             yield HistoryViolation("two terms", txid, (other, o), what)
@@ -117,8 +118,8 @@ def _check_terms_monotonic(evidences: Iterable[Evidence], p: Assumptions) -> Ite
     for earlier, later in pairwise(by_index[index] for index in sorted(by_index)):
         if later.term < earlier.term:
             what = (
-                f"{later} returned {later.answer}, and {earlier} of transaction {earlier.txid} returned "
-                f"{earlier.answer}: terms do not fall along the log"
+                f"{later} returned {later.response_text}, and {earlier} of transaction {earlier.txid} returned "
+                f"{earlier.response_text}: terms do not fall along the log"
             )
             yield HistoryViolation("falling terms", later.txid, (earlier, later), what)
 
@@ -147,7 +148,7 @@ def _collect_bounds(evidences: Iterable[Evidence], p: Assumptions) -> list[Bound
         found.append((at, side, len(found), index, of, answered, e))
 
     for e in evidences:
-        outcome, forgotten, entry = e.outcome, e.forgotten, e.entry
+        outcome, forgotten, entry = e.first_outcome_call, e.forgotten, e.entry
         shown = outcome
         if outcome is not None:
             writer, unseen = first_writer(e, p)
@@ -201,16 +202,22 @@ def _make_order_violation(proof: Bound, committed: int, late: RecordedCall, answ
     of = "" if e.txid == late.txid else f" of transaction {e.txid}"
     shown = f"index {committed} was committed when {by}{of} had returned"
     if by_answered.index:
-        shown += f" ({by_answered} returned {by_answered.answer})" if by_answered is not by else f" {by.answer}"
+        shown += (
+            f" ({by_answered} returned {by_answered.response_text})"
+            if by_answered is not by
+            else f" {by.response_text}"
+        )
     if late is answered:
-        what = f"{shown}; but {late}, called after that, returned {late.answer}"
+        what = f"{shown}; but {late}, called after that, returned {late.response_text}"
     elif late.state is State.UNDECIDED:
         what = (
-            f"{shown}; but {late}, called after that, returned {late.answer}, and {answered} returned {answered.answer}"
+            f"{shown}; but {late}, called after that, returned {late.response_text}, "
+            f"and {answered} returned {answered.response_text}"
         )
     else:
         what = (
-            f"{shown}; but {answered} returned {answered.answer}, and the first call that can have written that came "
+            f"{shown}; but {answered} returned {answered.response_text}, "
+            f"and the first call that can have written that came "
             f"later: {late}"
         )
     return HistoryViolation("out of order", late.txid, tuple(dict.fromkeys((by, by_answered, late, answered))), what)

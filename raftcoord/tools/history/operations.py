@@ -15,8 +15,8 @@ Record these calls for every transaction that is judged:
 
 A client's ``submit`` can send a resolve; that belongs to the submit. Errors end a call as follows:
 
-    Unavailable, Overloaded         ``not_attempted``
-    LocalProtocolError              ``not_attempted`` for submit, status and resolve. Leave a decide open: the client
+    Unavailable, Overloaded         ``mark_not_attempted``
+    LocalProtocolError              ``mark_not_attempted`` (submit, status, resolve). Leave a decide open: the client
                                     may have repeated it, and an earlier attempt may have taken effect
     Aborted                         ``complete(at, State.ABORTED)``, without term and index
     InDoubt, NotKnown, no answer    leave the call open
@@ -41,7 +41,7 @@ class CallKind(enum.Enum):
     STATUS = "status"
 
 
-class Ending(enum.Enum):
+class CallStatus(enum.Enum):
     """How a call ended for its client."""
 
     OPEN = "open"
@@ -51,7 +51,7 @@ class Ending(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class RecordedCall:
-    """A client call in a history. It stays open until either ``complete`` or ``not_attempted`` ends it.
+    """A client call in a history. It stays open until either ``complete`` or ``mark_not_attempted`` ends it.
 
     ``called`` and ``returned`` are times in any unit, on one clock for the whole history. ``proposed`` is the verdict
     of a decide, and None for other calls. ``state`` is the response. ``term`` and ``index`` identify the log entry that
@@ -64,20 +64,20 @@ class RecordedCall:
     called: float
     proposed: Verdict | None = None
     returned: float = math.inf
-    ending: Ending = Ending.OPEN
+    ending: CallStatus = CallStatus.OPEN
     state: State | None = None
     term: int = 0
     index: int = 0
 
     def complete(self, at: float, state: State, term: int = 0, index: int = 0) -> None:
         """Record that the call returned ``state`` at time ``at``."""
-        check(self.ending is Ending.OPEN, f"{self} has ended twice")
-        self.ending, self.returned, self.state, self.term, self.index = Ending.ANSWERED, at, state, term, index
+        check(self.ending is CallStatus.OPEN, f"{self} has ended twice")
+        self.ending, self.returned, self.state, self.term, self.index = CallStatus.ANSWERED, at, state, term, index
 
-    def not_attempted(self, at: float) -> None:
+    def mark_not_attempted(self, at: float) -> None:
         """Record that the call was rejected at time ``at`` without any effect."""
-        check(self.ending is Ending.OPEN, f"{self} has ended twice")
-        self.ending, self.returned = Ending.NOT_ATTEMPTED, at
+        check(self.ending is CallStatus.OPEN, f"{self} has ended twice")
+        self.ending, self.returned = CallStatus.NOT_ATTEMPTED, at
 
     def __str__(self) -> str:
         proposed = "" if self.proposed is None else f" of {self.proposed.name}"
@@ -85,9 +85,9 @@ class RecordedCall:
         return f"client {self.client}'s {self.kind.value}{proposed} ({self.called:.12g}{returned})"
 
     @property
-    def answer(self) -> str:
+    def response_text(self) -> str:
         """The response as text, or how the call ended if there was no response."""
-        if self.ending is not Ending.ANSWERED:
+        if self.ending is not CallStatus.ANSWERED:
             return str(self.ending.value)
         return f"{self.state} at term {self.term} index {self.index}" if self.index else f"{self.state}"
 
@@ -98,7 +98,7 @@ def describe_inconsistency(call: RecordedCall) -> str:
         return "returned before it was called"
     if (call.proposed is None) is (call.kind is CallKind.DECIDE):
         return "must have a proposed verdict if it is a decide, and none otherwise"
-    if call.ending is Ending.ANSWERED:
+    if call.ending is CallStatus.ANSWERED:
         if call.state is None or call.returned == math.inf:
             return "was answered, but the answer or its time is missing"
         if call.index < 0 or (call.term > 0) is not (call.index > 0):

@@ -28,15 +28,15 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall, describe_inconsistency
+from raftcoord.tools.history.operations import CallKind, CallStatus, RecordedCall, describe_inconsistency
 from raftcoord.types import State, TxId, Verdict
 
 # Module-level aliases, because enum lookups are slow and ``add`` runs for every operation.
 _COMMITTED: Final = State.COMMITTED
 _ABORTED: Final = State.ABORTED
 _UNDECIDED: Final = State.UNDECIDED
-_ANSWERED: Final = Ending.ANSWERED
-_NOT_ATTEMPTED: Final = Ending.NOT_ATTEMPTED
+_ANSWERED: Final = CallStatus.ANSWERED
+_NOT_ATTEMPTED: Final = CallStatus.NOT_ATTEMPTED
 _STATUS: Final = CallKind.STATUS
 _DECIDE: Final = CallKind.DECIDE
 _SUBMIT: Final = CallKind.SUBMIT
@@ -110,7 +110,7 @@ class Evidence:
         """A call whose record contradicts itself."""
 
     @property
-    def outcome(self) -> RecordedCall | None:
+    def first_outcome_call(self) -> RecordedCall | None:
         """The first call to return an outcome. COMMITTED takes precedence if both outcomes were returned."""
         return self.committed or self.aborted
 
@@ -205,14 +205,17 @@ def _check_single_outcome(e: Evidence, p: Assumptions) -> RuleResult:
     if e.committed is None or e.aborted is None:
         return None
     one, other = sorted((e.committed, e.aborted), key=lambda o: o.returned)
-    return (one, other), f"{one} returned {one.answer}, and {other} returned {other.answer}"
+    return (one, other), f"{one} returned {one.response_text}, and {other} returned {other.response_text}"
 
 
 def _check_single_entry(e: Evidence, p: Assumptions) -> RuleResult:
     one, other = e.entry, e.other_entry
     if one is None or other is None:
         return None
-    return (one, other), f"{one} returned {one.answer}, and {other} returned {other.answer}: a decision has one entry"
+    return (
+        one,
+        other,
+    ), f"{one} returned {one.response_text}, and {other} returned {other.response_text}: a decision has one entry"
 
 
 def first_writer(e: Evidence, p: Assumptions) -> tuple[RecordedCall | None, bool]:
@@ -226,16 +229,19 @@ def first_writer(e: Evidence, p: Assumptions) -> tuple[RecordedCall | None, bool
 
 
 def _check_outcome_has_writer(e: Evidence, p: Assumptions) -> RuleResult:
-    answered = e.outcome
+    answered = e.first_outcome_call
     if answered is None:
         return None
     writer, unseen = first_writer(e, p)
     if unseen or (writer is not None and writer.called <= answered.returned):
         return None
     if writer is None:
-        return (answered,), f"{answered} returned {answered.answer}, but no call in this history can have written that"
+        return (
+            answered,
+        ), f"{answered} returned {answered.response_text}, but no call in this history can have written that"
     return (answered, writer), (
-        f"{answered} returned {answered.answer}, but the first call that can have written that came later: {writer}"
+        f"{answered} returned {answered.response_text}, "
+        f"but the first call that can have written that came later: {writer}"
     )
 
 
@@ -254,11 +260,11 @@ def _check_outcome_returned(e: Evidence, p: Assumptions) -> RuleResult:
 
 
 def _detect_undecided_after_outcome(e: Evidence, p: Assumptions) -> RuleResult:
-    late, answered = e.undecided, e.outcome
+    late, answered = e.undecided, e.first_outcome_call
     if late is None or answered is None or answered.returned >= late.called:
         return None
     return (answered, late), (
-        f"{late} returned {late.answer}, but was called after {answered} had returned {answered.answer}"
+        f"{late} returned {late.response_text}, but was called after {answered} had returned {answered.response_text}"
     )
 
 
@@ -267,20 +273,21 @@ def _detect_undecided_after_forgotten(e: Evidence, p: Assumptions) -> RuleResult
     if late is None or answered is None or answered.returned >= late.called:
         return None
     return (answered, late), (
-        f"{late} returned {late.answer}, but was called after {answered} had returned {answered.answer}"
+        f"{late} returned {late.response_text}, but was called after {answered} had returned {answered.response_text}"
     )
 
 
 def _detect_decided_after_forgotten(e: Evidence, p: Assumptions) -> RuleResult:
-    answered, forgotten = e.outcome, e.forgotten
+    answered, forgotten = e.first_outcome_call, e.forgotten
     if answered is None or forgotten is None:
         return None
     writer, unseen = first_writer(e, p)
     if unseen or writer is None or writer.called <= forgotten.returned:
         return None
     return (forgotten, writer, answered), (
-        f"{answered} returned {answered.answer}, but the first call that can have written that, {writer}, came after "
-        f"{forgotten} had returned {forgotten.answer}, and nothing is decided after that"
+        f"{answered} returned {answered.response_text}, "
+        f"but the first call that can have written that, {writer}, came after "
+        f"{forgotten} had returned {forgotten.response_text}, and nothing is decided after that"
     )
 
 
@@ -289,7 +296,7 @@ def _detect_forgotten_too_early(e: Evidence, p: Assumptions) -> RuleResult:
     if o is None or e.txid.ms < p.horizon_ms:
         return None
     highest = f"the highest horizon was {p.horizon_ms} ms" if p.horizon_ms else "no horizon was ever set"
-    return (o,), f"{o} returned {o.answer}, but the txid was created at {e.txid.ms} ms, and {highest}"
+    return (o,), f"{o} returned {o.response_text}, but the txid was created at {e.txid.ms} ms, and {highest}"
 
 
 def _detect_undecided_at_later_entry(e: Evidence, p: Assumptions) -> RuleResult:
@@ -297,7 +304,8 @@ def _detect_undecided_at_later_entry(e: Evidence, p: Assumptions) -> RuleResult:
     if late is None or entry is None or late.index < entry.index:
         return None
     return (entry, late), (
-        f"{late} returned {late.answer}, but {entry} returned {entry.answer}: that entry had decided the transaction"
+        f"{late} returned {late.response_text}, "
+        f"but {entry} returned {entry.response_text}: that entry had decided the transaction"
     )
 
 
@@ -306,7 +314,8 @@ def _detect_forgotten_at_earlier_entry(e: Evidence, p: Assumptions) -> RuleResul
     if early is None or entry is None or early.index >= entry.index:
         return None
     return (early, entry), (
-        f"{entry} returned {entry.answer}, but {early} returned {early.answer}, and nothing is decided after that"
+        f"{entry} returned {entry.response_text}, "
+        f"but {early} returned {early.response_text}, and nothing is decided after that"
     )
 
 
@@ -314,7 +323,10 @@ def _detect_forgotten_before_undecided(e: Evidence, p: Assumptions) -> RuleResul
     early, late = e.forgotten_low, e.undecided_high
     if early is None or late is None or early.index > late.index:
         return None
-    return (early, late), f"{late} returned {late.answer}, but {early} returned {early.answer}, which is final"
+    return (
+        early,
+        late,
+    ), f"{late} returned {late.response_text}, but {early} returned {early.response_text}, which is final"
 
 
 ABSENCE_RULES: Final[dict[str, Rule]] = {

@@ -78,7 +78,7 @@ class SequenceDiagram:
 
     # -- text ---------------------------------------------------------------------------------------------------------
 
-    def text(self) -> list[str]:
+    def render_text(self) -> list[str]:
         """Render the diagram as text. Messages appear at their arrival time, and lost ones end with an x."""
         arrived, changed, lost = range(3)  # the order of simultaneous events
         lines = [
@@ -124,7 +124,7 @@ class SequenceDiagram:
 
     # -- SVG ----------------------------------------------------------------------------------------------------------
 
-    def svg(self, *, alone: bool = False) -> Markup:
+    def render_svg(self, *, alone: bool = False) -> Markup:
         """Render the diagram as SVG. With ``alone``, include the styles needed for a standalone file."""
         times = sorted({round(at_s, 5) for at_s in self._event_times()})[:ROWS_MAX]
         heights: dict[float, float] = {}

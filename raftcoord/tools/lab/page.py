@@ -12,8 +12,8 @@ from raftcoord.tools.drills.html_report import render_document, render_table
 from raftcoord.tools.drills.markup import Markup, PlotLine, element, linear_scale, plot
 from raftcoord.tools.lab import diagram
 from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol, about
-from raftcoord.tools.lab.play import play
-from raftcoord.tools.lab.scenario import FAULTS, RECOVERY_WINDOW_S, TRANSACTIONS, draw
+from raftcoord.tools.lab.play import run_scenario
+from raftcoord.tools.lab.scenario import FAULTS, RECOVERY_WINDOW_S, TRANSACTIONS, draw_scenario
 from raftcoord.tools.lab.study import (
     COST_PARTICIPANTS,
     HELD_UP_S,
@@ -116,7 +116,7 @@ _IN_DOUBT_THRESHOLDS_S: Final = (0.1, 0.5, 1.0, 2.0, 5.0, 15.0)
 """The times (s) after which the participants still in doubt are counted."""
 
 
-def rows(findings: LabFindings) -> list[list[str]]:
+def result_rows(findings: LabFindings) -> list[list[str]]:
     """Return one table row of fault results per protocol, matching ``RESULT_HEADERS``."""
     found = []
     for protocol in findings.protocols:
@@ -146,7 +146,7 @@ def cost_rows(findings: LabFindings) -> list[list[str]]:
     ]
 
 
-def page(findings: LabFindings) -> str:
+def render_page(findings: LabFindings) -> str:
     """Render the report as a complete HTML document."""
     kinds = ", ".join(findings.kinds) or "none"
     early = f", then {findings.ended_early}" if findings.ended_early else ""
@@ -160,7 +160,7 @@ def page(findings: LabFindings) -> str:
             f"faults: {kinds}.",
         ),
         element("h2", "Under the same faults"),
-        render_table(RESULT_HEADERS, rows(findings), numbers_from=1),
+        render_table(RESULT_HEADERS, result_rows(findings), numbers_from=1),
         element(
             "p",
             "Contradicted: one site has committed what another has aborted. Held up: participants that had voted yes "
@@ -234,12 +234,12 @@ def _render_protocol(findings: LabFindings, protocol: CommitProtocol) -> Iterabl
     worst = findings.records[protocol.name].worst
     if worst is None or not worst.fates:
         return
-    fate = worst.worst
-    course = play(protocol, draw(worst.seed, findings.kinds), letters=True)
+    fate = worst.worst_transaction
+    course = run_scenario(protocol, draw_scenario(worst.seed, findings.kinds), letters=True)
     yield element("h3", f"Its worst run: seed {worst.seed}, transaction {fate.transaction}")
     yield element("p", describe_result(fate))
     drawn = diagram.SequenceDiagram(course, fate.transaction)
-    yield element("div", drawn.svg(), class_="wide")
+    yield element("div", drawn.render_svg(), class_="wide")
     yield from (element("p", more) for more in drawn.footnotes(0))
     yield element("p", "Again: ", element("code", replay_command(protocol.name, worst.seed, findings.kinds)))
 
@@ -277,7 +277,7 @@ def describe_result(fate: TransactionResult) -> str:
     if fate.refused_by:
         said["refused"] = [fate.refused_by]
     found = "; ".join(f"{what}: {', '.join(sites)}" for what, sites in said.items())
-    return f"{'CONTRADICTED, ' if fate.contradicted else ''}{found or 'the transaction never began'}"
+    return f"{'CONTRADICTED, ' if fate.has_conflicting_outcomes else ''}{found or 'the transaction never began'}"
 
 
 def replay_command(name: str, seed: int, kinds: Iterable[str]) -> str:

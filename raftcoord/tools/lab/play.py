@@ -57,7 +57,9 @@ _SYNC_S: Final = 0.0005
 """The normal duration of a forced write (s), as in the simulator."""
 
 
-def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False) -> RunTrace:
+def run_scenario(
+    protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, letters: bool = False
+) -> RunTrace:
     """Run the scenario and return its trace.
 
     With ``steady``, all messages have the same latency, so that message delays can be counted. With ``letters``, every
@@ -70,7 +72,7 @@ def play(protocol: CommitProtocol, scenario: Scenario, *, steady: bool = False, 
     loop = premises.loop
     FaultInjector(premises, course, {site: (site,) for site in premises.sites}, 0.0)
     for transaction in scenario.transactions:
-        loop.at(transaction.at_s, loop.world, premises.begin, transaction.name)
+        loop.schedule_at(transaction.at_s, loop.world, premises.request_commit, transaction.name)
     loop.run_until(scenario.last_event_s + RECOVERY_WINDOW_S, lambda: len(course.letters) > MESSAGES_MAX)
     if len(course.letters) > MESSAGES_MAX:
         course.cut_short = f"it was ended after {MESSAGES_MAX:,} messages, at {loop.now:.3f} s"
@@ -101,11 +103,11 @@ class LabWorld:
         """Return an independent random generator for ``purpose``."""
         return ConstantRandom() if self._steady else random.Random(f"{self.course.scenario.seed}/lab {purpose}")
 
-    def machine(self, site: str, transaction: str) -> SiteMachine:
+    def create_machine(self, site: str, transaction: str) -> SiteMachine:
         """Create the state machine of ``site`` for ``transaction``."""
         return self._protocol.machine(self.course.scenario.sites, site, self._refused_by[transaction] != site)
 
-    def begin(self, transaction: str) -> None:
+    def request_commit(self, transaction: str) -> None:
         """Deliver the application's commit request to the coordinator, if it is running."""
         site = self.sites[self.course.scenario.sites.coordinator]
         site.process.call(site.dispatch, transaction, Begin())
@@ -194,7 +196,7 @@ class _ParticipantDisk:
         self._schedule(write)
 
     def _schedule(self, what: Callable[[], None]) -> None:
-        self._loop.at(self._loop.now + self._rng.random() * PASS_DELAY_S_MAX * 2, self._process, what)
+        self._loop.schedule_at(self._loop.now + self._rng.random() * PASS_DELAY_S_MAX * 2, self._process, what)
 
 
 class _TransactionDriver:
@@ -206,7 +208,7 @@ class _TransactionDriver:
     def __init__(self, site: LabSite, transaction: str) -> None:
         self._site = site
         self._transaction = transaction
-        self._machine = site.premises.machine(site.name, transaction)
+        self._machine = site.premises.create_machine(site.name, transaction)
         self._events: deque[tuple[SiteEvent, int]] = deque()
         """Queued events, each with the timer number at its arrival."""
         self._effects: deque[SiteEffect] = deque()
@@ -243,7 +245,7 @@ class _TransactionDriver:
             case WaitFor(seconds):
                 self._timer += 1
                 if seconds:
-                    premises.loop.at(premises.loop.now + seconds, site.process, self._on_timeout, self._timer)
+                    premises.loop.schedule_at(premises.loop.now + seconds, site.process, self._on_timeout, self._timer)
 
     def _write(self, record: Any) -> None:
         """Append a forced record, which also flushes all earlier records."""

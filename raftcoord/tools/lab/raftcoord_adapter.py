@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.consensus import engine
-from raftcoord.core.commands import open_entry
+from raftcoord.core.commands import decode_entry_header
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.errors import RaftcoordError
 from raftcoord.limits import FOLLOW_MS, FRAME_ITEMS_MAX, LOCK_WAITERS_MAX, ClockBounds, NodeBounds, ResolverBounds
@@ -47,9 +47,9 @@ from raftcoord.tools.lab.scenario import (
     Scenario,
     StateChange,
 )
-from raftcoord.tools.sim.banks import ACCOUNTS, bank
+from raftcoord.tools.sim.banks import ACCOUNTS, make_bank
 from raftcoord.tools.sim.events import create_observers
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.network import Network, SimTransport
 from raftcoord.tools.sim.simulation import apart
 from raftcoord.tools.sim.small_limits import SmallLimits
@@ -65,7 +65,7 @@ _CLIENT: Final = "client"
 _WARM_UP: Final = LabTransaction("t0", 0.0, "")
 
 
-class _RecordingChecker(Invariants):
+class _RecordingChecker(InvariantChecker):
     """The simulator's invariant checker, extended to record state changes and forced writes for the lab."""
 
     course: RunTrace
@@ -90,7 +90,7 @@ class _RecordingChecker(Invariants):
 
     def on_stored(self, name: str, write: Write) -> None:
         for entry, _, _ in write.append:
-            for command in open_entry(entry[1:]).commands() if entry[:1] == engine.REGULAR else ():
+            for command in decode_entry_header(entry[1:]).commands() if entry[:1] == engine.REGULAR else ():
                 if isinstance(command, Decide):
                     self._record_forced_write(name, command.txid)
         super().on_stored(name, write)
@@ -133,9 +133,9 @@ def _run_in_directory(scenario: Scenario, root: Path, steady: bool, letters: boo
         scenario.seed,
         root,
         watcher,
-        lambda what: watcher.violate("no unhandled error", what),
+        lambda what: watcher.report_violation("no unhandled error", what),
         nodes=_NODE_COUNT,
-        participants=dict.fromkeys(participants, bank),
+        participants=dict.fromkeys(participants, make_bank),
         small_limits=_LIMITS,
         events=watcher.events,
     )
@@ -190,7 +190,7 @@ def _run_transactions(world: World, watcher: _RecordingChecker, steady: bool, le
     FaultInjector(world, watcher.course, machines, begin_s)
     for transaction in scenario.transactions:
         submit = partial(_start_transaction, watcher, process, client, transaction, participants)
-        world.loop.at(begin_s + transaction.at_s, world.loop.world, submit)
+        world.loop.schedule_at(begin_s + transaction.at_s, world.loop.world, submit)
     end_s = begin_s + scenario.last_event_s
     world.loop.run_until(end_s + 1.0)
     while (
@@ -300,7 +300,7 @@ class MessageRecorder:
         if row[0] == _APPEND:
             found = []
             for entry, index, _ in row[5]:
-                for command in open_entry(entry[1:]).commands() if entry[:1] == engine.REGULAR else ():
+                for command in decode_entry_header(entry[1:]).commands() if entry[:1] == engine.REGULAR else ():
                     if isinstance(command, Decide) and command.txid in self._names:
                         self._entries[index] = self._names[command.txid]
                         found.append(("append", self._entries[index]))

@@ -112,14 +112,14 @@ FAULTS: Final[dict[str, tuple[str, DrawFault]]] = {
 """Each fault's description and random generator, keyed by kind."""
 
 
-def check_faults(kinds: Sequence[str]) -> None:
+def check_fault_kinds(kinds: Sequence[str]) -> None:
     """Raise ConfigError if ``kinds`` contains a fault kind that the lab does not support."""
     unknown = [kind for kind in kinds if kind not in FAULTS]
     if unknown:
         raise ConfigError(f"the lab has no fault {unknown[0]!r}; choose from: {', '.join(FAULTS)}, or all, or none")
 
 
-def draw(seed: int, kinds: Sequence[str]) -> Scenario:
+def draw_scenario(seed: int, kinds: Sequence[str]) -> Scenario:
     """Generate the scenario for ``seed``, with one or two faults of the given kinds (none if ``kinds`` is empty)."""
     rng = random.Random(f"{seed}/lab")
     sites = make_sites(rng.randint(*PARTICIPANTS))
@@ -145,7 +145,7 @@ def make_sites(participants: int) -> Sites:
     return Sites(COORDINATOR, tuple(f"p{number}" for number in range(1, participants + 1)), HELPERS)
 
 
-def alone(participants: int, refused_by: str = "") -> Scenario:
+def make_fault_free_scenario(participants: int, refused_by: str = "") -> Scenario:
     """Return a scenario with one transaction and no faults."""
     return Scenario(0, make_sites(participants), (LabTransaction("t1", 0.0, refused_by),), ())
 
@@ -259,7 +259,7 @@ class FaultInjector:
                     self._schedule(fault.until, self._end_fault, fault)
 
     def _schedule(self, at_s: float, what: Callable[[Fault], None], fault: Fault) -> None:
-        self._place.loop.at(self._begin_s + at_s, self._place.loop.world, what, fault)
+        self._place.loop.schedule_at(self._begin_s + at_s, self._place.loop.world, what, fault)
 
     def _add_note(self, text: str) -> None:
         self._course.remarks.append(TimelineNote(self._now(), text))

@@ -20,8 +20,14 @@ from typing import Any, Final, NamedTuple
 from raftcoord.tools.drills.client_history import percentile
 from raftcoord.tools.lab.catalog import CommitProtocol, protocol_named
 from raftcoord.tools.lab.machine import ABORTED, COMMITTED, FORGOTTEN, INITIAL
-from raftcoord.tools.lab.play import play
-from raftcoord.tools.lab.scenario import RunTrace, StateChange, alone, check_faults, draw
+from raftcoord.tools.lab.play import run_scenario
+from raftcoord.tools.lab.scenario import (
+    RunTrace,
+    StateChange,
+    check_fault_kinds,
+    draw_scenario,
+    make_fault_free_scenario,
+)
 from raftcoord.tools.sim.pool import SEED_S_MAX, JobResult, SeedJob, run_seeds
 
 HELD_UP_S: Final = 0.1
@@ -43,14 +49,14 @@ class TransactionResult(NamedTuple):
     refused_by: str
 
     @property
-    def contradicted(self) -> bool:
+    def has_conflicting_outcomes(self) -> bool:
         found = set(self.outcomes.values())
         return len(found) > 1 or (self.refused_by != "" and COMMITTED in found)
 
     @property
-    def word(self) -> str:
+    def outcome_label(self) -> str:
         """The overall result: "committed", "aborted", "undecided" or "contradicted"."""
-        if self.contradicted:
+        if self.has_conflicting_outcomes:
             return "contradicted"
         return next(iter(self.outcomes.values()), "undecided")
 
@@ -74,15 +80,15 @@ class RunResult(NamedTuple):
         """A sort key: (contradictions, permanently blocked transactions, longest finite in-doubt time in s)."""
         held_up = [max(fate.held_up_s, default=0.0) for fate in self.fates]
         return (
-            sum(fate.contradicted for fate in self.fates) + self.is_violated,
+            sum(fate.has_conflicting_outcomes for fate in self.fates) + self.is_violated,
             held_up.count(math.inf),
             max((each for each in held_up if each < math.inf), default=0.0),
         )
 
     @property
-    def worst(self) -> TransactionResult:
+    def worst_transaction(self) -> TransactionResult:
         """A contradicted transaction if there is one, else the transaction that was in doubt longest."""
-        return max(self.fates, key=lambda fate: (fate.contradicted, max(fate.held_up_s, default=0.0)))
+        return max(self.fates, key=lambda fate: (fate.has_conflicting_outcomes, max(fate.held_up_s, default=0.0)))
 
 
 def evaluate_run(course: RunTrace) -> RunResult:
@@ -155,8 +161,8 @@ class ProtocolStats:
         if ruling.cut_short:
             self.cut_short[ruling.seed] = ruling.cut_short
         for fate in ruling.fates:
-            self.words[fate.word] += 1
-            self.without_need += fate.word == "aborted" and not fate.refused_by
+            self.words[fate.outcome_label] += 1
+            self.without_need += fate.outcome_label == "aborted" and not fate.refused_by
             self.branches += len(fate.in_doubt_s)
             self.held_up_s += fate.held_up_s
         if self.worst is None or _severity_key(ruling) > _severity_key(self.worst):
@@ -198,7 +204,7 @@ def _severity_key(ruling: RunResult) -> tuple[float, ...]:
     return (contradicted, for_ever, -participants, longest_s, -ruling.seed)
 
 
-def study(
+def run_study(
     protocols: Sequence[str],
     seeds: range,
     kinds: Sequence[str],
@@ -212,7 +218,7 @@ def study(
     seconds is recorded and does not block the others. ``workers`` is the number of processes (default: one per core).
     Raises ConfigError before the first run if the arguments are invalid.
     """
-    check_faults(kinds)
+    check_fault_kinds(kinds)
     # Run number = seed * number of protocols + protocol index.
     runs = range(seeds.start * len(protocols), seeds.stop * len(protocols))
     job = SeedJob(partial(_run_protocol_on_seed, protocols, kinds), "the lab")
@@ -222,7 +228,7 @@ def study(
 def _run_protocol_on_seed(protocols: Sequence[str], kinds: Sequence[str], run: int) -> RunResult:
     seed, number = divmod(run, len(protocols))
     try:
-        return evaluate_run(play(protocol_named(protocols[number]), draw(seed, kinds)))
+        return evaluate_run(run_scenario(protocol_named(protocols[number]), draw_scenario(seed, kinds)))
     except Exception as error:
         return RunResult(protocols[number], seed, (), f"it raised {type(error).__name__}: {error}")
 
@@ -273,7 +279,7 @@ def count_costs(
 
     Returns None if a participant never gets an outcome.
     """
-    course = play(protocol, alone(participants, "p1" if refused else ""), steady=True)
+    course = run_scenario(protocol, make_fault_free_scenario(participants, "p1" if refused else ""), steady=True)
     took_s = _time_to_outcome_s(course)
     if math.isnan(took_s):
         return None
@@ -283,11 +289,13 @@ def count_costs(
     return MeasuredCosts(len(letters), writes, int(took_s / one_s))
 
 
-def latency_ms(protocol: CommitProtocol, participants: int) -> float:
+def measure_latency_ms(protocol: CommitProtocol, participants: int) -> float:
     """Return the median time until all participants have the outcome (ms), or NaN if one never receives it."""
     found: list[float] = []
     while len(found) < (_RAFTCOORD_SAMPLES if protocol.is_own_code else _SAMPLES):
-        took_s = _time_to_outcome_s(play(protocol, alone(participants)._replace(seed=len(found)), letters=True))
+        took_s = _time_to_outcome_s(
+            run_scenario(protocol, make_fault_free_scenario(participants)._replace(seed=len(found)), letters=True)
+        )
         if math.isnan(took_s):
             return math.nan
         found.append(took_s * 1000)
@@ -318,7 +326,7 @@ class ProtocolMeasurements(NamedTuple):
     latency_ms: Sequence[float | None]
 
 
-def measure(protocols: Sequence[str], workers: int | None = None) -> dict[str, ProtocolMeasurements]:
+def measure_protocols(protocols: Sequence[str], workers: int | None = None) -> dict[str, ProtocolMeasurements]:
     """Measure each protocol's fault-free costs and latencies in ``workers`` processes (default: one per core).
 
     The results are keyed by protocol name. A measurement that times out is None.
@@ -348,7 +356,7 @@ def _run_measurement(protocols: Sequence[str], run: int) -> MeasuredCosts | floa
     protocol = protocol_named(protocols[at])
     if number < 2:
         return count_costs(protocol, refused=number == 1)
-    latency = latency_ms(protocol, LATENCY_PARTICIPANT_COUNTS[number - 2])
+    latency = measure_latency_ms(protocol, LATENCY_PARTICIPANT_COUNTS[number - 2])
     return None if math.isnan(latency) else latency
 
 

@@ -51,7 +51,7 @@ class Adversary:
             self.stop()
             return
         self.step()
-        loop.after(_POLL_INTERVAL_S, self._poll)
+        loop.schedule_after(_POLL_INTERVAL_S, self._poll)
 
     # -- the nodes -----------------------------------------------------------------------------------------------------
 
@@ -128,8 +128,8 @@ class LaggingVoterAdversary(Adversary):
         self.start_abort_traffic(leader, 150, 0.004)
         learns_at = loop.now + rng.uniform(0.0, 0.4)
         lags_at = learns_at + rng.uniform(0.0, 0.1)
-        loop.at(learns_at, loop.world, self.release_links, to_learner)
-        loop.at(lags_at, loop.world, self._isolate, to_voters)
+        loop.schedule_at(learns_at, loop.world, self.release_links, to_learner)
+        loop.schedule_at(lags_at, loop.world, self._isolate, to_voters)
         self.until = min(self.until, lags_at + rng.uniform(0.1, 0.5))
 
     def _isolate(self, links: list[tuple[str, str]]) -> None:
@@ -228,7 +228,7 @@ class DelayedCopyAdversary(Adversary):
         elif behind.log.last_index > self._index and (behind.log.term_at(behind.log.last_index) or 0) > self._term:
             self.hold_links(*((name, self._behind) for name in self._remaining_nodes()))
             loop = self.world.loop
-            loop.after(_ACK_DELAY_S, self.release_links, (self._leader, self._behind))
+            loop.schedule_after(_ACK_DELAY_S, self.release_links, (self._leader, self._behind))
             self.done()
             self.until = min(self.until, loop.now + self.rng.uniform(0.05, 1.0))
             self.step = lambda: None

@@ -18,7 +18,7 @@ ACCOUNTS: Final = tuple(f"a{number}" for number in range(6))
 OPENING_BALANCE: Final = 1_000
 
 
-def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_MAX) -> Participant:
+def make_bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_MAX) -> Participant:
     """Create the default participant, an SQLite bank with opening balances."""
     made = SqliteParticipant(
         directory / "bank.db", wall_ms=env.wall_ms, entropy=env.rng.randbytes, lock_waiters_max=lock_waiters_max
@@ -27,19 +27,19 @@ def bank(directory: Path, env: Env, lock_waiters_max: int = limits.LOCK_WAITERS_
     return made
 
 
-def vault(directory: Path, env: Env) -> Participant:
+def make_shared_bank(directory: Path, env: Env) -> Participant:
     """Create one instance of a bank whose instances share a database."""
     return SharedParticipant(directory / "vault.db", env, dict.fromkeys(ACCOUNTS, OPENING_BALANCE))
 
 
-def conserved(participants: Mapping[str, Participant]) -> str:
+def audit_total_balance(participants: Mapping[str, Participant]) -> str:
     """Check that the banks' total balance is unchanged. Return an error message, or "" on success."""
     banks = [made for made in participants.values() if isinstance(made, SqliteParticipant | SharedParticipant)]
     total, expected = sum(made.total() for made in banks), len(banks) * len(ACCOUNTS) * OPENING_BALANCE
     return "" if total == expected else f"the banks hold {total}, and had {expected}"
 
 
-def transfers(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
+def draw_transfer_payloads(banks: Sequence[str], rng: random.Random) -> dict[str, Payload]:
     """Generate random payloads for a zero-sum transfer, keyed by bank. A few are invalid or read-only."""
     chosen = rng.sample(list(banks), k=min(len(banks), rng.choice((2, 2, 2, 3))))
     amount = rng.randrange(1, 60) * (len(chosen) - 1)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from raftcoord._internal.abort_reasons import is_presumed
+from raftcoord._internal.abort_reasons import is_presumed_abort
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.locks import Expire
 from raftcoord.core.tables.table import Command
@@ -84,13 +84,13 @@ class BranchChecker(DurabilityChecker):
     def check_abort_branches(self, name: str, command: Decide) -> None:
         """Check that an ABORT lists every participant that may have prepared, even if its vote never arrived."""
         txid = command.txid
-        if txid not in self.submitted or txid in self.reused or is_presumed(command.reason):
+        if txid not in self.submitted or txid in self.reused or is_presumed_abort(command.reason):
             return  # decided by a caller, not by the only coordinator
         released = (VoteKind.NO, VoteKind.READ_ONLY)
         asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
         named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger
-        self.must(
+        self.require(
             not left,
             "together",
             f"{name} aborts, and not at {', '.join(sorted(left))}, which it asked to prepare",
@@ -107,32 +107,32 @@ class BranchChecker(DurabilityChecker):
                 done = (txid, name) in (self._ended if name in self._participants else self.completed_by_caller)
                 done = done or (name in self.databases and self.is_carried_out(txid, name))
                 mine = known is not None and name in known.branches
-                self.must(done or not mine, "complete", f"{name} is called complete and has not committed", txid)
+                self.require(done or not mine, "complete", f"{name} is called complete and has not committed", txid)
 
     def check_decision(self, txid: TxId, made: ModelDecision) -> None:
         """Check a new decision: COMMIT needs every yes vote, and no decision may contradict an earlier result."""
         if self.events.wanted:
-            self.events.tell(OutcomeMade(txid, made.verdict, made.branches))
+            self.events.emit(OutcomeMade(txid, made.verdict, made.branches))
         if txid in self.model.lost:
-            self.violate(
+            self.report_violation(
                 "one outcome", f"{made.verdict.name} of a transaction that was decided and forgotten earlier", txid
             )
         if txid in self.forgotten:
-            self.violate("one outcome", f"{made.verdict.name}, although a client has received FORGOTTEN", txid)
+            self.report_violation("one outcome", f"{made.verdict.name}, although a client has received FORGOTTEN", txid)
         if made.verdict is Verdict.COMMIT and txid in self.not_attempted:
             self._report_unexpected_commit(txid)
         for name in made.branches if made.verdict is Verdict.COMMIT else ():
             ended = self._ended.get((txid, name))
-            self.must(ended is not Verdict.ABORT, "together", f"COMMIT that names {name}, which has aborted", txid)
+            self.require(ended is not Verdict.ABORT, "together", f"COMMIT that names {name}, which has aborted", txid)
         if made.verdict is Verdict.COMMIT and txid not in self.committed_unprepared:
             asked = None if txid in self.reused else self.submitted.get(txid)
             needed = made.branches & self._participants if asked is None else set(asked)
             for name in sorted(needed):
                 vote = self._votes.get((txid, name))
                 if vote not in (VoteKind.YES, VoteKind.READ_ONLY):
-                    self.violate("votes first", f"COMMIT without a yes of {name}", txid)
+                    self.report_violation("votes first", f"COMMIT without a yes of {name}", txid)
                 elif vote is VoteKind.YES and name not in made.branches:
-                    self.violate("votes first", f"COMMIT that does not name {name}, which voted yes", txid)
+                    self.report_violation("votes first", f"COMMIT that does not name {name}, which voted yes", txid)
         self.on_decided(txid, made)
 
     def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
@@ -146,7 +146,7 @@ class BranchChecker(DurabilityChecker):
         token = self.ledger_model[LocksModel].tokens.get(txid, 0)
         for name, payload in payloads.items():
             voted = self._accepted_payloads.get((txid, name), [])
-            self.must(
+            self.require(
                 self.sagas or any(_payloads_match(payload, each, token) for each in voted),
                 "one outcome",
                 f"{who} received COMMITTED, but {name} has prepared {voted or 'nothing'} instead of {payload}",
@@ -169,14 +169,16 @@ class BranchChecker(DurabilityChecker):
         ``step`` is the receiving participant. ``known`` is true if ``node`` has already applied a decision.
         """
         first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
-        self.must(
+        self.require(
             first == node or txid in self.reused,
             "runs once",
             f"{node} asks {step} to prepare what {first} has run: its client has sent it twice",
             txid,
         )
         if self.sagas and known:
-            self.violate("in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid)
+            self.report_violation(
+                "in turn", f"{node} begins the step of {step} in a saga that it knows to be decided", txid
+            )
 
     def _check_saga_order(self, name: str, txid: TxId) -> None:
         """Check that all earlier saga steps finished before the step at participant ``name`` begins."""
@@ -184,7 +186,7 @@ class BranchChecker(DurabilityChecker):
         before = steps[: steps.index(name)] if name in steps else ()
         for step in before:
             done = self._votes.get((txid, step)) in (VoteKind.YES, VoteKind.READ_ONLY)
-            self.must(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
+            self.require(done, "in turn", f"{name} is to do its step, and {step} has not done the one before", txid)
 
     def on_failed_batch(self, name: str, batch: Sequence[Request]) -> None:
         """Mark a failed batch's commit and abort requests as unconfirmed: each may or may not have taken effect."""
@@ -194,7 +196,7 @@ class BranchChecker(DurabilityChecker):
         """Check a participant's replies against the ledger and against its durable list of prepared branches."""
         if self.events.wanted:
             for request, reply in replies:
-                self.events.tell(BranchAnswered(name, request, reply))
+                self.events.emit(BranchAnswered(name, request, reply))
         doubts = self._in_doubt[name]
         willing: dict[TxId, Any] = {}
         for request, reply in replies:
@@ -205,7 +207,7 @@ class BranchChecker(DurabilityChecker):
                         self._accepted_payloads.setdefault((txid, name), []).append(payload)
                     if kind is VoteKind.YES:
                         willing[txid] = payload
-                        self.must(
+                        self.require(
                             (txid, name) not in self._ended,
                             "together",
                             f"{name} votes yes on a branch that it has finished",
@@ -225,7 +227,7 @@ class BranchChecker(DurabilityChecker):
                 case Abort(), AlreadyCommitted() if self._was_committed_and_forgotten(txid, name):
                     pass
                 case _, (NotPrepared() | AlreadyCommitted()):
-                    self.violate("together", f"{name}: {reply}", txid)
+                    self.report_violation("together", f"{name}: {reply}", txid)
         gone = doubts - set(prepared)
         doubts -= (
             gone & self._unconfirmed[name].keys()
@@ -235,18 +237,20 @@ class BranchChecker(DurabilityChecker):
         for txid in willing if self.locks else ():
             self._check_lock_isolation(name, txid)
         if gone := gone - self._unconfirmed[name].keys():
-            self.violate("nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone))
+            self.report_violation(
+                "nobody alone", f"{name} voted yes, received no outcome, and is no longer prepared", min(gone)
+            )
 
     def _was_committed_and_forgotten(self, txid: TxId, name: str) -> bool:
         """Return whether the branch has committed and the ledger has since forgotten its transaction."""
-        return self.model.state(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
+        return self.model.state_at(txid) is State.FORGOTTEN and self._ended.get((txid, name)) is Verdict.COMMIT
 
     def _check_account_locks(self, name: str, txid: TxId, payload: Any) -> None:
         """Check that no other prepared transaction at this participant holds an account in ``payload``."""
         keys = self._keys[txid, name] = {operation["key"] for operation in payload}
         for other in sorted(self._in_doubt[name]):
             shared = keys & self._keys.get((other, name), set()) if other != txid else set()
-            self.must(
+            self.require(
                 not shared,
                 "together",
                 f"{name} votes yes on two that change {', '.join(sorted(shared))}, the other is {other}",
@@ -260,15 +264,17 @@ class BranchChecker(DurabilityChecker):
         transaction prepare.
         """
         names = self.locks.get(txid, frozenset())
-        if names and txid not in self.reused and self.model.state(txid) is not State.FORGOTTEN:
+        if names and txid not in self.reused and self.model.state_at(txid) is not State.FORGOTTEN:
             other = self.program_with(names) or self.describe_unfinished_holder(names, txid)
-            self.must(not other, "isolated", f"{name} votes yes, which needs {', '.join(sorted(names))}; {other}", txid)
+            self.require(
+                not other, "isolated", f"{name} votes yes, which needs {', '.join(sorted(names))}; {other}", txid
+            )
 
     def check_leases(self, command: Command) -> None:
         """Check that an Expire command never ends a transaction's lease, which must last until the decision."""
         for lease, _ in command.leases if isinstance(command, Expire) else ():
             txid = next((txid for txid in self.locks if str(txid) == lease), None)
-            self.must(
+            self.require(
                 txid is None,
                 "isolated",
                 "its locks are free because its time has passed, although it is undecided",
@@ -283,24 +289,26 @@ class BranchChecker(DurabilityChecker):
         for bank, doubts in self._in_doubt.items():
             for txid in sorted(doubts - self.reused):
                 held = names & self.locks.get(txid, frozenset())
-                if held and txid != but and self.model.state(txid) is not State.FORGOTTEN:
+                if held and txid != but and self.model.state_at(txid) is not State.FORGOTTEN:
                     return f"{bank} has {txid} prepared, which holds {', '.join(sorted(held))}"
         return ""
 
     def _record_outcome(self, name: str, txid: TxId, verdict: Verdict) -> None:
         ended = self._ended.setdefault((txid, name), verdict)
-        self.must(ended is verdict, "one outcome", f"{name} ended {ended.name} and then {verdict.name}", txid)
+        self.require(ended is verdict, "one outcome", f"{name} ended {ended.name} and then {verdict.name}", txid)
         known = self.model.decided.get(txid)
         if verdict is Verdict.COMMIT:
             good = known is not None and known.verdict is Verdict.COMMIT and name in known.branches
-            self.must(good, "together", f"{name} committed, and the ledger says {self.describe_decision(txid)}", txid)
+            self.require(
+                good, "together", f"{name} committed, and the ledger says {self.describe_decision(txid)}", txid
+            )
             voted = self._votes.get((txid, name)) is VoteKind.YES
-            self.must(voted, "together", f"{name} reports a commit of a branch that it never prepared", txid)
+            self.require(voted, "together", f"{name} reports a commit of a branch that it never prepared", txid)
         elif self._votes.get((txid, name)) is VoteKind.YES:
             good = known is not None and (known.verdict is Verdict.ABORT or name not in known.branches)
-            good = good or (known is None and self.model.state(txid) is State.FORGOTTEN)
+            good = good or (known is None and self.model.state_at(txid) is State.FORGOTTEN)
             good = good or (known is None and (txid, name) in self.given_up)
-            self.must(good, "together", f"{name} aborted, and the ledger says {self.describe_decision(txid)}", txid)
+            self.require(good, "together", f"{name} aborted, and the ledger says {self.describe_decision(txid)}", txid)
 
     def describe_decision(self, txid: TxId) -> str:
         """Describe the ledger's decision for ``txid``, for use in violation messages."""
@@ -326,7 +334,9 @@ class BranchChecker(DurabilityChecker):
                 self._report_unexpected_commit(txid)
 
     def _report_unexpected_commit(self, txid: TxId) -> None:
-        self.violate("one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid)
+        self.report_violation(
+            "one outcome", "COMMIT, although its caller received the answer that nothing was attempted", txid
+        )
 
     def in_doubt_by_participant(self) -> dict[str, set[TxId]]:
         """Return the prepared but unfinished transactions, keyed by participant."""

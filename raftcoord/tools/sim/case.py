@@ -55,13 +55,13 @@ class FailureCase:
         }
 
 
-def explain(seed: int, recipe: Recipe) -> FailureCase:
+def build_failure_case(seed: int, recipe: Recipe) -> FailureCase:
     """Rerun a failing seed, shrink its fault plan and trace the result.
 
     Raises RaftcoordError if the violation does not reproduce.
     """
     with recipe.build_context():
-        shrunk = shrink(seed, recipe.made())
+        shrunk = shrink(seed, recipe.build_settings())
         if shrunk is None:
             raise RaftcoordError(
                 f"seed {seed} broke a promise in the first run but not in the second: the simulation depends on more "
@@ -79,7 +79,7 @@ def explain(seed: int, recipe: Recipe) -> FailureCase:
         shrunk.plan,
         shrunk.drawn,
         traced.report.digest,
-        traced.about(broken.txid),
+        traced.format_transaction(broken.txid),
         format_command_line("replay", str(seed), recipe),
     )
 

@@ -82,14 +82,16 @@ class SimConnection:
         self._waiting: Any = None
         process.on_kill.append(self._notify_disconnect)
 
-    async def ask(self, statement: Statement) -> Result:
+    async def execute(self, statement: Statement) -> Result:
         """Send a statement to the server and return its result. Raises SqlError or ConnectionLost."""
         if not self.open or not self.server.is_running:
             self.mark_closed()
             raise ConnectionLost("the connection to the simulated database is closed")
         loop = self.server.loop
         self._waiting = answer = loop.create_future()
-        loop.at(loop.now + self.server.draw_latency_s(), self.server.process, self.server.receive, self, statement)
+        loop.schedule_at(
+            loop.now + self.server.draw_latency_s(), self.server.process, self.server.receive, self, statement
+        )
         return await answer  # type: ignore[no-any-return]
 
     def deliver_response(self, result: Result | SqlError) -> None:
@@ -109,7 +111,7 @@ class SimConnection:
         if answer is not None and not answer.done():
             answer.set_exception(ConnectionLost("the simulated database is gone"))
 
-    def hang_up(self) -> None:
+    def disconnect(self) -> None:
         """Close the connection from the client's side."""
         if self.open:
             self._notify_disconnect()
@@ -168,7 +170,7 @@ class SimServer:
         self.process.kill()
         for connection in list(self._connections):
             self._release_branch(connection, "server")
-            self.loop.at(self.loop.now + self.draw_latency_s(), connection.process, connection.mark_closed)
+            self.loop.schedule_at(self.loop.now + self.draw_latency_s(), connection.process, connection.mark_closed)
         self._connections.clear()
 
     def start(self) -> None:
@@ -190,7 +192,7 @@ class SimServer:
         """Handle a client disconnect, which the server detects after a short random delay."""
         if connection in self._connections:
             when = self.loop.now + self.rng.random() * _DISCONNECT_DETECTION_S_MAX
-            self.loop.at(when, self.process, self._end_session, connection)
+            self.loop.schedule_at(when, self.process, self._end_session, connection)
 
     def _end_session(self, connection: SimConnection) -> None:
         if connection in self._connections:
@@ -216,7 +218,7 @@ class SimServer:
         if ends is not None and self.rng.random() < 0.5:
             ends()
             if self.is_running:  # a suspended server executes this statement first when it continues
-                self.loop.at(self.loop.now, self.process, self.receive, connection, statement)
+                self.loop.schedule_at(self.loop.now, self.process, self.receive, connection, statement)
             return
         result: Result | SqlError
         try:
@@ -234,7 +236,9 @@ class SimServer:
 
     def _send_response(self, connection: SimConnection, result: Result | SqlError) -> None:
         """Schedule the response in the client's process, so that delivery survives a server crash."""
-        self.loop.at(self.loop.now + self.draw_latency_s(), connection.process, connection.deliver_response, result)
+        self.loop.schedule_at(
+            self.loop.now + self.draw_latency_s(), connection.process, connection.deliver_response, result
+        )
 
     def _take_due_fault(self) -> Callable[[], None] | None:
         """Count one statement and return the armed fault if it is now due, else None."""

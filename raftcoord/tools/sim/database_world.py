@@ -34,7 +34,7 @@ from raftcoord.tools.sim.database import SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.fault import PROGRAMS, RESOLVERS, SERVERS
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.living_programs import RunningProgramChecker
 from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.models import ModelDecision
@@ -63,7 +63,7 @@ class DatabaseWorld:
     def __init__(
         self,
         world: World,
-        invariants: Invariants,
+        invariants: InvariantChecker,
         readers: int = 0,
         calls: Callable[[random.Random], Mapping[str, Payload]] = lambda rng: {},
         joins: float = 0.0,
@@ -176,12 +176,12 @@ class DatabaseWorld:
     def kill_and_restart(self, name: str, seconds: float) -> None:
         """Kill a server, program or resolver, and restart it after ``seconds``."""
         if self.kill(name):
-            self._world.loop.after(seconds, self.start_process, name)
+            self._world.loop.schedule_after(seconds, self.start_process, name)
 
     def suspend_for(self, name: str, seconds: float) -> None:
         """Suspend a server, program or resolver for ``seconds``."""
         self.pause(name)
-        self._world.loop.after(seconds, self.resume, name)
+        self._world.loop.schedule_after(seconds, self.resume, name)
 
     def kill(self, name: str) -> bool:
         """Kill a server, a program or a resolver. Returns whether it was running."""
@@ -239,11 +239,11 @@ class DatabaseWorld:
     def _on_branch_lost(self, server: SimServer, gid: str) -> None:
         """Schedule a restart of a MariaDB server that has lost a branch, as the damage report advises."""
         self.effects.on_unlisted(server, gid)
-        self._world.loop.after(_RESTART_DELAY_S * (0.5 + self._rng.random()), self._restart, server.name)
+        self._world.loop.schedule_after(_RESTART_DELAY_S * (0.5 + self._rng.random()), self._restart, server.name)
 
     def _restart(self, name: str) -> None:
         self.kill(name)
-        self._world.loop.after(0.2, self.start_process, name)
+        self._world.loop.schedule_after(0.2, self.start_process, name)
 
     # -- final checks ---------------------------------------------------------------------------------------------
 
@@ -261,17 +261,17 @@ class DatabaseWorld:
         """Check that foreign branches are still prepared, balances sum to zero, and reported commits took effect."""
         for server in self.servers.values():
             left = [gid for gid in server.prepared if not self.effects.is_own_cluster_gid(gid)]
-            self._invariants.must(
+            self._invariants.require(
                 len(left) == len(FOREIGN_CLUSTER_IDS), "foreign", f"{server.name} holds {left} of other clusters"
             )
         total = sum(server.amount for server in self.servers.values())
-        self._invariants.must(total == 0, "together", f"the databases hold {total}, and had 0")
+        self._invariants.require(total == 0, "together", f"the databases hold {total}, and had 0")
         self.effects.audit()
 
     def check_snapshot(self, program: str, shown: Mapping[str, int]) -> None:
         """Check that a cross-database snapshot shows each transaction completely or not at all."""
         what = f"a snapshot of {program} shows one side only: {dict(shown)}"
-        self._invariants.must(sum(shown.values()) == 0, "together", what)
+        self._invariants.require(sum(shown.values()) == 0, "together", what)
         outcome = "snapshot read" if shown else "snapshot not in time"
         self.outcomes[outcome] = self.outcomes.get(outcome, 0) + 1
 
@@ -320,7 +320,7 @@ class _OutcomePollers:
         done: list[TxId] = []
         while True:
             try:
-                outcomes = await executor.ask_at(
+                outcomes = await executor.ask_node(
                     link, loop.time() + POLL_TIMEOUT_S, POLL_OUTCOMES, self._resource.name, done
                 )
             except RaftcoordError:
@@ -348,7 +348,7 @@ class DatabaseChecker:
     branch, such as "program" or "resolver".
     """
 
-    def __init__(self, invariants: Invariants) -> None:
+    def __init__(self, invariants: InvariantChecker) -> None:
         self.unlisted: set[str] = set()
         self.read: set[TxId] = set()
         """Transactions whose txid the program has read. These need a ledger decision even with a single branch."""
@@ -391,7 +391,7 @@ class DatabaseChecker:
         """Check a branch commit against the ledger. ``prepared`` is false for a one-phase commit."""
         read = gids.parse(gid)
         self.log(server.name, f"commits {gid} for a {by}", read and read.txid)
-        must = self._invariants.must
+        must = self._invariants.require
         must(read is not None and self.is_own_cluster_gid(gid), "foreign", f"a {by} committed {gid} at {server.name}")
         if read is None:
             return
@@ -411,7 +411,7 @@ class DatabaseChecker:
         """Check the rollback of a prepared or unprepared branch against the ledger."""
         read = gids.parse(gid)
         self.log(server.name, f"rolls {gid} back for a {by}", read and read.txid)
-        must, model = self._invariants.must, self._invariants.model
+        must, model = self._invariants.require, self._invariants.model
         must(read is not None and self.is_own_cluster_gid(gid), "foreign", f"a {by} rolled {gid} back at {server.name}")
         if read is None:
             return
@@ -419,7 +419,7 @@ class DatabaseChecker:
         known = model.decided.get(txid)
         good = known is None or known.verdict is Verdict.ABORT or name not in known.branches
         if by == "resolver":
-            good = good and (known is not None or model.state(txid) is State.FORGOTTEN)
+            good = good and (known is not None or model.state_at(txid) is State.FORGOTTEN)
             self.by_resolver[Verdict.ABORT] += 1
         must(
             good,
@@ -449,7 +449,7 @@ class DatabaseChecker:
     def _on_decided(self, txid: TxId, made: ModelDecision) -> None:
         if made.verdict is not Verdict.COMMIT:
             return
-        must = self._invariants.must
+        must = self._invariants.require
         ours = made.branches & self._servers.keys()
         must(not ours or txid not in self._aborted, "together", "COMMIT, although its program received Aborted", txid)
         for name in sorted(ours):
@@ -462,7 +462,7 @@ class DatabaseChecker:
         if isinstance(command, Heuristic) and command.branch in self._servers:
             lost = any(gid.endswith(f"{command.txid}.{command.branch}") for gid in self.unlisted)
             what = f"{command.branch} is recorded as damaged, but is not"
-            self._invariants.must(lost, "complete", what, command.txid)
+            self._invariants.require(lost, "complete", what, command.txid)
 
     def on_reported_committed(self, txid: TxId, written: Iterable[str]) -> None:
         """Record that a program received COMMITTED for the branches in ``written``."""
@@ -472,17 +472,17 @@ class DatabaseChecker:
         """Check that none of these branches is still prepared after a successful ``finish``."""
         for name in names:
             is_over = (txid, name) in self._committed or (txid, name) in self._rolled_back
-            self._invariants.must(is_over, "complete", f"finish has succeeded, and {name} is still prepared", txid)
+            self._invariants.require(is_over, "complete", f"finish has succeeded, and {name} is still prepared", txid)
 
     def audit(self) -> None:
         """Check, at the end of the run, that every branch reported as committed has actually committed."""
         for txid, name in sorted(self._reported - self._committed):
             what = f"a program received COMMITTED, and {name} does not have it"
-            self._invariants.must(self._invariants.has_committed(txid, name), "together", what, txid)
+            self._invariants.require(self._invariants.has_committed(txid, name), "together", what, txid)
 
     def on_reported_aborted(self, txid: TxId) -> None:
         """Check that a transaction reported as aborted has no COMMIT decision."""
         self._aborted.add(txid)
         known = self._invariants.model.decided.get(txid)
         good = known is None or known.verdict is Verdict.ABORT
-        self._invariants.must(good, "together", "a program received Aborted, but the decision is COMMIT", txid)
+        self._invariants.require(good, "together", "a program received Aborted, but the decision is COMMIT", txid)

@@ -312,7 +312,7 @@ class SimNodeDb(NodeDb):
         with suppress(sqlite3.Error, OSError):
             self._parts.close()
 
-    def fail(self, rng: random.Random, code: int) -> None:
+    def fail_next_write(self, rng: random.Random, code: int) -> None:
         """Make the next write fail at a random point. If it fails at COMMIT, it may still have been stored."""
         self._writer = _FailingConnection(self._writer, rng.randrange(6), code, stored=rng.random() < 0.5)  # type: ignore[assignment]
         self.disk.journal.fails = (errno.ENOSPC if code == sqlite3.SQLITE_FULL else errno.EIO, rng.random())
@@ -345,21 +345,21 @@ class SimRunner(Runner):
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("after-stage")
-        self._loop.at(self._loop.now + self._draw_delay_s(), self._process, self._work, work, done)
+        self._loop.schedule_at(self._loop.now + self._draw_delay_s(), self._process, self._run_write, work, done)
 
     @property
-    def is_quick(self) -> bool:
+    def can_sync_inline(self) -> bool:
         return self.sync_s <= self._quick_s
 
-    def timed(self, sync: Callable[[], Any]) -> Any:
-        if not self.is_quick:  # ``_work`` already calls the crash points
+    def run_timed(self, sync: Callable[[], Any]) -> Any:
+        if not self.can_sync_inline:  # ``_run_write`` already calls the crash points
             return sync()
         self._point("before-sync")
         result = sync()
         self._point("after-sync")
         return result
 
-    def _work(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
+    def _run_write(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:
         self._point("before-sync")
         result, error = None, None
         try:
@@ -367,7 +367,7 @@ class SimRunner(Runner):
         except Exception as caught:
             error = caught
         self._point("after-sync")
-        self._loop.at(self._loop.now + self._draw_delay_s(), self._process, done, result, error)
+        self._loop.schedule_at(self._loop.now + self._draw_delay_s(), self._process, done, result, error)
 
     def _draw_delay_s(self) -> float:
         delay = self.sync_s * self._rng.random()

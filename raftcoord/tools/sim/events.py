@@ -98,7 +98,7 @@ def create_observers() -> Observers:
 def emit_note(events: Observers, who: str, what: str, txid: TxId | None = None, *, aloud: bool = False) -> None:
     """Emit a ``Noted`` event if any observer is attached."""
     if events.wanted:
-        events.tell(Noted(who, what, txid, aloud))
+        events.emit(Noted(who, what, txid, aloud))
 
 
 class _LogForwarder(logging.Handler):
@@ -107,7 +107,7 @@ class _LogForwarder(logging.Handler):
         self._events = events
 
     def emit(self, record: logging.LogRecord) -> None:
-        self._events.tell(Logged(record.levelno, record.getMessage()))
+        self._events.emit(Logged(record.levelno, record.getMessage()))
 
 
 @contextmanager

@@ -119,7 +119,7 @@ def _clog_two_way(run: Nemesis, fault: Fault) -> None:
 @_fault_kind("isolate", 2, 2.5, MACHINE)
 def _isolate(run: Nemesis, fault: Fault) -> None:
     """A node or participant is cut off from all other machines."""
-    run.cut_off(fault.who[0], run.other_machines(fault.who[0]), fault.until)
+    run.isolate(fault.who[0], run.other_machines(fault.who[0]), fault.until)
 
 
 @_fault_kind("isolate-leader", 2, 2.5, needs_several=True)
@@ -128,7 +128,7 @@ def _isolate_leader(run: Nemesis, fault: Fault) -> None:
     if leaders := run.leaders:
         name = run.rng.choice(leaders)
         nodes = [other for other in run.world.nodes if other != name]
-        run.cut_off(name, nodes if run.rng.random() < 0.5 else run.other_machines(name), fault.until)
+        run.isolate(name, nodes if run.rng.random() < 0.5 else run.other_machines(name), fault.until)
 
 
 @_fault_kind("split", 2, 2.5, MINORITY, needs_several=True)
@@ -158,14 +158,14 @@ def _break_connection(run: Nemesis, fault: Fault) -> None:
 def _slow_network(run: Nemesis, fault: Fault) -> None:
     """Every message takes up to 0.2 s."""
     run.network.latency_s, run.network.jitter_s = fault.value, fault.value
-    run.at(fault.until, run.restore_latency)
+    run.schedule_at(fault.until, run.restore_latency)
 
 
 @_fault_kind("repeat", 1, 8.0, value=value_choice(0.02, 0.2, highest=BELOW_1), needs_several=True)
 def _duplicate_messages(run: Nemesis, fault: Fault) -> None:
     """Messages between nodes arrive twice."""
     run.world.message_faults.repeat_rate = fault.value
-    run.at(fault.until, setattr, run.world.message_faults, "repeat_rate", 0.0)
+    run.schedule_at(fault.until, setattr, run.world.message_faults, "repeat_rate", 0.0)
 
 
 # -- processes ----------------------------------------------------------------------------------------------------
@@ -213,7 +213,7 @@ def _delay_first_start(run: Nemesis, fault: Fault) -> None:
         run.world.start(name)
 
     run.world.waiting.add(name)
-    run.at(fault.until, start)
+    run.schedule_at(fault.until, start)
 
 
 @_fault_kind("storm", 1, 1.5, MANY_MACHINES)
@@ -223,7 +223,7 @@ def _restart_storm(run: Nemesis, fault: Fault) -> None:
         when = fault.at + at * (fault.until - fault.at) / len(fault.who)
         power_cut = run.rng.random() < 0.3
         back = when + run.rng.uniform(0.002, 0.1)
-        run.at(when, partial(run.kill_until, name, back, power_cut=power_cut))
+        run.schedule_at(when, partial(run.kill_until, name, back, power_cut=power_cut))
 
 
 @_fault_kind(
@@ -238,14 +238,14 @@ def _crash_at(run: Nemesis, fault: Fault) -> None:
         run.world.start(name)
 
     run.world.points.armed[point] = (int(fault.value), run.rng.random() < 0.4)
-    run.at(fault.until + 0.3, start)
+    run.schedule_at(fault.until + 0.3, start)
 
 
 @_fault_kind("pause", 3, 2.0, MACHINE)
 def _pause(run: Nemesis, fault: Fault) -> None:
     """A process is suspended (SIGSTOP) and later resumed."""
     run.world.pause(fault.who[0])
-    run.at(fault.until, run.world.resume, fault.who[0])
+    run.schedule_at(fault.until, run.world.resume, fault.who[0])
 
 
 # -- clocks and disks ---------------------------------------------------------------------------------------------
@@ -272,7 +272,7 @@ def _slow_disk(run: Nemesis, fault: Fault) -> None:
     runner = run.world.machines[fault.who[0]].runner
     if runner is not None:
         runner.sync_s = fault.value
-        run.at(fault.until, setattr, runner, "sync_s", run.world.sync_s)
+        run.schedule_at(fault.until, setattr, runner, "sync_s", run.world.sync_s)
 
 
 @_fault_kind("disk-error", 2, 1.0, NODE, RANDOM_FRACTION)
@@ -290,16 +290,16 @@ def _inject_disk_error(run: Nemesis, fault: Fault) -> None:
         left -= 1
         if left < 0:
             machine.faulty = True
-            db.fail(rng, code)
+            db.fail_next_write(rng, code)
 
     def start() -> None:
         """Restart the node after its disk error. Check again later if a slow disk has not failed yet."""
         has_halted = machine.faulty and not machine.is_running
         run.world.start(machine.name)
         if machine.faulty:
-            run.at(run.world.loop.now + 0.5, start)
+            run.schedule_at(run.world.loop.now + 0.5, start)
         elif has_halted and rng.random() < 0.7:
-            run.at(run.world.loop.now + 0.001, cut_power)
+            run.schedule_at(run.world.loop.now + 0.001, cut_power)
 
     def cut_power() -> None:
         """Cut the power right after the restart, while the recovered journal may still be unsynced."""
@@ -307,7 +307,7 @@ def _inject_disk_error(run: Nemesis, fault: Fault) -> None:
             run.kill_until(machine.name, run.world.loop.now + 0.1, power_cut=True)
 
     machine.disk.fault = fail
-    run.at(fault.until + 0.2, start)
+    run.schedule_at(fault.until + 0.2, start)
 
 
 @_fault_kind("participant-disk", 6, 4.0, PARTICIPANT, RANDOM_FRACTION)
@@ -344,7 +344,7 @@ def _flip_bit(run: Nemesis, fault: Fault) -> None:
         if flipped:
             world.log(name, f"its disk flips {flipped}")
             world.machines[name].damaged = True
-        run.at(fault.until, start)
+        run.schedule_at(fault.until, start)
 
 
 @_fault_kind("wipe", 1, 1.0, NODE, needs_several=True)
@@ -352,7 +352,7 @@ def _wipe(run: Nemesis, fault: Fault) -> None:
     """A node is killed and loses its disk. An operator then replaces it."""
     name = fault.who[0]
     if run.world.watcher.is_bootstrapped and run.world.kill(name):
-        run.at(fault.until, _wipe_and_replace, run, name)
+        run.schedule_at(fault.until, _wipe_and_replace, run, name)
 
 
 def _wipe_and_replace(run: Nemesis, name: str) -> None:
@@ -365,7 +365,7 @@ def _wipe_and_replace(run: Nemesis, name: str) -> None:
     world.machines[name].names = None
     world.report_wiped(name)
     world.start(name)
-    run.at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace_node, world, name)
+    run.schedule_at(world.loop.now + _REPLACE_AFTER_S + run.rng.random(), operators.replace_node, world, name)
 
 
 # -- ledger copies, rogue peers, operators ------------------------------------------------------------------------
@@ -393,7 +393,7 @@ def _interrupt_ledger_copy(run: Nemesis, fault: Fault) -> None:
 def _corrupt_ledger_copy(run: Nemesis, fault: Fault) -> None:
     """A chunk of a ledger copy has a flipped bit."""
     run.world.message_faults.flip_rate = 0.3
-    run.at(fault.until, setattr, run.world.message_faults, "flip_rate", 0.0)
+    run.schedule_at(fault.until, setattr, run.world.message_faults, "flip_rate", 0.0)
 
 
 @_fault_kind("stranger", 4, 0.5, NODE, RANDOM_FRACTION, needs_several=True)
@@ -431,7 +431,7 @@ def _move_horizon_ahead(run: Nemesis, fault: Fault) -> None:
 
     for name in run.leaders[:1]:
         operators.move_horizon(run.world, name, int(fault.value))
-        run.at(fault.until, lower)
+        run.schedule_at(fault.until, lower)
 
 
 @_fault_kind("silent", 2, 4.0, MINORITY, needs_several=True)
@@ -471,7 +471,7 @@ def _restart_with_wrong_config(run: Nemesis, fault: Fault) -> None:
         return
     machine.names = operators.draw_wrong_node_names(run.world.nodes, name, run.rng)
     run.world.start(name)
-    run.at(fault.until + 4.0 * run.rng.random(), run.restore_config, name)
+    run.schedule_at(fault.until + 4.0 * run.rng.random(), run.restore_config, name)
 
 
 @_fault_kind("late-entries", 1, lambda draw: (draw.rng.uniform(0.6, 5.0), draw.end), needs_several=True)
@@ -512,7 +512,7 @@ def _degrade_service(run: Nemesis, fault: Fault) -> None:
     service = run.network.services.get(fault.who[0])
     if service is not None:
         service.failure_rates[fault.label] = fault.value
-        run.at(fault.until, service.failure_rates.__setitem__, fault.label, 0.0)
+        run.schedule_at(fault.until, service.failure_rates.__setitem__, fault.label, 0.0)
 
 
 @_fault_kind("program-crash", 10, 1.5, PROGRAM, STATEMENTS_BEFORE_FAULT, PROGRAM_CRASH_POINTS, scene=DATABASES)
@@ -520,7 +520,7 @@ def _crash_program(run: Nemesis, fault: Fault) -> None:
     """A program crashes during a database transaction, and is restarted."""
     world, name = run.world, fault.who[0]
     world.points.armed[name, fault.label] = (int(fault.value), False)
-    run.at(fault.until + 0.3, run.databases.start_process, name)
+    run.schedule_at(fault.until + 0.3, run.databases.start_process, name)
 
 
 @_fault_kind("program-pause", 5, 5.0, PROGRAM, STATEMENTS_BEFORE_FAULT, scene=DATABASES)
@@ -570,7 +570,7 @@ DATABASE_FAULT_RATE: Final = 0.5
 """The probability that a database fault kind is part of a plan, in seeds with databases."""
 
 
-def draw(
+def draw_cluster_faults(
     rng: random.Random, nodes: Sequence[str], participants: Sequence[str], end: float, kinds: Sequence[str]
 ) -> list[Fault]:
     """Generate a seed's cluster faults from the allowed ``kinds``, sorted by time."""
@@ -580,7 +580,7 @@ def draw(
     return sorted(fault for fault in plan if fault not in lost[1:])
 
 
-def draw_for_databases(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
+def draw_database_faults(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
     """Generate a seed's database faults, sorted by time."""
     return sorted(_draw_faults(DATABASES, DATABASE_FAULT_RATE, DrawContext(rng, (), (), end, resolvers), kinds))
 
@@ -598,7 +598,7 @@ def _draw_faults(scene: str, rate: float, stage: DrawContext, kinds: Sequence[st
     return plan
 
 
-def draw_for_services(rng: random.Random, services: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
+def draw_service_faults(rng: random.Random, services: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
     """Generate a seed's HTTP service faults, sorted by time."""
     kind = KINDS["bad-service"]
     stage = DrawContext(rng, (), services, end)

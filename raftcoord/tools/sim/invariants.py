@@ -19,7 +19,7 @@
     forgets                the horizon moves only to times that are past the retention on a majority of the clocks
     kept, released         see living_programs.py
     of nodes               see node_checks.py
-    snapshot = replay      a stored or copied ledger equals the replay of the log (``compare``)
+    snapshot = replay      a stored or copied ledger equals the replay of the log (``check_ledger_matches_log``)
 
 The simulation stops at the first violation and reports it. The checks change nothing.
 """
@@ -34,7 +34,7 @@ from raftcoord import limits
 from raftcoord.consensus import engine
 from raftcoord.consensus.entries import decode_members
 from raftcoord.consensus.group import Group
-from raftcoord.core.commands import KINDS, open_entry
+from raftcoord.core.commands import KINDS, decode_entry_header
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.members import Members
@@ -57,7 +57,7 @@ _CLOCK_SLACK_MS: Final = 100
 """Allowance for clock drift during ``PEER_CLOCK_TTL_S`` (ms)."""
 
 
-class Invariants(BranchChecker):
+class InvariantChecker(BranchChecker):
     """Watches every node and participant of a simulation. Calls ``on_violation`` once, with the first violation."""
 
     def __init__(
@@ -82,7 +82,7 @@ class Invariants(BranchChecker):
 
     def on_halt(self, name: str, error: BaseException, *, expected: bool) -> None:
         """Check that a node halted only because of an injected disk fault."""
-        self.must(expected, "no halt", f"{name} halted: {error}")
+        self.require(expected, "no halt", f"{name} halted: {error}")
 
     # -- consensus -----------------------------------------------------------------------------------------------------
 
@@ -120,21 +120,21 @@ class Invariants(BranchChecker):
                     good = True
             if not good:
                 shown = f"its disk (term {term}, vote {vote}, log to {disk.last_index})"
-                self.violate("disk first", f"{name} sent {message['type']}, which {shown} does not show")
+                self.report_violation("disk first", f"{name} sent {message['type']}, which {shown} does not show")
             if message["type"] == "next_node_idx" and message["success"]:
                 self._check_acknowledgement(name, replica, to, message)
 
     def _check_acknowledgement(self, name: str, replica: Group, to: int, message: dict[str, Any]) -> None:
         """Check that the entries a follower acknowledges match the leader's log."""
         members = replica.members
-        member = None if members is None else members.with_id(to)
+        member = None if members is None else members.find_by_id(to)
         leader = None if member is None else self._replicas.get(member.name)
         if leader is None or not leader.raft.is_leader or leader.raft.term != message["term"]:
             return
         last = message["next_node_idx"] - 1
         ours, theirs = replica.log.term_at(last), leader.log.term_at(last)
         compacted = last < max(replica.log.first_index, leader.log.first_index)
-        self.must(
+        self.require(
             compacted or (ours == theirs and ours is not None),
             "verified",
             f"{name} acknowledges up to entry {last} of term {ours}; its leader has it of term {theirs}",
@@ -142,13 +142,13 @@ class Invariants(BranchChecker):
 
     def on_transaction_started(self, name: str, txid: TxId, known: bool) -> None:
         """Check that a node does not start a transaction that is already running there or decided."""
-        self.must(
+        self.require(
             not known, "runs once", f"{name} runs a transaction that it runs already, or knows to be decided", txid
         )
 
     def on_ledger_copied(self, name: str, replica: Group) -> None:
         """Check a node's state after it has installed a ledger copy."""
-        self.compare(name, replica.ledger, replica.applied_index)
+        self.check_ledger_matches_log(name, replica.ledger, replica.applied_index)
         if self.node_checks is not None:
             self.node_checks.on_copy_installed(name, replica)
 
@@ -161,7 +161,7 @@ class Invariants(BranchChecker):
             self.check_abort_branches(name, command)
         if isinstance(command, AdvanceHorizon):
             latest = sorted(self.clocks(name), reverse=True)[self._majority - 1] - self.retention_ms + _CLOCK_SLACK_MS
-            self.must(
+            self.require(
                 command.before_ms <= latest,
                 "forgets",
                 f"{name} moves the horizon {command.before_ms - latest} ms beyond what a majority of the clocks allows",
@@ -178,16 +178,18 @@ class Invariants(BranchChecker):
         if seen == before:
             return
         self._seen[name] = seen
-        self.must(replica.applied_index <= raft.commit_index, "verified", f"{name} applied more than is committed")
+        self.require(replica.applied_index <= raft.commit_index, "verified", f"{name} applied more than is committed")
         if raft.is_leader and self.leaders.setdefault(raft.term, name) != name:
-            self.violate("one leader", f"{name} leads in term {raft.term}, and so did {self.leaders[raft.term]}")
+            self.report_violation(
+                "one leader", f"{name} leads in term {raft.term}, and so did {self.leaders[raft.term]}"
+            )
         for index in range(before[2] + 1 if before else 2, raft.commit_index + 1):
             self._check_committed_entry(name, replica, index)
         if before is None or before[3] != seen[3]:
             self.check_recent_transactions(name, replica.ledger, replica.applied_index)
         if raft.is_leader and before is not None and before[2] < raft.commit_index:
             own = replica.log.term_at(raft.commit_index) == raft.term
-            self.must(
+            self.require(
                 own,
                 "verified",
                 f"{name} commits up to {raft.commit_index} without an entry of its own term {raft.term}",
@@ -200,7 +202,7 @@ class Invariants(BranchChecker):
         if term is None:  # compacted: covered by a ledger copy, or applied before a restart
             return
         if index < len(self.log):
-            self.must(
+            self.require(
                 self.log[index][0] == term,
                 "verified",
                 f"{name} takes entry {index} of term {term} for committed; the committed one is of term "
@@ -208,23 +210,23 @@ class Invariants(BranchChecker):
             )
             return
         if index != len(self.log):
-            self.violate("verified", f"{name} commits entry {index} before entry {len(self.log)}")
+            self.report_violation("verified", f"{name} commits entry {index} before entry {len(self.log)}")
             return
         disks = (*self._disks.items(), *self._lost.items())
         holders = sorted({node for node, disk in disks if disk.has_entry(index, term)})
         members = replica.members
         voters = {member.name for member in members.members if member.voter} if members is not None else set()
-        self.must(
+        self.require(
             len(voters.intersection(holders)) * 2 > len(voters),
             "nobody alone",
             f"{name} takes entry {index} of term {term} for committed; on disk only "
             f"{', '.join(holders) or 'nobody'} has it",
         )
-        data = replica.log.between(index - 1, index)[0][0]
+        data = replica.log.entries_between(index - 1, index)[0][0]
         self.log.append((term, zlib.crc32(data)))
         self.entries.append(data)
         if self.events.wanted:
-            self.events.tell(EntryCommitted(index, term, data))
+            self.events.emit(EntryCommitted(index, term, data))
         self._apply(data, term, index)
 
     def _check_leader_completeness(self, name: str, replica: Group) -> None:
@@ -233,7 +235,7 @@ class Invariants(BranchChecker):
             return
         last = len(self.log) - 1
         held = replica.log.term_at(last)
-        self.must(
+        self.require(
             held == self.log[last][0] or replica.log.first_index > last,
             "one leader",
             f"{name} leads in term {replica.raft.term} without the committed entry {last}",
@@ -246,14 +248,16 @@ class Invariants(BranchChecker):
             self.wiped -= {m.name for m in decode_members(data).members if m.identity == self._identity.get(m.name)}
         if data[:1] != engine.REGULAR:
             return
-        sealed = open_entry(data[1:])
+        sealed = decode_entry_header(data[1:])
         if not all(row[0] in KINDS for row in sealed.rows):
-            self.violate("nothing unknown", f"entry {index} is committed with a command that no release writes")
+            self.report_violation(
+                "nothing unknown", f"entry {index} is committed with a command that no release writes"
+            )
         for command in sealed.commands():
             self.check_complete(command)
             self.check_leases(command)
             self.on_command(command)
-            self.track_recent(command)
+            self.track_recent_transactions(command)
             made = self.ledger_model.apply(command, term, index)
             if made is not None and isinstance(command, Decide):
                 self.decisions_committed += 1
@@ -263,11 +267,11 @@ class Invariants(BranchChecker):
         """Check a committed membership change: node ids are never reused, and at most one voter changes."""
         for member in members.members:
             known = self._ids.setdefault(member.id, member.identity)
-            self.must(
+            self.require(
                 known == member.identity, "one leader", f"id {member.id} of {member.name} was given to another before"
             )
         before, self._members = self._members, members
-        self.must(
+        self.require(
             before is None or (members.epoch == before.epoch + 1 and len(members.voters ^ before.voters) <= 1),
             "one leader",
             f"the members {before} are followed by {members}",
@@ -282,7 +286,7 @@ class Invariants(BranchChecker):
         """
         known = self.model.decided.get(txid)
         hidden = known is not None and known.index <= since
-        self.must(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
+        self.require(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
 
     def on_answer(self, who: str, txid: TxId, state: State, term: int, index: int, since: int = 0) -> None:
         """Check a state returned to a client against the model. ``since`` is the commit index at request time."""
@@ -292,11 +296,11 @@ class Invariants(BranchChecker):
                 good = known is not None and (known.verdict is Verdict.COMMIT) == (state is State.COMMITTED)
             case State.FORGOTTEN:
                 # The horizon can be lowered, so FORGOTTEN must have been true at an index committed during the request.
-                good = index > since and self.model.state(txid, index) is State.FORGOTTEN
+                good = index > since and self.model.state_at(txid, index) is State.FORGOTTEN
                 self.forgotten.add(txid)
             case _:
                 good = index > since and (known is None or known.index > index)
-        self.must(
+        self.require(
             good,
             "one outcome",
             f"{who} received {state} at ({term}, {index}); the ledger says {self.describe_decision(txid)}",

@@ -13,10 +13,10 @@ from typing import Final
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.errors import RaftcoordError
-from raftcoord.tools.history.checker import judge
+from raftcoord.tools.history.checker import verify_history
 from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.database_world import DatabaseWorld
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.lock_programs import LockPrograms
 from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.workload import Workload
@@ -29,7 +29,7 @@ class SimComponents:
     """The components of one simulation. ``databases`` and ``lockers`` are None in runs that do not use them."""
 
     world: World
-    invariants: Invariants
+    invariants: InvariantChecker
     nemesis: Nemesis
     workload: Workload
     databases: DatabaseWorld | None
@@ -77,12 +77,12 @@ class LivenessCheck:
                 1 + invariants.disks_lost
             )  # peers reconnect to a replaced node only after its enrolment
             late = took >= patience and not world.changing
-            invariants.must(linked or not late, "links", f"{took:.2f} s after the last fault {down}")
+            invariants.require(linked or not late, "links", f"{took:.2f} s after the last fault {down}")
             why = self._describe_pending_work()
             if linked and not why:
                 world.log("world", f"nothing is in doubt {took:.2f} s after the last fault")
                 return took
-        invariants.violate("liveness", f"{LIVENESS_S:g} s after the last fault {why}")
+        invariants.report_violation("liveness", f"{LIVENESS_S:g} s after the last fault {why}")
         return 0.0
 
     def _describe_down_link(self) -> str:
@@ -137,19 +137,21 @@ class LivenessCheck:
     def audit(self) -> None:
         """Run the final checks on ledgers, client history, participants and databases."""
         world, invariants = self._world, self._invariants
-        invariants.must(
+        invariants.require(
             not malformed_peers.executed, "nothing unknown", f"a stranger's pickle was {malformed_peers.executed}"
         )
         for name in world.nodes:
             consensus = world.machines[name].consensus
             if consensus is not None:
-                invariants.compare(name, consensus.ledger, consensus.applied_index)
-        judged = judge(self._workload.records, unseen_resolves=True, horizon_ms=invariants.horizon.ms_max)
+                invariants.check_ledger_matches_log(name, consensus.ledger, consensus.applied_index)
+        judged = verify_history(
+            self._workload.records, unseen_resolves=True, horizon_ms=invariants.horizon.max_horizon_ms
+        )
         for found in judged.violations:
-            invariants.violate("history", found.what, found.txid)
+            invariants.report_violation("history", found.what, found.txid)
         participants = {name: made for name in world.banks if (made := world.machines[name].participant) is not None}
         complaint = self._workload.audit(participants)
-        invariants.must(not complaint, "together", complaint)
+        invariants.require(not complaint, "together", complaint)
         if self._databases is not None:
             self._databases.audit()
         if invariants.violation is None:
@@ -172,7 +174,7 @@ class LivenessCheck:
         process.spawn(self._time_probe_decisions(client, took), "probe")
         world.loop.run_until(world.loop.now + 2.0, until=lambda: len(took) == _PROBES)
         usual = sorted(took)[len(took) // 2] if took else float("inf")
-        self._invariants.must(
+        self._invariants.require(
             usual < DECISION_S_MAX,
             "late",
             f"a decision at follower {followers[0]} of a calm cluster took {usual:.4f} s",

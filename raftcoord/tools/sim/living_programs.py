@@ -12,11 +12,11 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Final
 
-from raftcoord._internal.abort_reasons import is_presumed
+from raftcoord._internal.abort_reasons import is_presumed_abort
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.table import Command
 from raftcoord.tools.sim.fault import Fault
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.types import TxId
 
@@ -35,7 +35,7 @@ class RunningProgramChecker:
     ``resolver_waits`` is true if the resolvers give new branches the normal grace period.
     """
 
-    def __init__(self, loop: SimLoop, invariants: Invariants, resolver_waits: bool) -> None:
+    def __init__(self, loop: SimLoop, invariants: InvariantChecker, resolver_waits: bool) -> None:
         self.plan: Iterable[Fault] = ()
         self._loop = loop
         self._invariants = invariants
@@ -55,15 +55,15 @@ class RunningProgramChecker:
         if not isinstance(command, Decide) or command.txid not in self._deadlines:
             return
         left_s = self._deadlines.pop(command.txid) - self._loop.now  # only the first decision counts
-        if is_presumed(command.reason) and self._resolver_waits and self._is_undisturbed():
+        if is_presumed_abort(command.reason) and self._resolver_waits and self._is_undisturbed():
             what = f"it was aborted {left_s:.2f} s before its timeout: {command.reason}"
-            self._invariants.must(left_s <= 0, "kept", what, command.txid)
+            self._invariants.require(left_s <= 0, "kept", what, command.txid)
 
     def on_calls_abandoned(self, txid: TxId, participants: Iterable[str]) -> None:
         """Record abandoned participant calls, and schedule a check that their reservations are released."""
         for name in participants:
             self._invariants.given_up.add((txid, name))
-            self._loop.after(_RELEASE_DEADLINE_S, self._check_released, txid, name, self._loop.now)
+            self._loop.schedule_after(_RELEASE_DEADLINE_S, self._check_released, txid, name, self._loop.now)
 
     def _check_released(self, txid: TxId, name: str, since: float) -> None:
         interrupted = any(
@@ -73,7 +73,7 @@ class RunningProgramChecker:
         if self._is_undisturbed() and not interrupted:
             holds = txid in self._invariants.in_doubt_by_participant().get(name, ())
             what = f"{name} still holds its reservation {_RELEASE_DEADLINE_S} s after the program gave it up"
-            self._invariants.must(not holds, "released", what, txid)
+            self._invariants.require(not holds, "released", what, txid)
 
     def _is_undisturbed(self) -> bool:
         return all(fault.kind in PROGRAM_SAFE_FAULTS or fault.at > self._loop.now for fault in self.plan)

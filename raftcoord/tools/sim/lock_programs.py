@@ -23,7 +23,7 @@ from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.errors import NotYet, RaftcoordError
 from raftcoord.tools.sim.events import emit_note
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.world import World
 
 NAMES: Final = ("a", "b", "c")
@@ -42,7 +42,7 @@ class _HeldLock(NamedTuple):
 class LockPrograms:
     """Runs ``count`` programs that take locks."""
 
-    def __init__(self, world: World, invariants: Invariants, count: int) -> None:
+    def __init__(self, world: World, invariants: InvariantChecker, count: int) -> None:
         self._world = world
         self._invariants = invariants
         self._programs = [f"k{number}" for number in range(1, count + 1)]
@@ -158,11 +158,11 @@ class LockPrograms:
     def _check_acquisition(self, now: _HeldLock, before: int) -> None:
         """Check a newly acquired lock. ``before`` is the highest released token at the time of the request."""
         emit_note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
-        self._invariants.must(
+        self._invariants.require(
             now.token > before, "tokens grow", f"{now.program} has {now.lock} with token {now.token}, after {before}"
         )
         left = self._invariants.describe_unfinished_holder(frozenset(now.lock.names))
-        self._invariants.must(now.lock.lost or not left, "isolated", f"{now.program} has {now.lock}; {left}")
+        self._invariants.require(now.lock.lost or not left, "isolated", f"{now.program} has {now.lock}; {left}")
         self._check_mutual_exclusion(now)
 
     def _check_mutual_exclusion(self, now: _HeldLock) -> None:
@@ -176,8 +176,8 @@ class LockPrograms:
                 continue
             both = f"{other.program} (token {other.token}) and {now.program} (token {now.token}) have {now.lock}"
             earlier = min(now, other, key=lambda each: each.token)
-            self._invariants.must(earlier.lock.lost or earlier.wound, "one holder", both)
-            self._invariants.must(other.token < now.token or self._was_wounded(now), "tokens grow", both)
+            self._invariants.require(earlier.lock.lost or earlier.wound, "one holder", both)
+            self._invariants.require(other.token < now.token or self._was_wounded(now), "tokens grow", both)
 
     def _was_wounded(self, one: _HeldLock) -> bool:
         """Return whether an older program preempted the locks before this program received its grant."""
@@ -200,11 +200,11 @@ class LockPrograms:
                 network.unclog(node, name)
                 if not self._stopped:
                     network.clog(name, node)
-                    loop.after(silent_s, network.unclog, name, node)
+                    loop.schedule_after(silent_s, network.unclog, name, node)
 
         for node in nodes:
             network.clog(node, name)
-        loop.after(late_s, silence)
+        loop.schedule_after(late_s, silence)
         return late_s
 
     def _suspend_or_kill(self, name: str, rng: random.Random) -> None:
@@ -214,7 +214,7 @@ class LockPrograms:
             return
         if rng.random() < 0.6:
             world.pause(name)
-            loop.after(rng.choice(_PAUSE_S), world.resume, name)
+            loop.schedule_after(rng.choice(_PAUSE_S), world.resume, name)
             return
 
         def kill_and_restart() -> None:
@@ -222,4 +222,4 @@ class LockPrograms:
             self._holding = [each for each in self._holding if each.program != name]
             self._start(name)
 
-        loop.after(0.0, kill_and_restart)
+        loop.schedule_after(0.0, kill_and_restart)

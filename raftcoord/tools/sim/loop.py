@@ -89,8 +89,8 @@ class Process:
     def __repr__(self) -> str:
         return f"<Process {self.name}{'' if self.alive else ' dead'}{' paused' if self.paused else ''}>"
 
-    def local(self, now: float) -> float:
-        """Return the time on the monotonic clock of this process (s) at the virtual time ``now``."""
+    def to_local_time(self, now: float) -> float:
+        """Convert the virtual time ``now`` to this process's monotonic clock (s)."""
         return self.clock_offset_s + now * self.clock_rate
 
     def to_virtual_time(self, local: float) -> float:
@@ -238,15 +238,15 @@ class SimLoop(asyncio.AbstractEventLoop):
         else:
             self._retained.append(handle)
 
-    def at(self, when: float, process: Process, callback: Callable[..., Any], *args: Any) -> None:
+    def schedule_at(self, when: float, process: Process, callback: Callable[..., Any], *args: Any) -> None:
         """Schedule ``callback`` in ``process`` at the virtual time ``when`` (s)."""
         self._order += 1
         handle = Callback(callback, args)
         heapq.heappush(self._heap, (when if when > self.now else self.now, self._order, process, handle))
 
-    def after(self, seconds: float, callback: Callable[..., Any], *args: Any) -> None:
+    def schedule_after(self, seconds: float, callback: Callable[..., Any], *args: Any) -> None:
         """Schedule ``callback`` in the simulator's own process after ``seconds`` of virtual time."""
-        self.at(self.now + seconds, self.world, callback, *args)
+        self.schedule_at(self.now + seconds, self.world, callback, *args)
 
     def as_process(self, process: Process) -> _ProcessContext:
         """Return a context in which all scheduled calls belong to ``process``."""
@@ -335,7 +335,7 @@ class SimLoop(asyncio.AbstractEventLoop):
             except BaseException as error:
                 future.set_exception(error)
 
-        self.at(self.now + self._random() * PASS_DELAY_S_MAX * 4, self.current, run)
+        self.schedule_at(self.now + self._random() * PASS_DELAY_S_MAX * 4, self.current, run)
         return future
 
     async def create_connection(self, protocol_factory: Any, host: Any = None, port: Any = None, **_: Any) -> Any:

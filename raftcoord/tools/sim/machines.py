@@ -105,7 +105,7 @@ class FaultyConsensus(Consensus):
 
     def build_hello(self, node: NodeName) -> dict[str, Any]:
         """Return the hello that this node would send to ``node``, so that a rogue peer can impersonate it."""
-        return self._peers.introduce(node)
+        return self._peers.build_hello_fields(node)
 
     def on_message(self, node: int, message: dict[str, Any]) -> None:
         """Handle a peer message, occasionally twice."""

@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple, TypeVar, cast
 from raftcoord import limits
 from raftcoord.consensus import engine
 from raftcoord.consensus.entries import decode_members
-from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, open_entry
+from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, decode_entry_header
 from raftcoord.core.ledger import TABLES, Ledger
 from raftcoord.core.tables.audit_log import AuditEntry, AuditLog
 from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
@@ -56,19 +56,19 @@ class TableModel(abc.ABC):
         """Apply a membership change."""
 
     @abc.abstractmethod
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         """Return the contents that a node's table must have."""
 
     @abc.abstractmethod
-    def found(self, ledger: Ledger) -> Any:
-        """Return the content of the table in ``ledger``, in the same form as ``expected``."""
+    def read_contents(self, ledger: Ledger) -> Any:
+        """Return the content of the table in ``ledger``, in the same form as ``expected_contents``."""
 
-    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+    def find_difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
         """Return how ``ledger`` differs from this model, or None if they agree.
 
         ``txids`` lists every transaction ever decided, including those decided after the model's last entry.
         """
-        found, expected = self.found(ledger), self.expected()
+        found, expected = self.read_contents(ledger), self.expected_contents()
         return None if found == expected else (None, f"has {found}, not {expected}")
 
 
@@ -87,10 +87,10 @@ class FoundingModel(TableModel):
             case ReplaceIdentity(name, identity):
                 self.enrolled[name] = identity
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return {"cluster": self.cluster, "enrolled": self.enrolled}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {"cluster": ledger.cluster, "enrolled": dict(ledger.enrolled)}
 
 
@@ -104,10 +104,10 @@ class MembersModel(TableModel):
     def apply_membership(self, members: Members) -> None:
         self.members = members
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return self.members
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return ledger.members if self.members is not None else None
 
 
@@ -134,10 +134,10 @@ class VersionModel(TableModel):
             return MIN_VERSION_BY_COMMAND.get(type(command), 0)
         return CAUSES if command.cause is not None else DIGESTS_VERSION if command.digest is not None else 0
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return {"version": self.version, "too early": None}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {"version": ledger.version, "too early": self.too_early}
 
 
@@ -154,10 +154,10 @@ class ParticipantsModel(TableModel):
                 if self.bound.get(name, "") == before:
                     self.bound[name] = identity
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return {"bound": {name: identity for name, identity in self.bound.items() if identity}}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {"bound": {binding.name: binding.identity for binding in ledger.participants.values()}}
 
 
@@ -172,11 +172,11 @@ class ActsModel(TableModel):
         if isinstance(command, AuditEntry):
             self.acts.add(command)
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return sorted(self.acts)[-limits.ACTS_MAX :]
 
-    def found(self, ledger: Ledger) -> Any:
-        return list(ledger[AuditLog].newest())[::-1]
+    def read_contents(self, ledger: Ledger) -> Any:
+        return list(ledger[AuditLog].iter_newest_first())[::-1]
 
 
 class DamagesModel(TableModel):
@@ -206,20 +206,20 @@ class DamagesModel(TableModel):
             self._settled.remove(key)
             del self.damages[key]
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return self.damages
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {(damage.txid, damage.branch): damage.acknowledged_by for damage in ledger.damages()}
 
 
 class GapModel(TableModel):
     """Expects no lost range, because a simulated cluster never loses a majority permanently."""
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return {"gap": None}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {"gap": ledger[LostRangeTable].extent}
 
 
@@ -234,24 +234,24 @@ class HorizonModel(TableModel):
     def apply(self, command: Command, term: int, index: int) -> None:
         """Apply AdvanceHorizon or LowerHorizon, and update the decision and damage models to match."""
         match command:
-            case AdvanceHorizon() if command.before_ms > self.ms:
+            case AdvanceHorizon() if command.before_ms > self.horizon_ms:
                 self.retirements += 1
                 self._moves.append((index, command.before_ms))
                 self.models[DamagesModel].drop_settled_before(command.before_ms)
             case LowerHorizon(was_ms, horizon_ms, who, at_ms):
-                is_lower = was_ms == self.ms > horizon_ms
+                is_lower = was_ms == self.horizon_ms > horizon_ms
                 if is_lower and self.models[DecisionsModel].drop_decisions_in_range(horizon_ms, was_ms, index):
                     self._moves.append((index, horizon_ms))
                     record = TxId.new(at_ms, was_ms.to_bytes(10, "big"))
                     self.models[DamagesModel].damages[record, "horizon"] = who
 
     @property
-    def ms(self) -> int:
+    def horizon_ms(self) -> int:
         """The current horizon (ms)."""
         return self._moves[-1][1]
 
     @property
-    def ms_max(self) -> int:
+    def max_horizon_ms(self) -> int:
         """The highest horizon so far (ms)."""
         return max(ms for _, ms in self._moves)
 
@@ -259,10 +259,10 @@ class HorizonModel(TableModel):
         """Return the horizon as of log entry ``index`` (ms)."""
         return self._moves[bisect_right(self._moves, (index, END_OF_LOG)) - 1][1]
 
-    def expected(self) -> Any:
-        return {"horizon": self.ms}
+    def expected_contents(self) -> Any:
+        return {"horizon": self.horizon_ms}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {"horizon": ledger.horizon_ms}
 
 
@@ -324,7 +324,7 @@ class DecisionsModel(TableModel):
         Decisions with closed branches are kept. Return False and change nothing if a COMMIT in the range is incomplete.
         """
         within = [txid for txid in self.decided if low_ms <= txid.ms < high_ms]
-        if any(self.state(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
+        if any(self.state_at(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
             return False
         for txid in [txid for txid in within if txid not in self.closed]:
             self.outstanding.pop(txid, None)
@@ -357,7 +357,7 @@ class DecisionsModel(TableModel):
         closed = self.closed.get(txid)
         return set() if closed is None else {branch for branch, at in closed.items() if at <= index}
 
-    def state(self, txid: TxId, index: int = END_OF_LOG) -> State:
+    def state_at(self, txid: TxId, index: int = END_OF_LOG) -> State:
         """Return the state of ``txid`` on every node that has applied the entries up to ``index``."""
         known = self.decided.get(txid)
         if known is not None and (known.index > index or self.lost.get(txid, index + 1) <= index):
@@ -374,7 +374,7 @@ class DecisionsModel(TableModel):
 
     def describe_difference(self, ledger: Ledger, txid: TxId, index: int = END_OF_LOG) -> str:
         """Describe how ``ledger`` differs from the model for ``txid`` as of entry ``index``, or return ""."""
-        state, found = self.state(txid, index), ledger.decision(txid)
+        state, found = self.state_at(txid, index), ledger.decision(txid)
         good = ledger.state(txid) is state and (found is None) == (state in (State.FORGOTTEN, State.UNDECIDED))
         if good and found is not None:
             left = self.open_branches(txid, index)
@@ -383,18 +383,18 @@ class DecisionsModel(TableModel):
                 good = good and {closing.branch for closing in found.closed} == self.closed_branches(txid, index)
         return "" if good else f"says {ledger.state(txid)} ({found}), the log says {state}"
 
-    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+    def find_difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
         for txid in txids:
             if wrong := self.describe_difference(ledger, txid):
                 return txid, wrong
-        missing = self.expected() - self.found(ledger)
+        missing = self.expected_contents() - self.read_contents(ledger)
         return (min(missing), "does not list as open what the log leaves open") if missing else None
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         """Return the txids that have outstanding branches and are not forgotten."""
-        return {txid for txid, left in self.outstanding.items() if left and self.state(txid) is not State.FORGOTTEN}
+        return {txid for txid, left in self.outstanding.items() if left and self.state_at(txid) is not State.FORGOTTEN}
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         """Return the transactions that the ledger lists as open."""
         return {decision.txid for decision in ledger.open_decisions()}
 
@@ -498,12 +498,12 @@ class LocksModel(TableModel):
         return any(ticket.txid for ticket in self.tickets if ticket.key[0] == lease)
 
     def _is_decided(self, txid: TxId) -> bool:
-        return self.models[DecisionsModel].state(txid) is not State.UNDECIDED
+        return self.models[DecisionsModel].state_at(txid) is not State.UNDECIDED
 
     def _end_transactions(self) -> None:
         """Detach decided transactions from their flows, and release their locks once all branches are complete."""
         model = self.models[DecisionsModel]
-        still_open = model.expected()
+        still_open = model.expected_contents()
         left = []
         for ticket in self.tickets:
             if ticket.txid and self._is_decided(ticket.txid):
@@ -557,10 +557,10 @@ class LocksModel(TableModel):
         }
         return max(first, key=lambda flow: first[flow])
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return {ticket.key: (ticket.token, ticket.lost) for ticket in self.tickets}, self.renewed, self.number
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         table = ledger[LockTable]
         tickets = {(each.lease, each.number): (each.token, bool(each.why)) for each in table}
         return tickets, {lease.id: lease.renewed for lease in table.leases.values()}, table.number
@@ -584,7 +584,7 @@ class LedgerModel:
             for model in self._models.values():
                 model.apply_membership(decode_members(data))
         elif data[:1] == engine.REGULAR:
-            for command in open_entry(data[1:]).commands():
+            for command in decode_entry_header(data[1:]).commands():
                 self.apply(command, term, index)
 
     def apply(self, command: Command, term: int, index: int) -> Any:
@@ -592,9 +592,9 @@ class LedgerModel:
         made = [model.apply(command, term, index) for model in self._models.values()]
         return next((one for one in made if one is not None), None)
 
-    def difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
+    def find_difference(self, ledger: Ledger, txids: Iterable[TxId]) -> Difference | None:
         """Return the first difference between a node's ledger and this model, or None if they agree."""
-        found = (model.difference(ledger, txids) for model in self._models.values())
+        found = (model.find_difference(ledger, txids) for model in self._models.values())
         return next((one for one in found if one is not None), None)
 
 

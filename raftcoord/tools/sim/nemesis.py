@@ -33,7 +33,7 @@ class Nemesis:
             if fault.at == 0.0:  # applied before any process starts, for example clock drift
                 self._inject_fault(fault)
             else:
-                self.at(fault.at, self._inject_fault, fault)
+                self.schedule_at(fault.at, self._inject_fault, fault)
 
     def _inject_fault(self, fault: Fault) -> None:
         kind = KINDS[fault.kind]
@@ -52,9 +52,9 @@ class Nemesis:
         assert self._databases is not None
         return self._databases
 
-    def at(self, when: float, what: Callable[..., object], *args: object) -> None:
+    def schedule_at(self, when: float, what: Callable[..., object], *args: object) -> None:
         """Schedule a callback at the virtual time ``when`` (s)."""
-        self.world.loop.at(when, self.world.loop.world, what, *args)
+        self.world.loop.schedule_at(when, self.world.loop.world, what, *args)
 
     def make_counter_callback(self, what: str) -> Callable[[], None]:
         """Return a callback that increments the ``injected`` counter named ``what``."""
@@ -66,9 +66,9 @@ class Nemesis:
         """Hold back all messages on the given (source, destination) links until ``until``."""
         for pair in pairs:
             self.network.clog(*pair)
-            self.at(until + self.rng.random() * 0.1, self.network.unclog, *pair)  # one link at a time
+            self.schedule_at(until + self.rng.random() * 0.1, self.network.unclog, *pair)  # one link at a time
 
-    def cut_off(self, name: str, others: Sequence[str], until: float) -> None:
+    def isolate(self, name: str, others: Sequence[str], until: float) -> None:
         """Hold back all messages between ``name`` and the others."""
         self.clog([pair for other in others for pair in ((name, other), (other, name))], until)
 
@@ -91,7 +91,7 @@ class Nemesis:
     def kill_until(self, name: str, until: float, *, power_cut: bool) -> None:
         """Kill a process, or cut the power of its machine, and start it again at ``until``."""
         if self.world.kill(name, power_cut=power_cut):
-            self.at(until, self.world.start, name)
+            self.schedule_at(until, self.world.start, name)
 
     def set_clock_ahead(self, name: str, ms: int, until: float) -> None:
         """Move a machine's wall clock ahead by ``ms`` (back if negative) until the virtual time ``until``.
@@ -101,7 +101,7 @@ class Nemesis:
         if name not in self.world.machines:  # a program that has not started yet, or a resolver that this seed lacks
             return
         self._move_clock(name, ms)
-        self.at(until, self._move_clock, name, -ms)
+        self.schedule_at(until, self._move_clock, name, -ms)
 
     def _move_clock(self, name: str, ms: int) -> None:
         self.world.set_clock(name, self.world.machines[name].offset_ms + ms)

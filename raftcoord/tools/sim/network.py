@@ -269,7 +269,7 @@ class Network:
         if (src, dst) in self._clogged:
             self._syns.setdefault((src, dst), []).append(what)
         else:
-            self._loop.after(self._draw_latency_s(), what)
+            self._loop.schedule_after(self._draw_latency_s(), what)
 
     def _draw_latency_s(self) -> float:
         return LATENCY_S_MIN + self.latency_s * self._rng.random() + self.jitter_s * self._rng.random() ** 8
@@ -294,7 +294,7 @@ class Network:
             end.update_flow_control()
             return
         pipe.last_at = max(pipe.last_at, self._loop.now + self._draw_latency_s())
-        self._loop.at(pipe.last_at, self._loop.world, self._deliver, end.other, data)
+        self._loop.schedule_at(pipe.last_at, self._loop.world, self._deliver, end.other, data)
 
     def _deliver(self, end: SimTransport, data: bytes | None) -> None:
         if end.gone:
@@ -314,7 +314,7 @@ class Network:
         if self._loop.now - sent_at > _LATE_THRESHOLD_S:
             self._late.append((self._loop.now, sent_at, pipe))
 
-    def sent_since(self, src: str, dst: str, read_since: float) -> float:
+    def earliest_send_time(self, src: str, dst: str, read_since: float) -> float:
         """Return a lower bound for the send time of recently read data.
 
         The bound covers everything that ``dst`` has read from ``src`` since the virtual time ``read_since``.
@@ -357,7 +357,7 @@ class Network:
         if end.process.alive and not end.gone:
             end.process.call(end.update_flow_control)
         self._deliver(end.other, data)
-        self._loop.after(self._draw_latency_s(), self._deliver_held_data, pipe)
+        self._loop.schedule_after(self._draw_latency_s(), self._deliver_held_data, pipe)
 
     def unclog_all(self) -> None:
         """Open all links, however often they were clogged."""
@@ -373,7 +373,7 @@ class Network:
     def _reset(self, end: SimTransport, delay_s: float) -> None:
         self.ends.pop(end, None)
         error = ConnectionResetError(errno.ECONNRESET, os.strerror(errno.ECONNRESET))
-        self._loop.after(delay_s, end.process.call, end.on_connection_lost, error)
+        self._loop.schedule_after(delay_s, end.process.call, end.on_connection_lost, error)
 
     def on_process_killed(self, process: Process, *, dark: bool) -> None:
         """Close the connections of a killed process.
@@ -386,13 +386,13 @@ class Network:
             if not dark:
                 self._hang_up(end)
             else:
-                self._loop.after(KEEPALIVE_S, self._hang_up, end)
+                self._loop.schedule_after(KEEPALIVE_S, self._hang_up, end)
 
     def restore_power(self, machine: str) -> None:
         """Restore a machine's power and reset its half-open connections."""
         self.powered_off.discard(machine)
         for end in [end for end in self.ends if end.process.name == machine and not end.process.alive]:
-            self._loop.after(0.2 + self._rng.random() * 0.5, self._hang_up, end)
+            self._loop.schedule_after(0.2 + self._rng.random() * 0.5, self._hang_up, end)
 
     def _hang_up(self, end: SimTransport) -> None:
         if end in self.ends and end.process.name not in self.powered_off:

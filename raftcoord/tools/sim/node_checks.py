@@ -220,7 +220,7 @@ class NodeChecks:
         if before >= replica.applied_index or not replica.proposals.flying:
             return
         waiting = {batch.entry for batch in replica.proposals.flying.values()}
-        for data, index, _ in replica.log.between(before, replica.applied_index):
+        for data, index, _ in replica.log.entries_between(before, replica.applied_index):
             self._must(data[1:] not in waiting, "late", f"{name} has applied its entry {index} and has not answered")
 
     def _check_leader(self, name: str, raft: Engine, now: float) -> None:
@@ -233,7 +233,7 @@ class NodeChecks:
         if known != term or now - looked > _STALL_S:  # a suspended process could not step down
             since = now
         self._led_since[name] = (term, since, now)
-        patience = max(self._election_max, raft.patience_s(raft.id)) / _CLOCK_RATE_MIN + 0.2
+        patience = max(self._election_max, raft.response_timeout_s(raft.id)) / _CLOCK_RATE_MIN + 0.2
         if now - since > patience:
             own, acked = raft.id, self._acked
             near = [peer for peer in raft.voters if peer != own and now - acked.get((name, peer), since) <= patience]

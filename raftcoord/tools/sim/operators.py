@@ -62,7 +62,7 @@ def _is_voter(machine: Machine) -> bool:
     """Return whether the node is a voter in the committed membership that it has applied."""
     consensus = machine.consensus
     members = None if consensus is None else consensus.ledger.members
-    member = None if members is None or consensus is None else members.with_id(consensus.group.node)
+    member = None if members is None or consensus is None else members.find_by_id(consensus.group.node)
     return member is not None and member.voter
 
 
@@ -129,7 +129,7 @@ def config_with_nodes(config: Config, names: Sequence[str]) -> Config:
     return with_other(config, nodes=tuple(known.get(name, strange) for name in sorted(names)))
 
 
-async def start(world: World, machine: Machine) -> None:
+async def start_and_check_config(world: World, machine: Machine) -> None:
     """Start the machine's node, and check that it accepts a correct cluster.yaml and promptly rejects a wrong one.
 
     A wrong file may be accepted if the node has no stored members or recognises the file as outdated.
@@ -190,7 +190,7 @@ def move_horizon(world: World, name: str, ahead_ms: int) -> None:
     machine = world.machines[name]
     if machine.consensus is not None and machine.process is not None:
         command = AdvanceHorizon(world.now_ms + ahead_ms)
-        deadline = machine.process.local(world.loop.now) + 60.0
+        deadline = machine.process.to_local_time(world.loop.now) + 60.0
         with suppress(RaftcoordError):
             machine.consensus.group.propose(command, deadline, lambda result: None)  # bypasses the invariant check
 
@@ -215,7 +215,7 @@ def isolate_follower(world: World) -> None:
         if name != behind:
             world.network.clog(name, behind)
             until = world.loop.now + _ISOLATION_S_MAX * rng.uniform(0.3, 1.0)
-            world.loop.at(until, world.loop.world, world.network.unclog, name, behind)
+            world.loop.schedule_at(until, world.loop.world, world.network.unclog, name, behind)
 
 
 async def _retry_lower_horizon(world: World, client: AsyncClient) -> None:

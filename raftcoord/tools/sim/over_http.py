@@ -15,7 +15,7 @@ from typing import Final, cast
 from raftcoord._internal.env import Env
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.tools.sim.banks import bank, conserved
+from raftcoord.tools.sim.banks import audit_total_balance, make_bank
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.tools.sim.services import SimHttpParticipant, WebService
 from raftcoord.tools.sim.simulation import Settings
@@ -30,14 +30,14 @@ def over_http(directory: Path, env: Env) -> Participant:
     if name not in services:
         state = directory.parents[1] / f"{name} over http"
         state.mkdir()
-        made = cast("SqliteParticipant", bank(state, env))
+        made = cast("SqliteParticipant", make_bank(state, env))
         services[name] = WebService(made, random.Random(env.rng.getrandbits(64)), loop)
     return SimHttpParticipant(services[name], env, loop.current)
 
 
 def audit(participants: Mapping[str, Participant]) -> str:
     """Check that the total balance of the bank and services is unchanged. Return an error message, or ""."""
-    return conserved(
+    return audit_total_balance(
         {name: made.state if isinstance(made, SimHttpParticipant) else made for name, made in participants.items()}
     )
 
@@ -45,7 +45,7 @@ def audit(participants: Mapping[str, Participant]) -> str:
 _SERVICES: Final = ("shop-b", "shop-c")
 
 settings: Final = Settings(
-    participants={"bank-a": bank, **dict.fromkeys(_SERVICES, over_http)},
+    participants={"bank-a": make_bank, **dict.fromkeys(_SERVICES, over_http)},
     instances={},
     audit=audit,
     services=_SERVICES,

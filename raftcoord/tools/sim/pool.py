@@ -73,7 +73,7 @@ def run_seeds(
     wanted = _count_cores() if workers is None else workers
     if not 1 <= wanted <= WORKERS_MAX:
         raise ConfigError(f"the number of workers must be from 1 to {WORKERS_MAX}, got {wanted}")
-    return _Pool(job, seeds, wanted, seed_s_max).results()
+    return _Pool(job, seeds, wanted, seed_s_max).run()
 
 
 def _count_cores() -> int:
@@ -93,7 +93,7 @@ class _Pool:
         self._seed_s_max = seed_s_max
         self._workers: list[SeedWorker] = []
 
-    def results(self) -> Iterator[JobResult]:
+    def run(self) -> Iterator[JobResult]:
         """Start the workers and yield their results, replacing any worker that dies or hangs."""
         try:
             for _ in range(self._wanted):
@@ -177,12 +177,12 @@ class SeedWorker:
 
     def reset_idle_timer(self) -> None:
         """Restart the worker's inactivity timer."""
-        self._since, self._queued_s = time.monotonic(), queued_s(self.process.pid)
+        self._since, self._queued_s = time.monotonic(), read_cpu_wait_s(self.process.pid)
 
     @property
     def idle_s(self) -> float:
         """Seconds since the worker's last message, excluding time spent waiting for a CPU."""
-        return time.monotonic() - self._since - (queued_s(self.process.pid) - self._queued_s)
+        return time.monotonic() - self._since - (read_cpu_wait_s(self.process.pid) - self._queued_s)
 
     def start(self) -> None:
         """Start the worker so that it ignores Ctrl-C, which its parent handles."""
@@ -216,7 +216,7 @@ class SeedWorker:
         return self.process.exitcode
 
 
-def queued_s(pid: int | None) -> float:
+def read_cpu_wait_s(pid: int | None) -> float:
     """Return the total time that a process has waited for a CPU (s), or 0 where the system does not report it."""
     try:
         return int(Path(f"/proc/{pid}/schedstat").read_text().split()[1]) / 1e9

@@ -20,7 +20,7 @@ from raftcoord.client.txn.transaction import AsyncTransaction
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import ConnectionLost, Result, SqlError, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.errors import Aborted, Declined, InDoubt, RaftcoordError
 from raftcoord.tools.sim.blocking import BlockingRunner
@@ -41,7 +41,7 @@ class _SimSession(BaseSession):
 
     def __init__(self, connection: SimConnection, branch: Branch) -> None:
         super().__init__(connection, branch)
-        self.database = named(connection.server.kind)
+        self.database = get_database(connection.server.kind)
         self.at_once = self.database.drivers[0].session_class().at_once
 
     def is_closed(self) -> bool:
@@ -60,12 +60,12 @@ class ProgramSession(_SimSession, AsyncDriverSession):
         super().__init__(connection, branch)
         self._point = point
 
-    def hang_up(self) -> None:
-        self.connection.hang_up()
+    def abort_connection(self) -> None:
+        self.connection.disconnect()
 
     async def execute(self, statement: Statement) -> Result:
         self._point("before-statement")
-        result = await self.connection.ask(statement)
+        result = await self.connection.execute(statement)
         self._point("after-statement")
         return result
 
@@ -73,7 +73,7 @@ class ProgramSession(_SimSession, AsyncDriverSession):
         """Do nothing, because a finished branch leaves no transaction open."""
 
     async def close(self) -> None:
-        self.connection.hang_up()
+        self.connection.disconnect()
 
 
 class ReaderSession(ProgramSession):
@@ -104,16 +104,16 @@ class ResolverSession(_SimSession, DriverSession):
     async def _execute_with_timeout(self, statement: Statement) -> Result:
         try:
             # A simulation is never interrupted, so no cancellation can be lost.
-            return await asyncio.wait_for(self.connection.ask(statement), _STATEMENT_TIMEOUT_S)  # noqa: TID251
+            return await asyncio.wait_for(self.connection.execute(statement), _STATEMENT_TIMEOUT_S)  # noqa: TID251
         except TimeoutError:
-            self.connection.hang_up()
+            self.connection.disconnect()
             raise ConnectionLost("the simulated database did not answer") from None
 
     def clean(self) -> None:
         """Do nothing, because autocommit leaves no transaction open."""
 
     def close(self) -> None:
-        self.connection.hang_up()
+        self.connection.disconnect()
 
 
 # -- programs -------------------------------------------------------------------------------------------------------
@@ -232,14 +232,14 @@ class Program:
             await session.execute(Statement(f"{UPDATE}{amount}"))
             await session.run(session.dialect.prepare(gid, marks=True))
         finally:
-            session.hang_up()
+            session.abort_connection()
 
     def _open_session(self, name: str) -> ProgramSession:
         """Return a session for server ``name``, sometimes reusing the previous connection."""
         connection = self._pool.pop(name, None)
         if connection is None or not connection.open or self._rng.random() < 0.5:
             if connection is not None:
-                connection.hang_up()
+                connection.disconnect()
             connection = self._databases.servers[name].connect(self._process, "program")
         self._pool[name] = connection
         return ProgramSession(
@@ -316,5 +316,5 @@ class SnapshotReader:
                     shown[session.branch] = (await session.execute(Statement(READ, reads=True))).rows[0][0]
         finally:
             for session in sessions:
-                session.connection.hang_up()
+                session.connection.disconnect()
         return shown

@@ -40,7 +40,7 @@ class Recipe:
     around: str = ""
     settings: str = ""
 
-    def made(self) -> Settings:
+    def build_settings(self) -> Settings:
         """Build the Settings that this recipe describes. Raises ConfigError if they are invalid."""
         made = import_object(self.settings) if self.settings else Settings()
         if callable(made):
@@ -56,7 +56,7 @@ class Recipe:
             raise ConfigError(
                 f"the duration must be from {shortest:g} to {longest:g} virtual seconds, got {made.duration_s:g}"
             )
-        check_kinds(made.kinds)
+        check_fault_kinds(made.kinds)
         return made
 
     def build_context(self) -> AbstractContextManager[Any]:
@@ -73,11 +73,11 @@ class Recipe:
 
     def check(self) -> None:
         """Raise ConfigError if the recipe is invalid."""
-        self.made()
+        self.build_settings()
         self.build_context()
 
 
-def check_kinds(kinds: Sequence[str]) -> None:
+def check_fault_kinds(kinds: Sequence[str]) -> None:
     """Raise ConfigError if ``kinds`` contains an unknown fault kind."""
     unknown = [kind for kind in kinds if kind not in KINDS]
     if unknown:
@@ -184,7 +184,7 @@ def check_plan(faults: Sequence[Fault], settings: Settings) -> None:
     }
     for at, fault in enumerate(faults, 1):
         where = f"fault {at} ({fault.kind})"
-        check_kinds([fault.kind])
+        check_fault_kinds([fault.kind])
         kind = KINDS[fault.kind]
         if not 0.0 <= fault.at <= fault.until <= settings.duration_s:
             raise ConfigError(

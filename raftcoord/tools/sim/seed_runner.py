@@ -24,7 +24,7 @@ from raftcoord.tools.sim.recipe import Recipe
 from raftcoord.tools.sim.simulation import Settings, Simulation
 
 
-def hunt(
+def simulate_seeds(
     recipe: Recipe, seeds: Sequence[int], *, workers: int | None = None, seed_s_max: float = SEED_S_MAX
 ) -> Iterator[SeedResult]:
     """Run every seed and yield each result as it arrives.
@@ -43,14 +43,14 @@ def _convert_results(ended: Iterator[JobResult]) -> Iterator[SeedResult]:
             yield SeedResult(seed, failure=failure) if failure else SeedResult(**result)
 
 
-_settings = cache(Recipe.made)
+_settings = cache(Recipe.build_settings)
 
 
 def _run_seed_as_dict(recipe: Recipe, seed: int) -> dict[str, Any]:
-    return asdict(run_one(seed, _settings(recipe)))
+    return asdict(simulate_seed(seed, _settings(recipe)))
 
 
-def run_one(seed: int, settings: Settings) -> SeedResult:
+def simulate_seed(seed: int, settings: Settings) -> SeedResult:
     """Run one seed in this process. An exception becomes part of the result."""
     began = time.perf_counter()
     try:
@@ -141,7 +141,7 @@ class Summary:
         self.digest ^= result.digest ^ (result.seed * 0x9E3779B1 & 0xFFFFFFFF)
 
     @property
-    def decisions(self) -> int:
+    def decision_count(self) -> int:
         """The number of decided transactions."""
         return self.states["decisions"]
 
@@ -165,7 +165,9 @@ class Summary:
             )
         if failed:
             return f"FAILED: {len(self.failed)} of {seeds} came to no verdict: {failed}"
-        return f"HELD: {seeds}, {self.decisions:,} decisions, every promise kept" if self.seeds else "nothing was run"
+        return (
+            f"HELD: {seeds}, {self.decision_count:,} decisions, every promise kept" if self.seeds else "nothing was run"
+        )
 
     def seed_counts_by_result(self) -> dict[str, int]:
         """Return the number of seeds for each kind of result. Each seed counts once."""
@@ -174,7 +176,7 @@ class Summary:
         return {name: count for name, count in parts.items() if count or name == "held"}
 
     @property
-    def by_invariant(self) -> dict[str, list[int]]:
+    def seeds_by_invariant(self) -> dict[str, list[int]]:
         """The failing seeds, keyed by violated invariant."""
         found: dict[str, list[int]] = {}
         for result in _sort_by_seed(self.broken):
@@ -182,11 +184,11 @@ class Summary:
         return dict(sorted(found.items()))
 
     @property
-    def unseen(self) -> list[str]:
+    def unseen_fault_kinds(self) -> list[str]:
         """The kinds of faults that did not occur."""
         return [kind for kind in KINDS if not self.injected[kind]]
 
-    def settled(self) -> dict[str, float]:
+    def recovery_percentiles(self) -> dict[str, float]:
         """Return percentiles of the recovery time after the last fault (virtual s). The limit is LIVENESS_S."""
         ordered = sorted(self._settled)
         if not ordered:
@@ -203,13 +205,13 @@ class Summary:
             "seeds_held": len(self._settled),
             "seeds_broken": len(self.broken),
             "seeds_without_a_verdict": len(self.failed),
-            "violations": self.by_invariant,
+            "violations": self.seeds_by_invariant,
             "failures": {str(each.seed): each.failure for each in _sort_by_seed(self.failed)},
             "injected": _order_counts(self.injected, list(KINDS)),
             "outcomes": _order_counts(self.outcomes),
             "states": _order_counts(self.states),
-            "decisions": self.decisions,
-            "settled_s": self.settled(),
+            "decisions": self.decision_count,
+            "settled_s": self.recovery_percentiles(),
             "liveness_s": LIVENESS_S,
             "virtual_s": round(self.virtual_s, 3),
             "digest": f"{self.digest:08x}",

@@ -86,7 +86,7 @@ class WebService:
 
     def _schedule_with_delay(self, failing: str, process: Process, what: Callable[..., None], *args: Any) -> None:
         slow = failing in ("slow", "repeats") and self._rng.random() < 0.5
-        self._loop.at(
+        self._loop.schedule_at(
             self._loop.now + self._rng.random() * (_SLOW_DELAY_S_MAX if slow else _NORMAL_DELAY_S_MAX),
             process,
             what,

@@ -20,26 +20,31 @@ from typing import Final
 
 from raftcoord.telemetry.events import Observer, Observers
 from raftcoord.tools.sim import malformed_peers
-from raftcoord.tools.sim.banks import bank, conserved, transfers, vault
+from raftcoord.tools.sim.banks import audit_total_balance, draw_transfer_payloads, make_bank, make_shared_bank
 from raftcoord.tools.sim.database_world import DatabaseWorld
 from raftcoord.tools.sim.events import Began, See, capture_logs, create_observers
 from raftcoord.tools.sim.fault import Fault
-from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
-from raftcoord.tools.sim.invariants import PEER_CLOCK_TTL_S, Invariants
+from raftcoord.tools.sim.faults import KINDS, draw_cluster_faults, draw_database_faults, draw_service_faults
+from raftcoord.tools.sim.invariants import PEER_CLOCK_TTL_S, InvariantChecker
 from raftcoord.tools.sim.liveness import LivenessCheck, SimComponents
 from raftcoord.tools.sim.lock_programs import NAMES, LockPrograms
 from raftcoord.tools.sim.loop import SimLoop
 from raftcoord.tools.sim.machines import assign_participant_machines
 from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.node_checks import NodeChecks
-from raftcoord.tools.sim.small_limits import SmallLimits, patch_host_properties, small_limits
+from raftcoord.tools.sim.small_limits import SmallLimits, draw_small_limits, patch_host_properties
 from raftcoord.tools.sim.synced_disks import Violation
 from raftcoord.tools.sim.workload import Audit, MakePayloads, Workload
 from raftcoord.tools.sim.world import MakeParticipant, World
 
 __all__ = ["Report", "Settings", "Simulation"]
 
-BANKS: Final[Mapping[str, MakeParticipant]] = {"bank-a": bank, "bank-b": bank, "bank-c": bank, "vault": vault}
+BANKS: Final[Mapping[str, MakeParticipant]] = {
+    "bank-a": make_bank,
+    "bank-b": make_bank,
+    "bank-c": make_bank,
+    "vault": make_shared_bank,
+}
 INSTANCES: Final = {"vault": 2}
 
 
@@ -62,8 +67,8 @@ class Settings:
     gap_s: float = 0.35
     kinds: tuple[str, ...] = tuple(KINDS)
     participants: Mapping[str, MakeParticipant] = field(default_factory=lambda: dict(BANKS))
-    payloads: MakePayloads = transfers
-    audit: Audit = conserved
+    payloads: MakePayloads = draw_transfer_payloads
+    audit: Audit = audit_total_balance
     instances: Mapping[str, int] = field(default_factory=lambda: dict(INSTANCES))
     """Instance counts, keyed by participant (default: 1). Instances share a directory that survives all crashes."""
     sagas: bool = False
@@ -136,7 +141,7 @@ class Simulation:
         began = time.perf_counter()
         events = create_observers()
         with apart(events if self._observers else None) as root:
-            report = self._run(root, small_limits(self._seed), events)
+            report = self._run(root, draw_small_limits(self._seed), events)
         report.wall_s = time.perf_counter() - began
         return report
 
@@ -150,15 +155,15 @@ class Simulation:
             report.violation = violation
             world.loop.stop()
 
-        invariants = Invariants(names, settings.participants, on_violation, events)
+        invariants = InvariantChecker(names, settings.participants, on_violation, events)
         world = World(
             self._seed,
             root,
             invariants,
-            lambda what: invariants.violate("no unhandled error", what),
+            lambda what: invariants.report_violation("no unhandled error", what),
             nodes=settings.nodes,
             participants={
-                name: partial(bank, lock_waiters_max=chosen.lock_waiters_max) if make is bank else make
+                name: partial(make_bank, lock_waiters_max=chosen.lock_waiters_max) if make is make_bank else make
                 for name, make in settings.participants.items()
             },
             instances=settings.instances,
@@ -167,29 +172,35 @@ class Simulation:
         )
         for see in self._observers:
             events.attach(_adapt_observer(world.loop, see))
-        invariants.locking = frozenset(name for name, make in settings.participants.items() if make in (bank, vault))
+        invariants.locking = frozenset(
+            name for name, make in settings.participants.items() if make in (make_bank, make_shared_bank)
+        )
         invariants.sagas = settings.sagas
         invariants.retention_ms = world.config.retention_ms
         invariants.clocks = lambda reader: world.clocks(reader, PEER_CLOCK_TTL_S)
         timing = world.config.timing
         election = (timing.election_ms_min / 1000, timing.election_ms_max / 1000)
-        invariants.node_checks = NodeChecks(names, invariants.must, lambda: world.loop.now, election, chosen.node)
+        invariants.node_checks = NodeChecks(names, invariants.require, lambda: world.loop.now, election, chosen.node)
         if events.wanted:
-            events.tell(Began(str(root)))
+            events.emit(Began(str(root)))
         has_databases = world.rng("databases").random() < settings.databases
         calls = partial(settings.payloads, world.banks)
         databases = DatabaseWorld(world, invariants, settings.readers, calls, settings.joins) if has_databases else None
         plan = self._plan
         if plan is None:
-            plan = draw(world.rng("plan"), names, list(world.serves), settings.duration_s, settings.kinds)
+            plan = draw_cluster_faults(
+                world.rng("plan"), names, list(world.serves), settings.duration_s, settings.kinds
+            )
             if databases is not None:
                 rng = world.rng("plan of databases")
                 plan = sorted(
-                    [*plan, *draw_for_databases(rng, databases.resolvers, settings.duration_s, settings.kinds)]
+                    [*plan, *draw_database_faults(rng, databases.resolvers, settings.duration_s, settings.kinds)]
                 )
             if settings.services:
                 rng = world.rng("plan of services")
-                plan = sorted([*plan, *draw_for_services(rng, settings.services, settings.duration_s, settings.kinds)])
+                plan = sorted(
+                    [*plan, *draw_service_faults(rng, settings.services, settings.duration_s, settings.kinds)]
+                )
         report.plan = list(plan)
         if databases is not None:
             databases.living.plan = plan
@@ -239,7 +250,7 @@ def _adapt_observer(loop: SimLoop, see: See) -> Observer:
     return lambda event: see(loop.now, loop.current.name, event)
 
 
-def _collect_coverage(world: World, invariants: Invariants) -> dict[str, int]:
+def _collect_coverage(world: World, invariants: InvariantChecker) -> dict[str, int]:
     """Return coverage counters, which show whether the run reached the states worth testing."""
     return {
         "leaders elected": len(invariants.leaders),

@@ -48,7 +48,7 @@ class SmallLimits:
         return rushes * self.rush_s / 2 + min(since_s, self.rush_s / 2)
 
 
-def small_limits(seed: int) -> SmallLimits:
+def draw_small_limits(seed: int) -> SmallLimits:
     """Draw the limits for ``seed``. Reordering the draws changes the limits of every seed."""
     rng = random.Random(f"{seed}/knobs")
     forgets = rng.random() < 0.35

@@ -16,7 +16,7 @@ from raftcoord.consensus.entries import decode_members
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.table import Command
-from raftcoord.storage.node_db import Stored, Write
+from raftcoord.storage.node_db import StoredState, Write
 from raftcoord.telemetry.events import Observers
 from raftcoord.tools.sim.disk import SimNodeDb
 from raftcoord.tools.sim.events import create_observers
@@ -90,16 +90,16 @@ class DurabilityChecker:
         # Maps each stored entry's (index, term) to its (checksum, previous entry's term).
         self._known: dict[tuple[int, int], tuple[int, int]] = {(1, _ANCHOR_TERM): (0, 0)}
 
-    def violate(self, invariant: str, what: str, txid: TxId | None = None) -> None:
+    def report_violation(self, invariant: str, what: str, txid: TxId | None = None) -> None:
         """Report an invariant violation. Only the first one is kept."""
         if self.violation is None:
             self.violation = Violation(invariant, what, txid)
             self._on_violation(self.violation)
 
-    def must(self, condition: bool, invariant: str, what: str, txid: TxId | None = None) -> None:
-        """Call ``violate`` unless the condition holds."""
+    def require(self, condition: bool, invariant: str, what: str, txid: TxId | None = None) -> None:
+        """Call ``report_violation`` unless the condition holds."""
         if not condition:
-            self.violate(invariant, what, txid)
+            self.report_violation(invariant, what, txid)
 
     # -- disks ---------------------------------------------------------------------------------------------------------
 
@@ -115,7 +115,7 @@ class DurabilityChecker:
             disk.hard = write.hard_state
         self._introduced[name].update(write.peers or {})
 
-    def on_failed(self, name: str, write: Write) -> None:
+    def on_write_failed(self, name: str, write: Write) -> None:
         """Record a failed write, after which the node halts."""
         self._failed[name] = write
 
@@ -123,7 +123,9 @@ class DurabilityChecker:
         """Record an entry found on a node's disk, confirmed or not, and check Raft's log matching property."""
         entry = (zlib.crc32(data), previous)
         if self._known.setdefault((index, term), entry) != entry:
-            self.violate("log matching", f"{name} stored another entry {index} of term {term} than a node before it")
+            self.report_violation(
+                "log matching", f"{name} stored another entry {index} of term {term} than a node before it"
+            )
         if data[:1] == engine.MEMBERS:
             self.admitted_identities.update(member.identity for member in decode_members(data).members)
 
@@ -131,10 +133,12 @@ class DurabilityChecker:
         """Check and record a ledger copy that replaces a node's log up to (index, term)."""
         self.copies_installed += 1
         committed = index < len(self.log) and self.log[index][0] == term
-        self.must(committed, "snapshot = replay", f"{name} installed a copy up to {index}, which is not committed")
+        self.require(committed, "snapshot = replay", f"{name} installed a copy up to {index}, which is not committed")
         disk = self._disks[name]
         lost = disk.last_index if disk.has_entry(index, term) and disk.last_index > index else 0
-        self.must(not lost, "nothing lost", f"{name} held {index} to {lost}, and gave them up for a copy up to {index}")
+        self.require(
+            not lost, "nothing lost", f"{name} held {index} to {lost}, and gave them up for a copy up to {index}"
+        )
         if committed:
             disk.terms = [0, *(term for term, _ in self.log[1 : index + 1])]
 
@@ -158,12 +162,12 @@ class DurabilityChecker:
         if failed is not None and failed.truncate_from is not None:  # the log may be shorter, or end in an older term
             terms = [*disk.terms[: failed.truncate_from], *(entry.term for entry in failed.append)]
             least, least_term = min(least, len(terms) - 1), min(least_term, terms[-1])
-        self.must(
+        self.require(
             last >= least and stored.log[-1].term >= least_term,
             "nothing lost",
             f"{name} had synced its log up to {disk.last_index} and finds it up to {last} after a crash",
         )
-        self.must(
+        self.require(
             stored.term > disk.hard[0] or disk.hard in ((stored.term, stored.vote), (stored.term, None)),
             "nothing lost",
             f"{name} had synced (term, vote) {disk.hard} and finds {(stored.term, stored.vote)} after a crash",
@@ -173,15 +177,15 @@ class DurabilityChecker:
         begins = (raft.term, raft.vote, raft.log.last_index)
         # A copy of the ledger can have a later term than the node knew. The node has not voted in that term.
         has = (*max(disk.hard, (disk.terms[-1], None), key=lambda hard: hard[0]), disk.last_index)
-        self.must(
+        self.require(
             begins == has, "nothing lost", f"{name} begins with (term, vote, last index) {begins}, its disk has {has}"
         )
         if self.node_checks is not None:
             self.node_checks.on_node_started(name)
         self._seen.pop(name, None)
-        self.compare(name, consensus.ledger, stored.applied_index)
+        self.check_ledger_matches_log(name, consensus.ledger, stored.applied_index)
 
-    def _record_disk_state(self, name: str, stored: Stored) -> None:
+    def _record_disk_state(self, name: str, stored: StoredState) -> None:
         """Record the present content of the disk, which can include writes that were never confirmed."""
         disk = self._disks[name]
         disk.hard = (stored.term, stored.vote)
@@ -210,7 +214,7 @@ class DurabilityChecker:
         identity = self._identity[name]
         if identity in self.admitted_identities:
             return
-        self.must(name not in self.wiped, "one leader", f"{name} has lost its disk, is not a member, and sends {by}")
+        self.require(name not in self.wiped, "one leader", f"{name} has lost its disk, is not a member, and sends {by}")
         if identity in self._active_identities:
             return
         self._active_identities.add(identity)
@@ -219,13 +223,13 @@ class DurabilityChecker:
             for other, known in self._introduced.items()
             if other not in (name, *self._lost) and known.get(name) != identity
         ]
-        self.must(
+        self.require(
             not strangers, "one leader", f"{name} sends {by}, and {', '.join(strangers)} could not tell it from another"
         )
 
     # -- the ledger ----------------------------------------------------------------------------------------------------
 
-    def track_recent(self, command: Command) -> None:
+    def track_recent_transactions(self, command: Command) -> None:
         """Remember the transactions that a committed command changes, for ``check_recent_transactions``."""
         match command:
             case Decide(txid):
@@ -238,16 +242,18 @@ class DurabilityChecker:
         recent = dict.fromkeys(self._recent)  # a transaction can be listed several times
         for txid in recent if applied < len(self.log) else ():
             if wrong := self.model.describe_difference(ledger, txid, applied):
-                self.violate("snapshot = replay", f"{name} {wrong}, up to entry {applied}", txid)
+                self.report_violation("snapshot = replay", f"{name} {wrong}, up to entry {applied}", txid)
 
-    def compare(self, name: str, ledger: Ledger, applied: int) -> None:
+    def check_ledger_matches_log(self, name: str, ledger: Ledger, applied: int) -> None:
         """Check that a node's ledger equals a replay of the log up to entry ``applied``."""
         if applied >= len(self.log):
-            self.violate("verified", f"{name} has applied {applied}, and only {len(self.log) - 1} are committed")
+            self.report_violation(
+                "verified", f"{name} has applied {applied}, and only {len(self.log) - 1} are committed"
+            )
             return
         is_last = applied == len(self.log) - 1
         replay = self.ledger_model if is_last else replay_log(self.entries, self.log, applied)
-        found = replay.difference(ledger, self.model.decided)
+        found = replay.find_difference(ledger, self.model.decided)
         if found is not None:
             txid, what = found
-            self.violate("snapshot = replay", f"{name} {what}, up to entry {applied}", txid)
+            self.report_violation("snapshot = replay", f"{name} {what}, up to entry {applied}", txid)

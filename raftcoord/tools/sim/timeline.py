@@ -19,7 +19,7 @@ from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
 from raftcoord.consensus import engine
-from raftcoord.core.commands import open_entry
+from raftcoord.core.commands import decode_entry_header
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -72,7 +72,7 @@ class TracedRun:
         """Return the full timeline as text lines."""
         return [line.format_line(named=True) for line in self.lines]
 
-    def about(self, txid: TxId | None) -> list[str]:
+    def format_transaction(self, txid: TxId | None) -> list[str]:
         """Return the timeline of one transaction, together with faults, elections, starts and kills."""
         return [line.format_line(named=False) for line in self.lines if line.always or _is_about(line, txid)]
 
@@ -130,7 +130,7 @@ def _is_about(line: TimelineEntry, txid: TxId | None) -> bool:
 
 
 def _decode_commands(entry: bytes) -> Iterable[Command]:
-    return open_entry(entry[1:]).commands() if entry[:1] == engine.REGULAR else ()
+    return decode_entry_header(entry[1:]).commands() if entry[:1] == engine.REGULAR else ()
 
 
 def _describe_command(command: Command) -> list[tuple[TxId | None, str]]:

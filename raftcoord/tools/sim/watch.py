@@ -36,7 +36,7 @@ from raftcoord.tools.sim.services import SimHttpParticipant
 from raftcoord.types import Payload, TxId, Vote
 
 if TYPE_CHECKING:
-    from raftcoord.tools.sim.invariants import Invariants
+    from raftcoord.tools.sim.invariants import InvariantChecker
 
 CrashPointHook = Callable[[str], None]
 
@@ -55,7 +55,7 @@ class NodeObserver:
         self,
         node: Node,
         consensus: Consensus,
-        watcher: Invariants,
+        watcher: InvariantChecker,
         events: Observers,
         point: CrashPointHook,
         broken: Callable[[str], None],
@@ -99,7 +99,7 @@ class NodeObserver:
             except Exception as error:
                 self._broken(f"an observer failed on {event!r:.200}: {error!r}")
         if self._events.wanted:
-            self._events.tell(AtNode(self._name, event))
+            self._events.emit(AtNode(self._name, event))
         label = _CRASH_POINT_BY_EVENT.get(kind)
         if label is not None:
             self._point(label)
@@ -108,7 +108,7 @@ class NodeObserver:
 class WatchedParticipant(Participant):
     """Wraps a participant and reports its requests and replies to the invariant checker."""
 
-    def __init__(self, name: str, real: Participant, point: CrashPointHook, watcher: Invariants) -> None:
+    def __init__(self, name: str, real: Participant, point: CrashPointHook, watcher: InvariantChecker) -> None:
         self.real = real
         self._state = real.state if isinstance(real, SimHttpParticipant) else real  # the state that the checks inspect
         self._name = name

@@ -20,7 +20,7 @@ from raftcoord.participants.interface import Participant
 from raftcoord.tools.history.operations import CallKind, RecordedCall
 from raftcoord.tools.sim.banks import make_overlapping_transfer
 from raftcoord.tools.sim.events import emit_note
-from raftcoord.tools.sim.invariants import Invariants
+from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.world import World
 from raftcoord.types import Payload, TxId, Verdict
@@ -46,7 +46,13 @@ class Workload:
     """The clients of a simulation. ``Settings`` describes the parameters."""
 
     def __init__(
-        self, world: World, invariants: Invariants, payloads: MakePayloads, audit: Audit, clients: int, gap_s: float
+        self,
+        world: World,
+        invariants: InvariantChecker,
+        payloads: MakePayloads,
+        audit: Audit,
+        clients: int,
+        gap_s: float,
     ) -> None:
         self.audit = audit
         self._payloads = payloads
@@ -97,7 +103,7 @@ class Workload:
 
     async def _complete_all(self, client: AsyncClient, txids: list[TxId]) -> None:
         for txid in txids:
-            await self.complete(client, txid, 5.0)
+            await self.complete_branches(client, txid, 5.0)
         self._finishing = False
 
     @property
@@ -188,7 +194,7 @@ class Workload:
         )
         if outcome is not None and outcome.committed:
             await asyncio.sleep(rng.random() * 0.5)
-            await self.complete(client, txid, 2.0)
+            await self.complete_branches(client, txid, 2.0)
 
     async def _send_burst(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Send a burst of decisions, either in one batch or faster than the ledger is flushed."""
@@ -234,7 +240,7 @@ class Workload:
             lambda: client.decide(txid, Verdict.ABORT, reason="a batch", timeout=1.0),
         )
 
-    async def complete(
+    async def complete_branches(
         self, client: AsyncClient, txid: TxId, timeout: float, branches: Sequence[str] | None = _OWN_BRANCHES
     ) -> None:
         """Mark ``branches`` as complete, and ignore any RaftcoordError.
@@ -250,7 +256,7 @@ class Workload:
             return
         txid = rng.choice(self._recent)
         if rng.random() < 0.1:  # complete an unknown branch, possibly of an undecided transaction
-            await self.complete(client, txid, 1.0, ("elsewhere",))
+            await self.complete_branches(client, txid, 1.0, ("elsewhere",))
             return
         timeout = rng.uniform(0.2, 3.0)
         if rng.random() < 0.4:
@@ -264,7 +270,7 @@ class Workload:
 
     async def _query_near_horizon(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Query a transaction just below or above the horizon."""
-        horizon_ms = self._invariants.horizon.ms
+        horizon_ms = self._invariants.horizon.horizon_ms
         if not horizon_ms:
             return
         ahead_ms = rng.randrange(-60, 120)
@@ -354,7 +360,7 @@ class Workload:
             if kind in ("status", "resolve") and isinstance(error, LocalProtocolError):
                 self._invariants.on_query_rejected(name, txid, str(error), since)
             if kind != "decide" or not isinstance(error, LocalProtocolError):
-                operation.not_attempted(self._next_event_number())
+                operation.mark_not_attempted(self._next_event_number())
                 if kind == "submit" or asked is Verdict.COMMIT:  # after a refused ABORT, another program may commit
                     self._invariants.on_not_attempted(txid)
         except InDoubt as error:
@@ -367,7 +373,7 @@ class Workload:
         took = self._world.loop.now - began
         in_time = took <= timeout + GRACE_S + _RESPONSE_SLACK_S
         what = f"{name} has waited {took:.2f} s for its {kind}, whose timeout was {timeout:.2f} s"
-        self._invariants.must(in_time, "late", what, txid)
+        self._invariants.require(in_time, "late", what, txid)
         return answer
 
     def _log_event(self, name: str, what: str, txid: TxId) -> None:

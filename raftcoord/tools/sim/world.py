@@ -41,7 +41,7 @@ from raftcoord.tools.sim.watch import NodeObserver, WatchedParticipant
 from raftcoord.types import NodeName
 
 if TYPE_CHECKING:
-    from raftcoord.tools.sim.invariants import Invariants
+    from raftcoord.tools.sim.invariants import InvariantChecker
 
 EPOCH_MS: Final = 1_700_000_000_000
 """The wall time at the beginning of every simulation (ms)."""
@@ -73,7 +73,7 @@ class World:
         self,
         seed: int,
         root: Path,
-        watcher: Invariants,
+        watcher: InvariantChecker,
         on_error: Callable[[str], None],
         *,
         nodes: int,
@@ -181,7 +181,7 @@ class World:
         machine.db, machine.disk = db, disk
         db.disk = disk
         disk.on_synced = lambda write: self.watcher.on_stored(name, write)
-        disk.on_failed = lambda write: self.watcher.on_failed(name, write)
+        disk.on_failed = lambda write: self.watcher.on_write_failed(name, write)
         disk.on_installed = lambda info: self.watcher.on_copy_installed(name, info.index, info.term)
 
         def halt(error: Exception) -> NoReturn:
@@ -199,9 +199,9 @@ class World:
         window = NodeObserver(machine.node, machine.consensus, self.watcher, self.events, point, self.broken)
         machine.node.events.attach(window, holds=True)  # no virtual time passes while it observes
         if self.events.wanted:
-            self.events.tell(Born(name, machine.consensus.applied_index))
+            self.events.emit(Born(name, machine.consensus.applied_index))
         self.watcher.on_node_opened(name, db, machine.consensus)
-        process.spawn(operators.start(self, machine), "start")
+        process.spawn(operators.start_and_check_config(self, machine), "start")
 
     def _build_config(self, directory: Path, names: tuple[str, ...] | None) -> Config:
         config = self.config if names is None else operators.config_with_nodes(self.config, names)
@@ -224,7 +224,7 @@ class World:
             await worker.run()
         except (StorageError, ParticipantFailed) as error:
             self.log(name, f"ends: {error}")
-            self.loop.after(_RESTART_DELAY_S, self.start, name)
+            self.loop.schedule_after(_RESTART_DELAY_S, self.start, name)
             self.kill(name)
             raise Killed from None
         except RaftcoordError as error:
@@ -269,7 +269,7 @@ class World:
     def _unskewed_wall_ms(self, machine: Machine) -> int:
         """Return the machine's wall-clock time without its injected offset (ms)."""
         process = machine.process
-        local = process.local(self.loop.now) if process is not None else self.loop.now
+        local = process.to_local_time(self.loop.now) if process is not None else self.loop.now
         return EPOCH_MS + int((local - machine.clock_offset_s) * 1000)
 
     def set_clock(self, name: str, offset_ms: int) -> None:
@@ -286,7 +286,7 @@ class World:
         ``reader`` may have read the message in the last ``within_s`` seconds of its own clock.
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
-        since = {name: self.network.sent_since(name, reader, read_since) for name in self.nodes}
+        since = {name: self.network.earliest_send_time(name, reader, read_since) for name in self.nodes}
         return [
             self._unskewed_wall_ms(self.machines[name]) + self.machines[name].max_clock_offset_ms(at)
             for name, at in since.items()

@@ -20,7 +20,7 @@ from click.testing import CliRunner, Result
 
 from raftcoord import limits
 from raftcoord.admin.backup import archive, recovery, scratch, survivors
-from raftcoord.admin.backup.recovery import running_nodes
+from raftcoord.admin.backup.recovery import find_running_nodes
 from raftcoord.config import Address, Config
 from raftcoord.consensus.engine import REGULAR
 from raftcoord.consensus.group import load_ledger
@@ -30,7 +30,7 @@ from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import RecordLostOutcome
-from raftcoord.core.tables.members import founded
+from raftcoord.core.tables.members import make_initial_members
 from raftcoord.core.tables.table import NO_CHANGES
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.limits import ClockBounds
@@ -175,7 +175,7 @@ def test_backup_does_not_fill_node_disk(config: Config, tmp_path: Path, monkeypa
 @pytest.mark.parametrize("command", ["backup", "recover"])
 def test_stale_scratch_directories_are_deleted(config: Config, tmp_path: Path, command: str) -> None:
     """`timeout 60 raftcoord backup` each night would fill the disk. Files of a running command stay."""
-    identity = files.owner(made(config, "n1", entries=4)).uuid.hex()
+    identity = files.read_owner(made(config, "n1", entries=4)).uuid.hex()
     place, own = (tmp_path, f"backup-{identity}") if command == "backup" else (config.data_dir, command)
     left, used = (place / f".raftcoord-{own}-{name}" for name in ("left", "used"))
     for directory in (left, used):
@@ -439,9 +439,15 @@ def test_unreadable_data_gives_permission_error(
 
 def test_recovery_handles_long_membership_history(config: Config, tmp_path: Path) -> None:
     names = [NodeName(node.name) for node in config.nodes]
-    members = founded({name: (number, f"{number:032x}", "", "") for number, name in enumerate(names, 1)}).confirmed()
+    members = make_initial_members(
+        {name: (number, f"{number:032x}", "", "") for number, name in enumerate(names, 1)}
+    ).with_new_epoch()
     for number in range(limits.MEMBERS_PAST_MAX):
-        members = members.added(NodeName("n4"), f"{number + 9:032x}", "", "").promoted().removed("n4")
+        members = (
+            members.with_learner(NodeName("n4"), f"{number + 9:032x}", "", "")
+            .with_learner_promoted()
+            .without_member("n4")
+        )
     directory, file = made(config, "n1", entries=4), tmp_path / "ledger.backup"
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
         ledger = load_ledger(db.load())
@@ -488,7 +494,7 @@ def test_second_recovery_starts_at_higher_index(config: Config, backup: Path) ->
     lasts = []
     for name, now_ms, ahead_ms in (("n2", NOW_MS, 300_000), ("n3", NOW_MS + 60_000, 5_000)):
         with archive.open_backup(backup) as (_, copy):
-            recovery.recover_cluster(config, name, copy, recovery.latest_lost_ms(now_ms, ahead_ms), now_ms=now_ms)
+            recovery.recover_cluster(config, name, copy, recovery.lost_range_end_ms(now_ms, ahead_ms), now_ms=now_ms)
         lasts.append(survivors.read_survivor(config.node(name).data_dir).last)
     assert lasts[1].index > lasts[0].index + 60_000 * 30
 
@@ -613,7 +619,7 @@ def test_recovery_after_power_loss_in_new_cluster(config: Config) -> None:
 def test_recover_warns_if_majority_still_has_its_data(config: Config) -> None:
     """After a power failure of all nodes it is enough to start them. But old copies of the data must not be started."""
     names = {NodeName(f"n{number}"): (number, f"{number:032x}", "", "") for number in (1, 2, 3)}
-    voters = tuple(member.identity for member in founded(names).members)
+    voters = tuple(member.identity for member in make_initial_members(names).members)
     found = [
         survivors.read_survivor(made(config, f"n{number}", entries=3))._replace(
             identity=f"{number:032x}", voters=voters
@@ -772,7 +778,7 @@ def test_proxy_without_node_is_not_counted_as_running(config: Config) -> None:
     with socket.create_server((address.host, address.port)) as proxy:
         hangs_up = threading.Thread(target=lambda: proxy.accept()[0].close())
         hangs_up.start()
-        assert running_nodes(config) == []
+        assert find_running_nodes(config) == []
         hangs_up.join()
 
 

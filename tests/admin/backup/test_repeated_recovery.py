@@ -17,10 +17,10 @@ from raftcoord.config import Config
 from raftcoord.consensus import peers
 from raftcoord.consensus.peers import Peers
 from raftcoord.core.ledger import Ledger
-from raftcoord.core.releases import NodeRelease, release_of
+from raftcoord.core.releases import NodeRelease, make_own_release
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.lost_range import LostRange
-from raftcoord.core.tables.table import Part
+from raftcoord.core.tables.table import TableContent
 from raftcoord.errors import Superseded
 from raftcoord.storage.node_db import NodeDb
 from tests.consensus.cluster import Cluster, config_in
@@ -58,7 +58,7 @@ def founded_anew(config: Config, name: str, ahead_ms: int) -> None:
     copy, moved = directory.with_name(f"copy-{now_ms}"), directory.with_name(f"before-{now_ms}")
     with closing(NodeDb.open(directory, cluster_name=config.cluster, node=name)) as db:
         db.snapshot_to(copy)
-    founding.recover_cluster(config, name, copy, founding.latest_lost_ms(now_ms, ahead_ms), moved, now_ms=now_ms)
+    founding.recover_cluster(config, name, copy, founding.lost_range_end_ms(now_ms, ahead_ms), moved, now_ms=now_ms)
 
 
 async def end(cluster: Cluster, *names: str) -> None:
@@ -90,8 +90,8 @@ def test_second_recovery_halts_nodes_of_first(tmp_path: Path) -> None:
 
 def ledger(*recovery: int) -> Ledger:
     """Return the ledger of a cluster after these recoveries."""
-    gap = Part({"gap": LostRange(*recovery)}) if recovery else Part()
-    return Ledger({"founding": Part({"cluster": CLUSTER}), "gap": gap})
+    gap = TableContent({"gap": LostRange(*recovery)}) if recovery else TableContent()
+    return Ledger({"founding": TableContent({"cluster": CLUSTER}), "gap": gap})
 
 
 @pytest.mark.parametrize(
@@ -117,7 +117,7 @@ def test_latest_recovery_wins_over_longest_lost_range(said: dict[str, int], has_
 
 
 def old_before_the_recovery(name: str, of: Ledger) -> NodeRelease:
-    return release_of(name, of) if of.recovery else NodeRelease("0.0", 3, 3, 3)
+    return make_own_release(name, of) if of.recovery_number else NodeRelease("0.0", 3, 3, 3)
 
 
 def test_superseded_node_halts_despite_old_release(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
@@ -126,7 +126,7 @@ def test_superseded_node_halts_despite_old_release(monkeypatch: pytest.MonkeyPat
     async def test(cluster: Cluster) -> None:
         founded_anew(cluster.config, "n1", 300_000)
         await cluster.start("n1")
-        monkeypatch.setattr(peers, "release_of", old_before_the_recovery)
+        monkeypatch.setattr(peers, "make_own_release", old_before_the_recovery)
         await cluster.start("n2", "n3")
         await end(cluster, "n2", "n3")
 

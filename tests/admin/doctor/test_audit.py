@@ -209,8 +209,8 @@ def test_reader_separates_clusters_in_shared_file(tmp_path: Path) -> None:
         if cluster == OTHER_CLUSTER:
             part.commit(both)
     east, west = (AccountsReader("till", file, cluster) for cluster in (CLUSTER, OTHER_CLUSTER))
-    assert (east.prepared(), east.committed(bytes(16), b"\xff" * 16, 9)) == ({both, east_only}, [])
-    assert (west.prepared(), west.committed(bytes(16), b"\xff" * 16, 9)) == (set(), [both])
+    assert (east.list_prepared(), east.list_committed(bytes(16), b"\xff" * 16, 9)) == ({both, east_only}, [])
+    assert (west.list_prepared(), west.list_committed(bytes(16), b"\xff" * 16, 9)) == (set(), [both])
     assert east.read_statuses([both]) == {both: BranchStatus.PREPARED}
     assert west.read_statuses([both, east_only]) == {both: BranchStatus.COMMITTED, east_only: BranchStatus.ABSENT}
     with pytest.raises(ConfigError, match="does not belong to a participant of cluster"):

@@ -23,11 +23,11 @@ from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.databases import gid as gids
 from raftcoord.databases.mariadb import checks as mariadb
 from raftcoord.databases.programs import Finding, PreparedBranchInfo, SqlError
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.sqlite.file import has_wal_reset_bug
 from raftcoord.errors import ConfigError, Unavailable
 from raftcoord.processes.local_cluster import write_local_config
-from raftcoord.storage.directory import kind_of
+from raftcoord.storage.directory import file_system_type
 from raftcoord.types import NodeName
 from tests.admin.doctor.rows import having, lacking, run, troubles
 
@@ -212,7 +212,7 @@ def test_no_leader_error_reports_quorum_size() -> None:
     rows = nodes.check_statuses({"n1": told("candidate"), "n2": Unavailable("gone"), "n3": Unavailable("gone")})
     row = having(rows, LEADER, "1 of 3 nodes are reachable, but 2 are needed")
     assert row.verdict is Severity.ERROR
-    assert DoctorReport(rows).fails(LEADER)
+    assert DoctorReport(rows).has_errors(LEADER)
 
 
 @pytest.mark.parametrize(
@@ -311,7 +311,7 @@ def test_acknowledged_damage_is_ok_and_failed_check_warns() -> None:
     assert having(branches.check_damages(DamagePage([], 0, 4)), "4 acknowledged").verdict is Severity.OK
     row = having(branches.check_damages(Unavailable("nobody")), "cannot check for damaged branches")
     assert row.verdict is Severity.WARNING
-    assert not DoctorReport([row]).fails(DAMAGE)
+    assert not DoctorReport([row]).has_errors(DAMAGE)
 
 
 # -- directories --------------------------------------------------------------------------------------------------
@@ -411,15 +411,15 @@ def test_longest_matching_mount_point_is_used(tmp_path: Path) -> None:
         f"3 1 0:3 / {tmp_path}/with rw - tmpfs none rw\n",
         encoding="utf-8",
     )
-    assert kind_of(inside, mounts) == "nfs4"
-    assert kind_of(tmp_path, mounts) == "ext4"
-    assert kind_of(inside, tmp_path / "none") == ""
+    assert file_system_type(inside, mounts) == "nfs4"
+    assert file_system_type(tmp_path, mounts) == "ext4"
+    assert file_system_type(inside, tmp_path / "none") == ""
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="there is no /proc")
 def test_tmpfs_is_detected_by_fsync_latency() -> None:
     memory = Path("/dev/shm")
-    if kind_of(memory) != "tmpfs":
+    if file_system_type(memory) != "tmpfs":
         pytest.skip("there is no tmpfs here")
     rows = disks.check_directory("node n1", memory)
     assert having(rows, "file system", "in memory").verdict is Severity.ERROR
@@ -489,7 +489,7 @@ def postgresql(**changed: Any) -> list[Finding]:
         "server_version_num": [tuple(settings.values())],
         "has_schema_privilege": [(True,) * 4],
     }
-    return run(named("postgresql").checks.check(), dict(replies))
+    return run(get_database("postgresql").checks.check(), dict(replies))
 
 
 UNSUPPORTED = "is not supported"
@@ -504,7 +504,7 @@ def mysql(more: dict[str, list[tuple[Any, ...]] | SqlError] | None = None, **cha
         "SELECT ENGINE": [("InnoDB",)],
         "CURRENT_USER": [("app@%", "shop")],
     }
-    return [each for each in run(named("mariadb").checks.check(), replies) if UNSUPPORTED not in each.what]
+    return [each for each in run(get_database("mariadb").checks.check(), replies) if UNSUPPORTED not in each.what]
 
 
 @pytest.mark.parametrize(
@@ -681,8 +681,8 @@ def test_report_groups_by_subject_worst_first() -> None:
         ("a", ["x", "y"]),
     ]
     assert report.count(Severity.OK) == 2
-    assert report.fails()
-    assert not report.fails(DAMAGE)
+    assert report.has_errors()
+    assert not report.has_errors(DAMAGE)
 
 
 def test_open_file_permissions_suggest_chmod(tmp_path: Path) -> None:

@@ -161,7 +161,7 @@ def test_full_server_error_suggests_fixes(pg: DatabaseServer, maria: DatabaseSer
         with suppress(ConnectionLost):
             while True:
                 stack.enter_context(closing(drivers.connect(url)))
-        (found,) = databases.look(ResourceConfig(Branch("shop"), url), lambda: 0).rows
+        (found,) = databases.check_database(ResourceConfig(Branch("shop"), url), lambda: 0).rows
         return found
 
     for url in (url_of(pg, "app"), url_of(maria, "app", "information_schema")):

@@ -18,7 +18,7 @@ from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.databases import drivers, registry
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
@@ -39,7 +39,7 @@ def now_ms() -> int:
 
 
 def look(url: str) -> DatabaseReport:
-    return databases.look(ResourceConfig(Branch(NAME), url), now_ms)
+    return databases.check_database(ResourceConfig(Branch(NAME), url), now_ms)
 
 
 def judged(url: str, states: dict[TxId, State | None] | None = None, cluster: str = OURS) -> list[Row]:
@@ -131,11 +131,11 @@ def test_resource_init_exits_2_if_prepare_is_disabled(
 
 
 def test_missing_marker_table_is_error(unprepared: DatabaseServer) -> None:
-    url = unprepared.make("unmarked")
+    url = unprepared.create_database("unmarked")
     row = having(look(url).rows, "raftcoord.marks")
     assert (row.verdict, row.fix) == (Severity.ERROR, f"raftcoord resource init {NAME}")
     session = drivers.connect(url)
-    session.run(session.dialect.create_marks())
+    session.run(session.dialect.create_marker_table())
     session.close()
     lacking(look(url).rows, "raftcoord.marks")
 
@@ -425,7 +425,7 @@ def test_unset_variable_is_reported() -> None:
 
 
 def test_missing_driver_suggests_pip_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    absent = dataclasses.replace(named("postgresql"), drivers=())
+    absent = dataclasses.replace(get_database("postgresql"), drivers=())
     monkeypatch.setattr(registry, "DATABASES", (absent,))
     row = having(look(f"postgresql://u@127.0.0.1:{CLOSED_PORT}/x").rows, "no driver for postgresql")
     assert row.verdict is Severity.ERROR

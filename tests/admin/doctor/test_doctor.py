@@ -121,14 +121,14 @@ def test_unapplied_decision_is_warning(cluster: LocalCluster, monkeypatch: pytes
     with Client.from_config(cluster.config) as client:
         txid = client.decide(TxId.new(), Verdict.COMMIT, ["bank-b"], timeout=30).txid
         until(lambda: branches.UNFINISHED in checks(cluster.config), "the node that is asked has applied it")
-        row = having(runner.examine(cluster.config).rows, "participant bank-b", f"{txid}, COMMITTED")
+        row = having(runner.run_checks(cluster.config).rows, "participant bank-b", f"{txid}, COMMITTED")
         assert (row.verdict, f"raftcoord txn why {txid}" in row.fix) == (Severity.WARNING, True)
         client.complete(txid, timeout=30)
         until(lambda: branches.UNFINISHED not in checks(cluster.config), "it is finished everywhere")
 
 
 def checks(config: Config) -> set[str]:
-    return {row.check for row in runner.examine(config).rows}
+    return {row.check for row in runner.run_checks(config).rows}
 
 
 def eventually_everywhere(config: Config, damages: int) -> None:
@@ -203,9 +203,9 @@ def test_hanging_driver_and_file_system_are_reported(
     never = threading.Event()
     monkeypatch.setattr(runner, "DATABASE_TIMEOUT_S", 0.2)
     monkeypatch.setattr(runner, "DISK_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(databases, "look", lambda *_: never.wait())
+    monkeypatch.setattr(databases, "check_database", lambda *_: never.wait())
     monkeypatch.setattr(disks, "check_local_nodes", lambda *_: never.wait())
-    report = runner.examine(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
+    report = runner.run_checks(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
     never.set()
     assert having(report.rows, "resource audit", REACHABLE, "did not respond within 0.2 s").verdict is Severity.ERROR
     assert having(report.rows, "their file system is unresponsive").verdict is Severity.ERROR
@@ -217,7 +217,7 @@ def test_unreadable_pid_file_is_warning(cluster: LocalCluster, monkeypatch: pyte
         raise PermissionError(13, "Permission denied", "resolver.1.pid")
 
     monkeypatch.setattr(nodes, "check_resolver", denied)
-    row = having(runner.examine(cluster.config).rows, "Permission denied: resolver.1.pid")
+    row = having(runner.run_checks(cluster.config).rows, "Permission denied: resolver.1.pid")
     assert row.verdict is Severity.WARNING
 
 
@@ -227,9 +227,9 @@ def test_driver_exception_is_reported_without_password(
     def failing(*_: object) -> None:
         raise LookupError("geheim is not right")
 
-    monkeypatch.setattr(databases, "look", failing)
+    monkeypatch.setattr(databases, "check_database", failing)
     config = with_resources(cluster.config, tmp_path, ledger="postgresql://u:geheim@127.0.0.1/x")
-    row = having(runner.examine(config).rows, "resource ledger", "LookupError: *** is not right")
+    row = having(runner.run_checks(config).rows, "resource ledger", "LookupError: *** is not right")
     assert row.verdict is Severity.ERROR
 
 
@@ -255,13 +255,13 @@ def test_unresolvable_hosts_are_reported(
     for module in (destination, runner):
         monkeypatch.setattr(module, "LOOKUP_S_MAX", 0.2)
     monkeypatch.setattr(socket, "getaddrinfo", look_up)
-    destination.destination.cache_clear()
-    report = runner.examine(config)
+    destination.get_destination.cache_clear()
+    report = runner.run_checks(config)
     assert "no answer within 0.2 s" in having(report.rows, "node n1", REACHABLE).what
-    assert report.fails(LEADER)
+    assert report.has_errors(LEADER)
     takes_s = 0.0
-    destination.destination.cache_clear()
-    assert "Name or service not known" in having(runner.examine(config).rows, "node n1", REACHABLE).what
+    destination.get_destination.cache_clear()
+    assert "Name or service not known" in having(runner.run_checks(config).rows, "node n1", REACHABLE).what
     stopped.set()
 
 
@@ -314,11 +314,11 @@ def test_doctor_reports_orphan_without_resolving_it(
         session.run(bank.dialect.begin(gid, checked=False))
         session.run(bank.dialect.prepare(gid, marks=True))
         connection.close()
-        report = runner.examine(config)
+        report = runner.run_checks(config)
         assert having(report.rows, "resource audit", "orphan", str(gid), "UNDECIDED").verdict is Severity.ERROR
         assert having(report.rows, "resolver", "no resolver was started").verdict is Severity.WARNING
         assert client.status(gid.txid).state is State.UNDECIDED
         assert bank.prepared() == [gid.txid]
         client.resolve(gid.txid)
-        assert having(runner.examine(config).rows, "orphan", "ABORTED")
+        assert having(runner.run_checks(config).rows, "orphan", "ABORTED")
     bank.close()

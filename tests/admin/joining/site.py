@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from raftcoord import COMMIT, Client, TxId
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord_cli.main import main
 from tests.support.paths import ROOT
 
@@ -41,7 +41,7 @@ class Site:
         self.first = root / "first"
         self.txid = TxId.new()
         self.processes: list[subprocess.Popen[str]] = []
-        free = map(str, free_ports(13))
+        free = map(str, find_free_ports(13))
         self.port = next(free)
         self._ports: dict[str, list[str]] = defaultdict(
             lambda: ["--peer-port", next(free), "--client-port", next(free)]

@@ -13,7 +13,7 @@ from raftcoord import COMMIT, Client, State, TxId
 from raftcoord.admin.joining import first_node
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.tls.keyring import Keyring
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.admin.joining.site import run, running, token_of
@@ -23,12 +23,12 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow("it restarts a node")]
 
 
 def test_prepared_branches_are_finished_after_move(postgresql: DatabaseServer, tmp_path: Path) -> None:
-    url = postgresql.make("first_node")
+    url = postgresql.create_database("first_node")
     with running(tmp_path) as site, psycopg.connect(url, autocommit=True) as database:
         database.execute("CREATE TABLE orders (name text)")
         with Client.local(site.first, {"shop": url}) as client:
             resolver = LocalCluster(Config.load(site.first)).resolver
-            resolver.keep_stopped()
+            resolver.mark_stopped()
             resolver.stop()
             txids = {"committed": TxId.new(), "undecided": TxId.new()}
             for name, txid in txids.items():
@@ -53,7 +53,7 @@ def test_failed_restart_restores_old_config(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_corrected_address_options_are_applied(tmp_path: Path) -> None:
-    first_http, second_http = map(str, free_ports(2))
+    first_http, second_http = map(str, find_free_ports(2))
     with running(tmp_path) as site:
         run(*site.invite("--address", "127.0.0.9", "--minutes", "0.01"), ok=False)
         certificates = [Keyring(path).held for path in site.first.glob("certs/*.*.pem")]

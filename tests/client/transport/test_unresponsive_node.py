@@ -85,16 +85,16 @@ def test_client_waits_for_slow_but_live_node(client_of: ClientOf) -> None:
 
 def test_keepalive_ignores_client_stall() -> None:
     keepalive = Keepalive()
-    assert not keepalive.is_quiet(100.1, 100.0, 99.0)
-    assert keepalive.is_quiet(109.0, 100.0, 99.0)
+    assert not keepalive.is_ping_due(100.1, 100.0, 99.0)
+    assert keepalive.is_ping_due(109.0, 100.0, 99.0)
     assert not keepalive.is_unresponsive(109.0, 100.0, 99.0, 0.4)  # it was never asked
     keepalive.asked_at = 109.0
-    assert not keepalive.is_quiet(109.1, 100.0, 99.0)
+    assert not keepalive.is_ping_due(109.1, 100.0, 99.0)
     assert not keepalive.is_unresponsive(109.1, 100.0, 99.0, 0.4)  # it has had no time to answer
     assert not keepalive.is_unresponsive(109.2, 100.0, 109.1, 0.4)
     assert keepalive.is_unresponsive(109.2, 100.0, 99.0, 0.4)
-    assert not keepalive.is_quiet(110.0, 100.0, 109.5)  # a long wait asks less often
-    assert keepalive.is_quiet(110.6, 100.0, 109.5)
+    assert not keepalive.is_ping_due(110.0, 100.0, 109.5)  # a long wait asks less often
+    assert keepalive.is_ping_due(110.6, 100.0, 109.5)
 
 
 def test_unsent_ping_does_not_trigger_failover(client_of: ClientOf) -> None:

@@ -265,7 +265,7 @@ def test_interrupted_locking_causes_no_self_deadlock() -> None:
     flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
     with pytest.raises(KeyboardInterrupt):
-        run_now(ClientCoordinator(io, io.services, 10.0, locks=locks).take_locks())
+        run_now(ClientCoordinator(io, io.services, 10.0, locks=locks).acquire_locks())
     assert [step.kind for step in io.done] == ["ask", "decide"]
     assert flow.number == 2
 
@@ -278,7 +278,7 @@ def test_interrupted_savepoint_rollback_forces_abort(
 
     io = ScriptedIO()
     coordinator = ClientCoordinator(io, io.services, 10.0)
-    monkeypatch.setattr(coordinator._calls, "mark", lambda: interrupted)
+    monkeypatch.setattr(coordinator._calls, "mark_rollback_point", lambda: interrupted)
     savepoints = coordinator.savepoints
     name = run_now(savepoints.set())
     with pytest.raises(KeyboardInterrupt):

@@ -32,7 +32,7 @@ class Asked(Course):
 
     @property
     def questions(self) -> int:
-        return sum(said.startswith("has_only_read") for said in self.said)
+        return sum(said.startswith("has_no_writes") for said in self.said)
 
 
 def fresh() -> dict[str, Connection]:

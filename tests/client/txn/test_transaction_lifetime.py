@@ -103,7 +103,7 @@ def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[object], None]]
     The resolver repeats its query once per heartbeat period, so the first heartbeat has expired by the third query.
     """
     queries: list[Answer] = []
-    ask = Sweep._ask
+    ask = Sweep._fetch_outcome
 
     def recording(sweep: Sweep, gid: Gid, *, final: bool) -> Answer:
         answer = ask(sweep, gid, final=final)
@@ -115,7 +115,7 @@ def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[[object], None]]
         if isinstance(event, Deciding):
             until(lambda: len(queries) >= 3 or any(each.state is State.ABORTED for each in queries), "three queries")
 
-    monkeypatch.setattr(Sweep, "_ask", recording)
+    monkeypatch.setattr(Sweep, "_fetch_outcome", recording)
     yield observe
     assert len(queries) >= 3  # a timeout in an observer is not raised to the test
 

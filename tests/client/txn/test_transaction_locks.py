@@ -198,7 +198,7 @@ def test_submit_many_detects_deadlock_with_own_task(cluster: OneNodeCluster, ban
 
 
 def test_locks_are_not_sent_to_old_node() -> None:
-    given = operations.SUBMIT.given(TxId.new(), {"a": 1}, 1000, "decided")
+    given = operations.SUBMIT.build_request(TxId.new(), {"a": 1}, 1000, "decided")
     assert len(Call(operations.SUBMIT, given).params(1.0, 3)) == 4
     with pytest.raises(Unavailable, match="support locks, so nothing was attempted"):
         Call(operations.SUBMIT, given._replace(locks=("a",))).params(1.0, 3)

@@ -20,8 +20,8 @@ class NotesModel(TableModel):
         if isinstance(command, Note):
             self.texts[command.name] = command.text
 
-    def expected(self) -> Any:
+    def expected_contents(self) -> Any:
         return self.texts
 
-    def found(self, ledger: Ledger) -> Any:
+    def read_contents(self, ledger: Ledger) -> Any:
         return {note.name: note.text for note in ledger[Notes].by_name.values()}

@@ -7,13 +7,13 @@ from typing import Any, ClassVar, NamedTuple, Self
 from raftcoord.core.tables.table import (
     CHANGED,
     UNCHANGED,
+    ApplyResult,
     CommandKind,
-    Done,
-    Part,
-    Rows,
+    RowFormat,
     Table,
+    TableContent,
     Tables,
-    keyed_records,
+    make_keyed_row_format,
     out_of_bounds_message,
 )
 
@@ -35,7 +35,7 @@ class Note(NamedTuple):
 
 class Notes(Table):
     name = "notes"
-    rows: ClassVar[Rows] = keyed_records(
+    rows: ClassVar[RowFormat] = make_keyed_row_format(
         name,
         ("name",),
         key=lambda name: (name.encode(),),
@@ -45,11 +45,11 @@ class Notes(Table):
         since=4,
     )
 
-    def __init__(self, ledger: Tables, stored: Part) -> None:
+    def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.by_name: dict[str, Note] = {note.name: note for note in stored.rows}
 
-    def _note(self, command: Note, term: int, index: int) -> Done:
+    def _note(self, command: Note, term: int, index: int) -> ApplyResult:
         if self.by_name.get(command.name) == command:
             return UNCHANGED
         self.by_name[command.name] = self.pending.puts[command.name] = command

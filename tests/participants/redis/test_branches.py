@@ -20,7 +20,7 @@ from raftcoord.participants import worker
 from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.redis.connection import RedisConnection
 from raftcoord.participants.serve import serve_in_thread
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.participants.redis.support import Scripted, Server, running
 from tests.support.until import until
 
@@ -159,7 +159,7 @@ def test_durability_check_can_be_disabled(arguments: str, message: str, tmp_path
 
 @pytest.mark.parametrize("kind", ["replica", "Redis Cluster"])
 def test_unsupported_server_is_refused(kind: str, server: Server, tmp_path: Path) -> None:
-    cluster = f"--cluster-enabled yes --cluster-port {free_ports(1)[0]}"
+    cluster = f"--cluster-enabled yes --cluster-port {find_free_ports(1)[0]}"
     arguments = f"--replicaof 127.0.0.1 {server.port}" if kind == "replica" else cluster
     with running(tmp_path, *arguments.split(), program=server.program) as other, pytest.raises(ConfigError, match=kind):
         Scripted("stock", other.url, check_durability=False)

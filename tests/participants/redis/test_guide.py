@@ -10,7 +10,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftcoord import testing
-from raftcoord.processes.ports import free_ports
+from raftcoord.processes.ports import find_free_ports
 from tests.participants.redis.support import running
 from tests.support.pages import block
 from tests.support.until import until
@@ -20,7 +20,7 @@ from tests.support.until import until
 @pytest.mark.parametrize("option", ["-ksync", "-kgevent", pytest.param("--preload", marks=pytest.mark.nightly)])
 def test_workers_survive_redis_restart(option: str, tmp_path: Path) -> None:
     (tmp_path / "stock.py").write_text(block("python", "# stock.py: a Flask service"))
-    address = f"127.0.0.1:{free_ports(1)[0]}"
+    address = f"127.0.0.1:{find_free_ports(1)[0]}"
     with running(tmp_path / "redis") as server, testing.cluster() as cluster, cluster.client() as client:
         server.db.set("stock:tea", 60)
         environment = {"REDIS_URL": server.url, "RAFTCOORD_URL": f"raftcoord://{cluster.config.nodes[0].client}"}

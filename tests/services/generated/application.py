@@ -285,10 +285,10 @@ class View(Exchange):
         play.note(f"  {self.call.service} responds with {response}")
         return response
 
-    def key_options(self) -> request.KeyOptions:
+    def build_key_options(self) -> request.KeyOptions:
         if self.call.key is None:
             return request.KeyOptions()
-        return idempotency.key_options(self.call.key, idempotency.Caller(""), "POST", "/", [], None)
+        return idempotency.build_key_options(self.call.key, idempotency.Caller(""), "POST", "/", [], None)
 
     def run(self, work: Callable[[], Any], options: request.KeyOptions) -> Any:
         service = self.call.service

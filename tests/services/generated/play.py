@@ -96,7 +96,7 @@ class Play(failure_points.Hook):
     def play(self) -> None:
         self.world.reset()
         application.play = self
-        with failure_points.installed(self):
+        with failure_points.install_hook(self):
             for request in self.story.body:
                 self.start(self.request, request)
                 self._wait_for_threads()
@@ -160,7 +160,7 @@ class Play(failure_points.Hook):
         self._cached = Response(response.status_code, headers=response.headers)
         return response
 
-    async def in_transaction(self, point: failure_points.Point, coordinator: Any) -> None:
+    async def on_transaction_point(self, point: failure_points.Point, coordinator: Any) -> None:
         for visit in self.visits:
             if visit.coordinator == coordinator:
                 visit.reach(f"{point.when} {point.kind}")
@@ -228,7 +228,7 @@ class Play(failure_points.Hook):
             if is_only_fault and not self._until(lambda: root.run.outcome):
                 self.problems.append(f"the caller waits for a branch that its commit does not name: {paused}")
             return
-        if root.coordinator.left() < 0:  # the caller stops waiting, and defers its hooks
+        if root.coordinator.remaining_s() < 0:  # the caller stops waiting, and defers its hooks
             self._until(lambda: root.run.outcome)
         self._until(lambda: all(self.world.resolvers[name].is_paused for name in self.world.prepared()), 3)
         self._run_jobs()

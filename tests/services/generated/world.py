@@ -24,7 +24,7 @@ from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
-from raftcoord.resolver.threads import running
+from raftcoord.resolver.threads import run_resolvers
 from tests.databases.banks import Bank
 from tests.integrations import django_site
 from tests.services.generated.stories import DATABASES
@@ -54,7 +54,7 @@ class Resolver(ExitStack):
         self.resource = Resource(
             own, frozenset(resources), client, safety_s=safety_s, elsewhere=elsewhere, bounds=bounds
         )
-        self.enter_context(running([(self.resource, client)], threading.Event(), checks_work=False))
+        self.enter_context(run_resolvers([(self.resource, client)], threading.Event(), checks_work=False))
         self.callback(self.resume)
 
     def pause(self) -> None:

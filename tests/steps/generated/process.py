@@ -48,16 +48,16 @@ class Process(Hook):
             action()
         self.check()
 
-    async def in_transaction(self, point: Point, coordinator: Any) -> None:
+    async def on_transaction_point(self, point: Point, coordinator: Any) -> None:
         try:
-            self.in_job(point)
+            self.on_job_point(point)
         except Crash:
             branch = point.kind in ("prepare", "commit") and coordinator.find_branch(point.name)
             if branch and not branch.ended and isinstance(coordinator._io, ThreadIO):
                 branch.session.close()
             raise
 
-    def in_job(self, point: Point) -> None:
+    def on_job_point(self, point: Point) -> None:
         # The other points are next to a statement or provider call, which is counted already.
         is_counted = point.when == "before" and point.kind in ("prepare", "commit")
         if is_counted or any(at == str(point) for at, _ in self._planned):
@@ -95,7 +95,7 @@ class Process(Hook):
             return run
 
         with ExitStack() as stack:
-            stack.enter_context(failure_points.installed(self))
+            stack.enter_context(failure_points.install_hook(self))
             stack.enter_context(mock.patch.object(SessionPool, "run", self.working()(SessionPool.run)))
             for owner, name in ((ThreadIO, "run"), (ThreadIO, "start"), (LoopIO, "run")):
                 stack.enter_context(mock.patch.object(owner, name, in_branch(getattr(owner, name))))

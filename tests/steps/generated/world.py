@@ -18,7 +18,7 @@ from django.test import TestCase
 from sqlalchemy import make_url, orm, text
 
 from raftcoord import Unavailable, limits, testing
-from raftcoord.admin.jobs import Homes
+from raftcoord.admin.jobs import HomeDatabases
 from raftcoord.api import operations
 from raftcoord.databases import drivers
 from raftcoord.databases.session import execute
@@ -59,7 +59,7 @@ class World(ExitStack):
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
         self.cluster = self.enter_context(testing.cluster({name: bank.url for name, bank in banks.items()}))
         self.entries = self.enter_context(Entries(self.cluster, banks, _set_up_django(banks)))
-        self.enter_context(runtime.using(self.entries.sync_client))
+        self.enter_context(runtime.override_client(self.entries.sync_client))
         self.home = self.entries.sync_client._settings.home
         self.store = self.home.open()
         self.jobs()  # creates SQLite's second file
@@ -77,7 +77,9 @@ class World(ExitStack):
         self.enter_context(process.installed())
 
     def jobs(self, *, only_problems: bool = False) -> dict[str, JobRow]:
-        return {job.id: job for job in Homes([self.store], {}).unfinished(1000, only_problems=only_problems)}
+        return {
+            job.id: job for job in HomeDatabases([self.store], {}).list_unfinished(1000, only_problems=only_problems)
+        }
 
     def age_rows(self, seconds: int) -> None:
         for (session, table), columns in self.tables.items():
@@ -97,7 +99,7 @@ class World(ExitStack):
     def labels(self) -> list[str]:
         """Those of the committed calls and messages."""
         confirmed = [label for each in self.services.values() for label in each.confirmed]
-        return confirmed + [each.key for each in messages.all_messages(self.outbox)]
+        return confirmed + [each.key for each in messages.read_unsent_messages(self.outbox)]
 
     def reset(self) -> None:
         process.restart()

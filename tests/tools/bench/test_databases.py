@@ -71,12 +71,12 @@ GID = f"rc1.00000000000000aa.{TxId.new()}.first"
     ids=["money without a payment", "a payment without money", "a branch left prepared"],
 )
 def test_inconsistent_books_raise_error(bank: Bank, spoil: list[str], undo: str) -> None:
-    assert bank.count() == (0, 0)
+    assert bank.audit_payments() == (0, 0)
     with bank.banks.autocommit_session() as session:
         for sql in spoil:
             session.execute(Statement(sql, outside=True))
         with pytest.raises(RaftcoordError, match="the payments total"):
-            bank.count()
+            bank.audit_payments()
         session.execute(Statement(undo, outside=True))
 
 

@@ -165,7 +165,7 @@ def test_insufficient_disk_space_fails_early(temp: Path, monkeypatch: pytest.Mon
     options = GrowthOptions(decisions=10_000_000)
     free = [options.disk_bytes]
     monkeypatch.setattr(shutil, "disk_usage", lambda path: SimpleNamespace(free=free[0]))
-    growth.check_disk(options, temp)
+    growth.check_disk_space(options, temp)
     free[0] -= 1
     with pytest.raises(ConfigError, match=rf"10,000,000 decisions on 3 nodes need 5\.\d GB in {temp}, .* TMPDIR"):
         growth.bench_growth(options)
@@ -205,7 +205,7 @@ def fill_ledger(nodes: list[LossyNode], decisions: int) -> None:
         local = SimpleNamespace(config=SimpleNamespace(nodes=()))
         links = {str(number): node for number, node in enumerate(nodes)}  # noqa: RUF012
 
-        async def leader(self) -> Any:
+        async def find_leader(self) -> Any:
             leads = next(name for name, node in self.links.items() if node.committed < node.answers)
             return SimpleNamespace(name=leads)
 
@@ -250,9 +250,9 @@ def test_pause_includes_failed_decisions(monkeypatch: pytest.MonkeyPatch) -> Non
     watch = StallMonitor(client)
     with pytest.raises(EOFError):
         asyncio.run(watch.run())
-    assert watch.longest_s() == 6.0
+    assert watch.longest_stall_s() == 6.0
     now_s[0] += 7.0
-    assert watch.longest_s() == 7.0, "a pause that has not ended"
+    assert watch.longest_stall_s() == 7.0, "a pause that has not ended"
 
 
 def test_cancelled_start_kills_loading_node() -> None:

@@ -11,14 +11,14 @@ import pytest
 from raftcoord.tools.bench import round_trips
 from raftcoord.tools.bench.databases import bench_databases
 from raftcoord.tools.bench.measurement import BenchOptions
-from raftcoord.tools.bench.round_trips import CountingProxy, delayed_url, measure_round_trip_ms
+from raftcoord.tools.bench.round_trips import CountingProxy, measure_round_trip_ms, proxy_database_url
 from raftcoord.tools.database_servers import DatabaseServer
 
 
 def test_measured_round_trip_includes_the_delay(postgresql: DatabaseServer) -> None:
     with ExitStack() as stack:
-        assert delayed_url(stack, postgresql.url(), 0) == postgresql.url()
-        assert measure_round_trip_ms(delayed_url(stack, postgresql.url(), 5)) >= 5
+        assert proxy_database_url(stack, postgresql.url(), 0) == postgresql.url()
+        assert measure_round_trip_ms(proxy_database_url(stack, postgresql.url(), 5)) >= 5
 
 
 def test_proxy_delivers_delayed_data_after_client_closes() -> None:

@@ -16,9 +16,9 @@ import pytest
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.bench import cluster as bench
 from raftcoord.tools.bench import usage
-from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds, ratio_without_nodes
+from raftcoord.tools.bench.databases import RoundResult, Throughput, aggregate_rounds, cpu_ratio_without_nodes
 from raftcoord.tools.bench.measurement import BenchOptions, measure
-from raftcoord.tools.bench.usage import CpuMeter, cpu_time_between, per_operation_us
+from raftcoord.tools.bench.usage import CpuMeter, cpu_per_operation_us, cpu_time_between
 from raftcoord.tools.drills.node_link import NodeLink
 from raftcoord.types import State
 
@@ -102,8 +102,8 @@ def test_usage_is_omitted_without_procfs(monkeypatch: pytest.MonkeyPatch, tmp_pa
 def test_missing_reading_gives_empty_usage() -> None:
     assert cpu_time_between({"clients": 1.0}, {"clients": 3.5}) == {"clients": 2.5}
     assert cpu_time_between({}, {"clients": 3.5}) == cpu_time_between({"clients": 1.0}, {}) == {}
-    assert per_operation_us({"clients": 2.5}, 1000) == {"clients": 2500.0}
-    assert per_operation_us({"clients": 2.5}, 0) == {}
+    assert cpu_per_operation_us({"clients": 2.5}, 1000) == {"clients": 2500.0}
+    assert cpu_per_operation_us({"clients": 2.5}, 0) == {}
 
 
 class FakeMeteredNode(CpuMeter):
@@ -177,6 +177,6 @@ def test_ratio_without_nodes_excludes_node_cpu_time() -> None:
         return Throughput(100, 1.0, 100.0, 1.0, 1.0, cpu_us)
 
     plain, coordinated = rate(clients=600.0, databases=600.0), rate(clients=1400.0, databases=1000.0, nodes=9000.0)
-    assert ratio_without_nodes(plain, coordinated) == 0.5
+    assert cpu_ratio_without_nodes(plain, coordinated) == 0.5
     for unknown in ((rate(), coordinated), (plain, rate()), (rate(), rate())):
-        assert str(ratio_without_nodes(*unknown)) == "nan"
+        assert str(cpu_ratio_without_nodes(*unknown)) == "nan"

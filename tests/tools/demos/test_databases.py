@@ -17,7 +17,7 @@ import pytest
 
 from raftcoord.databases import gid as gids
 from raftcoord.errors import ConfigError
-from raftcoord.tools.database_servers import DatabaseServer, children_of
+from raftcoord.tools.database_servers import DatabaseServer, list_child_pids
 from raftcoord.tools.demos import demo as databases_demo
 from raftcoord.tools.demos.demo import DemoOptions, check_databases_installed, run_databases_demo
 from raftcoord.tools.drills import trial
@@ -85,11 +85,11 @@ def test_demo_audit_detects_tampering(servers: list[DatabaseServer], monkeypatch
 
     async def tampered(cluster: DrillCluster, seconds: float) -> str:
         home, other = cluster.databases.banks[LEDGER], cluster.databases.banks[ORDERS]
-        ((txid, bank, account, cents),) = other.rows("SELECT txid, bank, account, cents FROM payments LIMIT 1")
+        ((txid, bank, account, cents),) = other.fetch_rows("SELECT txid, bank, account, cents FROM payments LIMIT 1")
         lost.append(TxId.parse(txid))
-        other.rows(f"DELETE FROM payments WHERE txid = '{txid}'")
-        other.rows(f"UPDATE accounts SET cents = cents - {cents} WHERE bank = '{bank}' AND account = '{account}'")
-        home.rows(f"INSERT INTO payments VALUES (1, '{stranger}', 'bank-home', '1', 0)")
+        other.fetch_rows(f"DELETE FROM payments WHERE txid = '{txid}'")
+        other.fetch_rows(f"UPDATE accounts SET cents = cents - {cents} WHERE bank = '{bank}' AND account = '{account}'")
+        home.fetch_rows(f"INSERT INTO payments VALUES (1, '{stranger}', 'bank-home', '1', 0)")
         leave_prepared(home, left[LEDGER])
         leave_prepared(other, left[ORDERS])
         return await settled(cluster, seconds)
@@ -151,7 +151,7 @@ def test_ctrl_c_leaves_no_process_and_no_directory(
             lines.append(line)
             if "the leader of term" in line:
                 break
-        own = {pid: _command(pid) for pid in children_of(demo.pid)}
+        own = {pid: _command(pid) for pid in list_child_pids(demo.pid)}
         places = {word for command in own.values() for word in command if "raftcoord-db-" in word}
         assert len(places) >= 2, lines
         os.killpg(demo.pid, signal.SIGINT)
@@ -186,7 +186,7 @@ def test_missing_server_error_suggests_alternatives(tmp_path: Path) -> None:
 
 
 def test_missing_driver_error_gives_install_command(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.tools.database_servers.missing", lambda **options: {})
+    monkeypatch.setattr("raftcoord.tools.database_servers.find_missing_servers", lambda **options: {})
     monkeypatch.setattr("importlib.util.find_spec", lambda name: None if name == "pymysql" else name)
     with pytest.raises(ConfigError, match=r"pip install 'psycopg\[binary\]'"):
         check_databases_installed()

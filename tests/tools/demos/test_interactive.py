@@ -22,8 +22,8 @@ import httpx
 
 from raftcoord.client.transport.settings import NodeAddress
 from raftcoord.node.http.cluster import ClusterNodes
-from raftcoord.processes.ports import free_ports
-from raftcoord.tools.database_servers import children_of
+from raftcoord.processes.ports import find_free_ports
+from raftcoord.tools.database_servers import list_child_pids
 from raftcoord.tools.demos.interactive_page import serve_dashboard
 from tests.support.until import until
 
@@ -80,7 +80,7 @@ def test_manually_injected_faults_pass_audit(held: RunningDemo) -> None:
     until(lambda: held.cluster()["nodes"][other].get("leader") is None, "the isolated node has no leader")
     assert held.act("pause", third).status_code == 200  # and so no majority is left
     assert held.act("kill", "bank-home").status_code == 200
-    children = list(children_of(held.process.pid))
+    children = list(list_child_pids(held.process.pid))
     held.process.send_signal(signal.SIGINT)
     out, err = held.process.communicate()
     report = json.loads(out)
@@ -97,7 +97,7 @@ class FakeControls:
     def __init__(self) -> None:
         self.acts: list[tuple[str, str]] = []
 
-    async def act(self, what: str, name: str) -> None:
+    async def apply_action(self, what: str, name: str) -> None:
         self.acts.append((what, name))
 
 
@@ -105,7 +105,7 @@ def test_dashboard_rejects_cross_origin_actions() -> None:
     """A browser sends such requests for any page that its user visits."""
     playground: Any = FakeControls()
     kill = {"what": "kill", "name": "n1"}
-    node = NodeAddress("127.0.0.1", free_ports(1)[0], "n1")
+    node = NodeAddress("127.0.0.1", find_free_ports(1)[0], "n1")
 
     async def ask() -> None:
         async with (

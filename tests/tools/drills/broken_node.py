@@ -29,7 +29,7 @@ from raftcoord.core.protocols.two_phase import ProposeDecide
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Result
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.core.tables.members import Members, founded
+from raftcoord.core.tables.members import Members, make_initial_members
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import CorruptionError, Overloaded, Unavailable
 from raftcoord.node import handlers, main
@@ -90,17 +90,19 @@ def abort_slow_commit(self: RunningTransaction, proposal: ProposeDecide) -> None
 def skip_identity_check() -> None:
     """Hazard H16: accept a wiped node under its old name."""
     Identities.check = lambda self, said: None  # type: ignore[method-assign]
-    Identities.know_each_other = lambda self, said, told: True  # type: ignore[method-assign]
+    Identities.is_mutually_confirmed = lambda self, said, told: True  # type: ignore[method-assign]
     Identities.id_of = lambda self, name, identity: self._file[name].id  # type: ignore[method-assign]
-    Identities.founding = property(_members_from_config)  # type: ignore[assignment]
-    MembershipChanges.turn = lambda self, now: None  # type: ignore[method-assign]
+    Identities.founding_members = property(_members_from_config)  # type: ignore[assignment]
+    MembershipChanges.process_pending = lambda self, now: None  # type: ignore[method-assign]
 
 
 def _members_from_config(self: Identities) -> Members | None:
     if self.members is not None:
         return None
     others = {name: self.own if name == self.name else f"{place.id:032x}" for name, place in self._file.items()}
-    return founded({name: (place.id, others[name], place.peer, place.client) for name, place in self._file.items()})
+    return make_initial_members(
+        {name: (place.id, others[name], place.peer, place.client) for name, place in self._file.items()}
+    )
 
 
 def presume_commit(self: Consensus, command: Command, deadline: float, done: Callable[[Any], None]) -> None:
@@ -126,16 +128,16 @@ def disable_pre_vote() -> None:
     """Disable pre-vote, so that a returning node deposes the leader (hazard H12)."""
 
     def stand(self: PatchedRaft, now: float) -> None:
-        if self.admitted and self.may_campaign and self._is_overdue(now):
+        if self.admitted and self.may_campaign and self._consume_election_timeout(now):
             self._start_election()
 
-    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._maybe_campaign = stand  # type: ignore[method-assign]
     PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
 def campaign_after_pause() -> None:
     """Start an election immediately after a process pause, as if the leader had timed out."""
-    elect, looked_at = PatchedRaft._elect, [float("inf")]
+    elect, looked_at = PatchedRaft._maybe_campaign, [float("inf")]
 
     def stand(self: PatchedRaft, now: float) -> None:
         slept, looked_at[0] = now - looked_at[0] > PAUSE_S, now
@@ -143,7 +145,7 @@ def campaign_after_pause() -> None:
             self._start_election()
         elect(self, now)
 
-    PatchedRaft._elect = stand  # type: ignore[method-assign]
+    PatchedRaft._maybe_campaign = stand  # type: ignore[method-assign]
     PatchedRaft._has_leader = lambda self: False  # type: ignore[method-assign]
 
 
@@ -187,18 +189,18 @@ def wipe_on_corruption() -> None:
 
 def ignore_sync_mark() -> None:
     """Ignore the stored mark of the journal's last synced position."""
-    files.read_mark = lambda directory: INITIAL_POSITION
+    files.read_watermark = lambda directory: INITIAL_POSITION
 
 
 def elect_once() -> None:
     """Elect a leader only once."""
-    elect = PatchedRaft._elect
+    elect = PatchedRaft._maybe_campaign
 
     def first_only(self: PatchedRaft, now: float) -> None:
         if self.term == 0:
             elect(self, now)
 
-    PatchedRaft._elect = first_only  # type: ignore[method-assign]
+    PatchedRaft._maybe_campaign = first_only  # type: ignore[method-assign]
 
 
 def deliver_wrong_verdict() -> None:
@@ -225,14 +227,14 @@ def refuse_changes() -> None:
 
 def skip_clock_check() -> None:
     """Make the leader advance the horizon by its own clock alone."""
-    HorizonAdvancer.clock_agrees = lambda self: True  # type: ignore[method-assign]
-    HorizonAdvancer._offsets = lambda self: [0]  # type: ignore[method-assign]
+    HorizonAdvancer.is_clock_in_sync = lambda self: True  # type: ignore[method-assign]
+    HorizonAdvancer._clock_offsets = lambda self: [0]  # type: ignore[method-assign]
 
 
 def reuse_fencing_token() -> None:
     """Give all holders of a lock the same token."""
-    hold = LockTable._hold
-    LockTable._hold = lambda self, ticket, token: hold(self, ticket, 1)  # type: ignore[method-assign]
+    hold = LockTable._grant
+    LockTable._grant = lambda self, ticket, token: hold(self, ticket, 1)  # type: ignore[method-assign]
 
 
 BUGS: dict[str, Callable[[], None]] = {

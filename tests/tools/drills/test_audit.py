@@ -286,7 +286,7 @@ class PaidOrders:
                 self.attempts[txid] = order
                 self.rows[txid] = LedgerRow(state, (), 1, len(self.rows) + 1)
                 self.told.append(Told(txid, 0, "submit", at, at + 0.5, "known", state))
-                for bank, account, cents in order.sides if state is COMMITTED else ():
+                for bank, account, cents in order.postings if state is COMMITTED else ():
                     self.payments[bank].append(Payment(txid, account, cents))
                     self.balances[bank][account] += cents
 
@@ -313,7 +313,7 @@ def pay_twice(paid: PaidOrders) -> None:
 
 def pay_what_was_aborted(paid: PaidOrders) -> None:
     txid = attempt_of(paid, 2, ABORTED)
-    for bank, account, cents in paid.attempts[txid].sides:
+    for bank, account, cents in paid.attempts[txid].postings:
         paid.payments[bank].append(Payment(txid, account, cents))
 
 

@@ -10,19 +10,19 @@ import pytest
 from raftcoord.errors import CorruptionError
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.tools.drills.audit import Books
-from raftcoord.tools.drills.banks import list_prepared_txids, open_banks, read_books
+from raftcoord.tools.drills.banks import create_bank_databases, list_prepared_txids, read_books
 from raftcoord.types import Branch, State, TxId
 
 BANK = Branch("bank-aa")
 
 
 def test_new_bank_has_opening_balances(tmp_path: Path) -> None:
-    paths = open_banks(tmp_path, {BANK: {"1": 100, "2": 0}})
+    paths = create_bank_databases(tmp_path, {BANK: {"1": 100, "2": 0}})
     assert read_books(paths[BANK]) == Books({"1": 100, "2": 0}, {}, ())
 
 
 def test_books_are_readable_while_participant_runs(tmp_path: Path) -> None:
-    paths = open_banks(tmp_path, {BANK: {"1": 100, "2": 0, "3": 0}})
+    paths = create_bank_databases(tmp_path, {BANK: {"1": 100, "2": 0, "3": 0}})
     done, undone, open_ = (TxId.new() for _ in range(3))
     with closing(SqliteParticipant(paths[BANK])) as participant:
         for txid, key in ((done, "1"), (undone, "2"), (open_, "3")):

@@ -211,7 +211,7 @@ def test_drill_detects_injected_bug(case: InjectedBug, tmp_path: Path, monkeypat
     monkeypatch.setenv("RAFTCOORD_BUG", case.bug)
     monkeypatch.setenv("RAFTCOORD_BUG_IN", case.module)
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
-    report = catalog.run(
+    report = catalog.run_drill(
         case.drill, DrillOptions(rounds=case.rounds, rate=case.rate, node_module="tests.tools.drills.broken_node")
     )
     assert report.violations, f"the bug was not found: {report.verdict}"

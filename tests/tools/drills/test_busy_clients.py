@@ -12,7 +12,7 @@ import pytest
 
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.processes.local_process import LocalProcess
-from raftcoord.tools.drills.banks import open_banks
+from raftcoord.tools.drills.banks import create_bank_databases
 from raftcoord.tools.drills.faults import clients
 from raftcoord.tools.drills.faults.clients import BusyClient
 from raftcoord.tools.drills.faults.record import PromiseBroken
@@ -20,7 +20,7 @@ from raftcoord.tools.drills.orders import HOME_BANK, Order, OrderGenerator
 from raftcoord.tools.drills.programs import Begun, Journal
 from raftcoord.types import TxId
 
-OPENING = OrderGenerator(1, banks=2, accounts=5).opening()
+OPENING = OrderGenerator(1, banks=2, accounts=5).opening_balances()
 
 
 class Cluster(SimpleNamespace):
@@ -31,8 +31,8 @@ class Cluster(SimpleNamespace):
         super().__init__(
             directory=directory,
             config_path=directory / "cluster.yaml",
-            plan=SimpleNamespace(opening=OPENING),
-            files=open_banks(directory, OPENING),
+            plan=SimpleNamespace(opening_balances=OPENING),
+            files=create_bank_databases(directory, OPENING),
             programs={},
             attempts=attempts,
             on_attempt=attempts.__setitem__,

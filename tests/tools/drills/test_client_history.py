@@ -11,8 +11,8 @@ import pytest
 from raftcoord.errors import Halt
 from raftcoord.tools.drills.client_history import History, Told, percentile, to_recorded_calls
 from raftcoord.tools.drills.orders import Order
-from raftcoord.tools.history.checker import judge
-from raftcoord.tools.history.operations import CallKind, Ending
+from raftcoord.tools.history.checker import verify_history
+from raftcoord.tools.history.operations import CallKind, CallStatus
 from raftcoord.types import Branch, State, TxId
 
 ORDER = Order(1, "1", Branch("bank-aa"), "2", 100, "")
@@ -27,7 +27,7 @@ def make_response(txid: TxId, at_s: float, state: State | None = State.COMMITTED
 def make_history(*answers: Told) -> History:
     history = History()
     for txid in dict.fromkeys(answer.txid for answer in answers):
-        history.begin(txid, ORDER)
+        history.record_attempt(txid, ORDER)
     for answer in answers:
         history.add(answer)
     return history
@@ -35,7 +35,7 @@ def make_history(*answers: Told) -> History:
 
 def test_transaction_without_response_is_in_doubt() -> None:
     history, txid = History(), TxId.new()
-    history.begin(txid, ORDER)
+    history.record_attempt(txid, ORDER)
     assert history.in_doubt_txids() == (txid,)
 
 
@@ -79,7 +79,7 @@ def test_history_rejects_duplicate_and_unknown_txids() -> None:
     txid = TxId.new()
     history = make_history(make_response(txid, 1.0))
     with pytest.raises(Halt):
-        history.begin(txid, ORDER)
+        history.record_attempt(txid, ORDER)
     with pytest.raises(Halt):
         history.add(make_response(TxId.new(), 1.0))
 
@@ -95,20 +95,20 @@ def test_responses_convert_to_checker_operations() -> None:
         CallKind.RESOLVE,
         CallKind.SUBMIT,
     ]
-    endings = [Ending.ANSWERED, Ending.OPEN, Ending.OPEN, Ending.NOT_ATTEMPTED]
+    endings = [CallStatus.ANSWERED, CallStatus.OPEN, CallStatus.OPEN, CallStatus.NOT_ATTEMPTED]
     assert [operation.ending for operation in recorded] == endings
     first = recorded[0]
     assert (first.txid, first.called, first.returned, first.state) == (a, 0.5, 1.0, State.COMMITTED)
     assert (first.term, first.index) == (1, 7)
-    assert judge(recorded, unseen_resolves=False, horizon_ms=0).valid
+    assert verify_history(recorded, unseen_resolves=False, horizon_ms=0).is_valid
 
 
 def test_submit_without_response_may_have_committed() -> None:
     txid = TxId.new()
     (resolved,) = to_recorded_calls((), [make_response(txid, 1.0)._replace(op="resolve")])
-    assert not judge([resolved], unseen_resolves=True, horizon_ms=0).valid
+    assert not verify_history([resolved], unseen_resolves=True, horizon_ms=0).is_valid
     recorded = to_recorded_calls((txid,), [make_response(txid, 1.0)._replace(op="resolve")])
-    assert judge(recorded, unseen_resolves=True, horizon_ms=0).valid
+    assert verify_history(recorded, unseen_resolves=True, horizon_ms=0).is_valid
 
 
 def test_history_is_written_as_json_lines(tmp_path: Path) -> None:

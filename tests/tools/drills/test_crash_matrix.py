@@ -28,7 +28,7 @@ from raftcoord.tools.drills.crash_program import (
     select_covering_pairs,
 )
 from raftcoord.tools.drills.options import PROGRAM, DrillOptions
-from raftcoord.tools.drills.programs import Point
+from raftcoord.tools.drills.programs import ProgramCrashPoint
 from raftcoord_cli.main import main
 
 DRIVER_PAIR = DriverPair(DRIVERS["psycopg"], DRIVERS["pymysql"])
@@ -56,7 +56,7 @@ def test_databases_agree_after_kill_at_every_point(
     assert report.held, report.verdict
     seen = {(*row["drivers"], row["killed"], row["point"]) for row in report.more["rows"]}
     for first, second in {case[:2] for case in seen}:
-        assert {case[3] for case in seen if case[:3] == (first, second, PROGRAM)} == set(Point)
+        assert {case[3] for case in seen if case[:3] == (first, second, PROGRAM)} == set(ProgramCrashPoint)
     for name, value in report.figures.items():
         record_property(name, value)
 
@@ -79,7 +79,7 @@ def test_command_prints_table_and_verdict() -> None:
 def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(LocalCluster, "start_resolver", lambda self: False)
     monkeypatch.setattr(crash_matrix, "UNLOCK_TIMEOUT_S", 0.3)
-    monkeypatch.setattr(crash_matrix, "Point", [Point.AFTER_DECISION])
+    monkeypatch.setattr(crash_matrix, "ProgramCrashPoint", [ProgramCrashPoint.AFTER_DECISION])
     report = run(DrillOptions(pairs=("sqlite-sqlite",), drivers=("sqlite3",), victims=(PROGRAM,), nodes=1, lanes=1))
     assert not report.held
     assert "still locked after 0.3 s" in report.verdict
@@ -91,50 +91,56 @@ def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyP
 @pytest.mark.parametrize(
     ("point", "state", "told", "moved", "wrong"),
     [
-        (Point.AFTER_DECISION, State.COMMITTED, ProgramOutcome.KILLED, PAID, ""),
-        (Point.BEFORE_DECISION, State.ABORTED, ProgramOutcome.KILLED, NOT_PAID, ""),
-        (Point.BEFORE_PREPARE, State.UNDECIDED, ProgramOutcome.KILLED, NOT_PAID, ""),
-        (Point.BEFORE_DECISION, State.COMMITTED, ProgramOutcome.COMMITTED, PAID, ""),
-        (Point.BEFORE_DECISION, State.ABORTED, ProgramOutcome.IN_DOUBT, NOT_PAID, ""),
+        (ProgramCrashPoint.AFTER_DECISION, State.COMMITTED, ProgramOutcome.KILLED, PAID, ""),
+        (ProgramCrashPoint.BEFORE_DECISION, State.ABORTED, ProgramOutcome.KILLED, NOT_PAID, ""),
+        (ProgramCrashPoint.BEFORE_PREPARE, State.UNDECIDED, ProgramOutcome.KILLED, NOT_PAID, ""),
+        (ProgramCrashPoint.BEFORE_DECISION, State.COMMITTED, ProgramOutcome.COMMITTED, PAID, ""),
+        (ProgramCrashPoint.BEFORE_DECISION, State.ABORTED, ProgramOutcome.IN_DOUBT, NOT_PAID, ""),
         (
-            Point.AFTER_DECISION,
+            ProgramCrashPoint.AFTER_DECISION,
             State.COMMITTED,
             ProgramOutcome.KILLED,
             (-TRANSFER_CENTS, 0),
             "-10 and +0 cents were moved",
         ),
-        (Point.AFTER_DECISION, State.COMMITTED, ProgramOutcome.KILLED, NOT_PAID, "COMMITTED, and +0 and +0"),
         (
-            Point.BEFORE_PREPARE,
+            ProgramCrashPoint.AFTER_DECISION,
+            State.COMMITTED,
+            ProgramOutcome.KILLED,
+            NOT_PAID,
+            "COMMITTED, and +0 and +0",
+        ),
+        (
+            ProgramCrashPoint.BEFORE_PREPARE,
             State.UNDECIDED,
             ProgramOutcome.KILLED,
             (0, TRANSFER_CENTS),
             "UNDECIDED, and +0 and +10",
         ),
-        (Point.BEFORE_DECISION, State.ABORTED, ProgramOutcome.KILLED, PAID, "ABORTED, and -10 and +10"),
+        (ProgramCrashPoint.BEFORE_DECISION, State.ABORTED, ProgramOutcome.KILLED, PAID, "ABORTED, and -10 and +10"),
         (
-            Point.BEFORE_DECISION,
+            ProgramCrashPoint.BEFORE_DECISION,
             State.ABORTED,
             ProgramOutcome.COMMITTED,
             NOT_PAID,
             "told committed, and the ledger says ABORTED",
         ),
         (
-            Point.BEFORE_DECISION,
+            ProgramCrashPoint.BEFORE_DECISION,
             State.COMMITTED,
             ProgramOutcome.ABORTED,
             PAID,
             "told aborted, and the ledger says COMMITTED",
         ),
         (
-            Point.BETWEEN_COMMITS,
+            ProgramCrashPoint.BETWEEN_COMMITS,
             State.ABORTED,
             ProgramOutcome.KILLED,
             NOT_PAID,
             "killed between commits, and the ledger says",
         ),
         (
-            Point.BETWEEN_PREPARES,
+            ProgramCrashPoint.BETWEEN_PREPARES,
             State.COMMITTED,
             ProgramOutcome.KILLED,
             PAID,
@@ -143,7 +149,7 @@ def test_matrix_detects_stuck_locks_without_resolver(monkeypatch: pytest.MonkeyP
     ],
 )
 def test_contradictions_are_described(
-    point: Point, state: State, told: ProgramOutcome, moved: tuple[int, int], wrong: str
+    point: ProgramCrashPoint, state: State, told: ProgramOutcome, moved: tuple[int, int], wrong: str
 ) -> None:
     found = list(crash_matrix._find_contradictions(CrashCase(DRIVER_PAIR, point, PROGRAM), state, told, moved))
     assert (wrong in found[0]) if wrong else not found
@@ -157,7 +163,11 @@ def test_empty_matrix_fails_and_lists_missing_servers() -> None:
 
 def test_failed_case_fails_the_drill() -> None:
     row = CaseResult(
-        CrashCase(DRIVER_PAIR, Point.AFTER_DECISION, PROGRAM), "COMMITTED", ProgramOutcome.KILLED, 0.4, ("half of it",)
+        CrashCase(DRIVER_PAIR, ProgramCrashPoint.AFTER_DECISION, PROGRAM),
+        "COMMITTED",
+        ProgramOutcome.KILLED,
+        0.4,
+        ("half of it",),
     )
     report = build_report([row], [], [], DrillOptions())
     assert (report.held, report.to_json()["rows"][0]["held"]) == (False, False)
@@ -206,7 +216,9 @@ def test_failing_program_raises_drill_error(tmp_path: Path) -> None:
     urls = (f"sqlite:///{tmp_path}/nowhere/a.db", f"sqlite:///{tmp_path}/b.db")
     cluster, drivers = DrillCluster(tmp_path, ClusterPlan(1, 1)), ("sqlite3", "sqlite3")
     config = str(cluster.config_path)
-    job = CrashJob("program", str(tmp_path), config, drivers, urls, ("a", "b"), "alice", Point.BEFORE_PREPARE)
+    job = CrashJob(
+        "program", str(tmp_path), config, drivers, urls, ("a", "b"), "alice", ProgramCrashPoint.BEFORE_PREPARE
+    )
     program = crash_matrix._Program(cluster, job)
     with pytest.raises(RaftcoordError, match="OperationalError: unable to open"):
-        program.wait_until_held()
+        program.wait_for_crash_point()

@@ -24,7 +24,7 @@ from raftcoord.tools.drills import transfers
 from raftcoord.tools.drills.catalog import get_drill
 from raftcoord.tools.drills.client_history import History, Told
 from raftcoord.tools.drills.faults.databases import PayingPrograms
-from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.load import LoadGenerator
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.orders import HOME_BANK, Order, alternate_directions, opening_balances_for
 from raftcoord.tools.drills.programs import Begun, Journal
@@ -83,7 +83,7 @@ def test_order_file_repeats_to_fill_transfer_count(tmp_path: Path) -> None:
 def test_even_orders_are_reversed() -> None:
     first, second, third = alternate_directions(ORDERS.values())
     assert (first, third) == (ORDERS[1], ORDERS[3])
-    assert second.sides == (("bank-aa", "12", -200), (HOME_BANK, "2", 200))
+    assert second.postings == (("bank-aa", "12", -200), (HOME_BANK, "2", 200))
     opening = opening_balances_for([first, second, third], spare_cents=1)
     assert opening == {HOME_BANK: {"1": 101, "2": 0, "3": 301}, "bank-aa": {"11": 0, "12": 201, "13": 0}}
 
@@ -152,7 +152,7 @@ def one_program(directory: Path) -> PayingPrograms:
         return LocalProcess(f"program {name}", [], directory / "log", directory / "pid")
 
     cluster: Any = SimpleNamespace(directory=directory, config_path=directory / "absent.yaml", add_program=program)
-    load = Load([], History(), random.Random(0))
+    load = LoadGenerator([], History(), random.Random(0))
     return PayingPrograms(cluster, load, [ORDERS[1]], 1, ("ledger", "orders"))
 
 

@@ -12,7 +12,7 @@ from raftcoord import Aborted, Client, TxId
 from raftcoord.databases import gid as gids
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
-from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, make_banks, pay
+from raftcoord.tools.drills.database_banks import DatabaseBanks, OrderRefused, create_bank_database, pay
 from raftcoord.tools.drills.orders import HOME_BANK, Order, opening_balances_for
 from raftcoord.types import Branch, State
 
@@ -35,10 +35,10 @@ def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def banks(postgresql: DatabaseServer, mariadb: DatabaseServer) -> tuple[DatabaseBanks, DatabaseBanks]:
-    home, other = make_banks(postgresql, "bank-home"), make_banks(mariadb, "other-banks")
+    home, other = create_bank_database(postgresql, "bank-home"), create_bank_database(mariadb, "other-banks")
     opening = opening_balances_for([ORDER])
-    home.open({HOME_BANK: opening[HOME_BANK]})
-    other.open({AA: opening[AA]})
+    home.create_tables({HOME_BANK: opening[HOME_BANK]})
+    other.create_tables({AA: opening[AA]})
     return home, other
 
 
@@ -52,19 +52,19 @@ def attempt(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks], order: O
 
 def test_committed_order_is_stored_in_both_banks(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
     home, other = banks
-    sum_before, home_before = home.balance_cents() + other.balance_cents(), home.balance_cents()
+    sum_before, home_before = home.read_balance_cents() + other.read_balance_cents(), home.read_balance_cents()
     txid = attempt(client, banks, ORDER)
-    assert home.balance_cents() == home_before - ORDER.cents
-    assert home.balance_cents() + other.balance_cents() == sum_before
-    assert home.books()[HOME_BANK].finished[txid] is State.COMMITTED
-    assert other.books()[AA].finished[txid] is State.COMMITTED
-    assert home.rows("SELECT account, cents FROM payments WHERE order_id = 7") == [("1", -2_500)]
-    assert txid not in (*home.prepared(), *other.prepared())  # other tests may have prepared branches
+    assert home.read_balance_cents() == home_before - ORDER.cents
+    assert home.read_balance_cents() + other.read_balance_cents() == sum_before
+    assert home.read_books()[HOME_BANK].finished[txid] is State.COMMITTED
+    assert other.read_books()[AA].finished[txid] is State.COMMITTED
+    assert home.fetch_rows("SELECT account, cents FROM payments WHERE order_id = 7") == [("1", -2_500)]
+    assert txid not in (*home.list_prepared(), *other.list_prepared())  # other tests may have prepared branches
 
 
 def committed_books(banks: tuple[DatabaseBanks, DatabaseBanks]) -> list[object]:
     """Return the books without prepared branches, which may belong to other tests on the same server."""
-    return [{name: replace(found, prepared=()) for name, found in bank.books().items()} for bank in banks]
+    return [{name: replace(found, prepared=()) for name, found in bank.read_books().items()} for bank in banks]
 
 
 def test_refused_order_changes_neither_bank(client: Client, banks: tuple[DatabaseBanks, DatabaseBanks]) -> None:
@@ -89,7 +89,7 @@ def test_books_list_prepared_branch(banks: tuple[DatabaseBanks, DatabaseBanks]) 
             cursor = session.connection.cursor()
             for statement in statements:
                 cursor.execute(statement)
-            assert gid.txid in each.prepared()
-            assert gid.txid in each.books()[bank].prepared
+            assert gid.txid in each.list_prepared()
+            assert gid.txid in each.read_books()[bank].prepared
             cursor.execute(undo)
-        assert gid.txid not in each.prepared()
+        assert gid.txid not in each.list_prepared()

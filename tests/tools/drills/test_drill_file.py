@@ -97,7 +97,7 @@ def test_help_example_is_valid(tmp_path: Path) -> None:
 
 
 def test_dry_run_lists_steps_without_running_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftcoord.tools.drills.catalog.run", lambda *_: pytest.fail("it was begun"))
+    monkeypatch.setattr("raftcoord.tools.drills.catalog.run_drill", lambda *_: pytest.fail("it was begun"))
     file = tmp_path / "mine.yaml"
     file.write_text(EXAMPLE)
     code, output = cli("--file", str(file), "kill-leader", "--dry-run")

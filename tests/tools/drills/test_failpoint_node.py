@@ -14,9 +14,9 @@ from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Delivering
 from raftcoord.tools.drills import failpoint_node, failpoints
 from raftcoord.tools.drills.failpoint_node import Failpoints
 from raftcoord.tools.drills.failpoints import (
+    CrashPointHit,
     FailpointConfig,
-    NodePoint,
-    PointHit,
+    NodeCrashPoint,
     SlowJournalDisk,
     clear_claim,
     read_claim,
@@ -67,10 +67,15 @@ def rigged(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Failpoi
 
 @pytest.mark.parametrize(
     ("point", "seen"),
-    [(NodePoint.SUBMITTED, 1), (NodePoint.VOTED, 5), (NodePoint.DECIDED, 6), (NodePoint.ACKNOWLEDGED, 9)],
+    [
+        (NodeCrashPoint.SUBMITTED, 1),
+        (NodeCrashPoint.VOTED, 5),
+        (NodeCrashPoint.DECIDED, 6),
+        (NodeCrashPoint.ACKNOWLEDGED, 9),
+    ],
 )
 def test_node_dies_at_configured_point(
-    rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, point: NodePoint, seen: int
+    rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path, point: NodeCrashPoint, seen: int
 ) -> None:
     async def scenario() -> int:
         rig = rigged(FailpointConfig(point))
@@ -82,7 +87,7 @@ def test_node_dies_at_configured_point(
         return 0
 
     assert asyncio.run(scenario()) == seen
-    assert read_claim(tmp_path) == PointHit("n1", ONE)
+    assert read_claim(tmp_path) == CrashPointHit("n1", ONE)
 
 
 def test_replied_failpoint_fires_before_delivery(
@@ -92,7 +97,7 @@ def test_replied_failpoint_fires_before_delivery(
 
     async def scenario() -> list[str]:
         loop, written = asyncio.get_running_loop(), list[str]()
-        rig = rigged(FailpointConfig(NodePoint.REPLIED))
+        rig = rigged(FailpointConfig(NodeCrashPoint.REPLIED))
         for event in events_of(ONE)[:6]:
             rig(event)
         await asyncio.sleep(0)  # the votes came in an earlier pass
@@ -107,11 +112,11 @@ def test_replied_failpoint_fires_before_delivery(
 
 
 def test_only_first_node_at_failpoint_dies(rigged: Callable[[FailpointConfig], Failpoints], tmp_path: Path) -> None:
-    assert try_claim(tmp_path, PointHit("n2", OTHER))
-    rig = rigged(FailpointConfig(NodePoint.SUBMITTED))
+    assert try_claim(tmp_path, CrashPointHit("n2", OTHER))
+    rig = rigged(FailpointConfig(NodeCrashPoint.SUBMITTED))
     for event in events_of(ONE)[:1]:
         rig(event)
-    assert read_claim(tmp_path) == PointHit("n2", OTHER)
+    assert read_claim(tmp_path) == CrashPointHit("n2", OTHER)
     clear_claim(tmp_path)
     rig(Submitting(OTHER, ("a",)))  # the node has disarmed the failpoint
     assert read_claim(tmp_path) is None
@@ -129,10 +134,10 @@ def test_fsync_delay_is_applied(
         failpoints, "time", SimpleNamespace(sleep=slept.append)
     )  # patching time.sleep itself would affect other threads
     with (tmp_path / "journal").open("wb") as file:
-        SlowJournalDisk(rigged(FailpointConfig()).sync_s).sync(file.fileno())
-        SlowJournalDisk(rigged(FailpointConfig(sync_ms=100)).sync_s).sync(file.fileno())
+        SlowJournalDisk(rigged(FailpointConfig()).sync_delay_s).sync(file.fileno())
+        SlowJournalDisk(rigged(FailpointConfig(sync_ms=100)).sync_delay_s).sync(file.fileno())
     assert slept == [0.1]
 
 
 def test_each_point_implies_an_outcome() -> None:
-    assert [point.outcome for point in NodePoint] == [State.ABORTED] * 2 + [State.COMMITTED] * 3
+    assert [point.expected_outcome for point in NodeCrashPoint] == [State.ABORTED] * 2 + [State.COMMITTED] * 3

@@ -43,10 +43,10 @@ class FakeCluster:
     def choose(self, names: Sequence[str]) -> str:
         return names[-1]
 
-    async def leader(self) -> Leader:
+    async def find_leader(self) -> Leader:
         return self.leads
 
-    async def busiest_node(self) -> str:
+    async def find_busiest_node(self) -> str:
         return "n3"
 
     async def kill(self, name: str) -> None:

@@ -11,7 +11,7 @@ from itertools import islice
 from raftcoord._internal.loops import wait_until
 from raftcoord.errors import Aborted, InDoubt, Overloaded, Unavailable
 from raftcoord.tools.drills.client_history import History
-from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.load import LoadGenerator
 from raftcoord.tools.drills.orders import Order, OrderGenerator
 from raftcoord.types import Answer, Outcome, Payload, State, TxId
 
@@ -57,7 +57,7 @@ def pay(
     client: ScriptedClient, *orders: Order, in_flight: int = 1, give_up_s: float = 5.0
 ) -> tuple[History, list[Order]]:
     history = History()
-    load = Load([client], history, random.Random(0))
+    load = LoadGenerator([client], history, random.Random(0))
     return history, asyncio.run(load.pay_all(orders, in_flight, give_up_s))
 
 
@@ -114,10 +114,12 @@ def test_repeatedly_aborted_order_stays_unpaid() -> None:
     assert unpaid == [ORDERS[0]]
 
 
-def run_at_rate(client: ScriptedClient, until: Callable[[Load], bool], *, in_flight_max: int) -> tuple[History, Load]:
-    async def scenario() -> tuple[History, Load]:
+def run_at_rate(
+    client: ScriptedClient, until: Callable[[LoadGenerator], bool], *, in_flight_max: int
+) -> tuple[History, LoadGenerator]:
+    async def scenario() -> tuple[History, LoadGenerator]:
         history = History()
-        load = Load([client], history, random.Random(0))
+        load = LoadGenerator([client], history, random.Random(0))
         async with asyncio.TaskGroup() as group:
             group.create_task(load.run_at_rate(itertools.cycle(ORDERS), 1000.0, in_flight_max))
             await wait_until(lambda: until(load), 5.0)
@@ -147,9 +149,9 @@ def test_all_in_doubt_orders_are_resolved() -> None:
         client = ScriptedClient("doubt", "doubt", resolves_to=State.ABORTED)
         client.unreachable = 3
         history = History()
-        load = Load([client], history, random.Random(0))
+        load = LoadGenerator([client], history, random.Random(0))
         for order in ORDERS[:2]:
-            await load.attempt(order)
+            await load.submit_order(order)
         assert len(history.in_doubt_txids()) == 2
         await load.resolve_in_doubt(asyncio.get_running_loop().time() + 5)
         return history

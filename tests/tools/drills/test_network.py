@@ -133,7 +133,7 @@ def test_proxy_delivers_data_before_eof(tmp_path: Path) -> None:
 
 def test_slow_link_delays_both_directions(tmp_path: Path) -> None:
     async def scene(connection: ProxiedConnection) -> None:
-        connection.network.slow("n1", "n2", 0.2)
+        connection.network.set_delay("n1", "n2", 0.2)
         began_s = asyncio.get_running_loop().time()
         await connection.send(b"far")
         await connection.expect(b"far")

@@ -104,7 +104,7 @@ async def _is_connected(link: NodeLink) -> bool:
 
 def test_rows_fall_back_to_status_for_unknown_txid() -> None:
     async def scene(link: NodeLink, node: FakeNode) -> dict[TxId, LedgerRow]:
-        return await link.rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
+        return await link.fetch_ledger_rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
 
     assert run_with_link(scene) == {
         KNOWN: LedgerRow(State.COMMITTED, ("bank-aa",), 3, 9),
@@ -132,7 +132,7 @@ def test_unreachable_node_raises_unavailable() -> None:
             with pytest.raises(Unavailable, match="node n1 cannot be reached"):
                 await link.request("node")
             with pytest.raises(Unavailable, match="node n1 cannot be reached"):
-                await link.rows([KNOWN], asyncio.get_running_loop().time())
+                await link.fetch_ledger_rows([KNOWN], asyncio.get_running_loop().time())
         finally:
             await link.stop()
 

@@ -20,7 +20,7 @@ from raftcoord.tools.drills.orders import (
     parse,
     parse_cents,
 )
-from raftcoord.types import checked_branch
+from raftcoord.types import validate_branch
 from tests.support.paths import ROOT
 
 HEADER = "order_id\taccount_from\tbank_to\taccount_to\tamount\tpurpose\n"
@@ -39,7 +39,7 @@ def parse_error(*lines: str) -> str:
 
 def test_line_parses_to_order_with_exact_cents() -> None:
     (order,) = parse_lines("29401\t1\tYZ\t87144583\t245.20\tHH")
-    assert order == Order(29401, "1", checked_branch("bank-yz"), "87144583", 24520, "HH")
+    assert order == Order(29401, "1", validate_branch("bank-yz"), "87144583", 24520, "HH")
 
 
 def test_final_newline_and_purpose_are_optional() -> None:
@@ -214,7 +214,7 @@ def test_generated_orders_are_deterministic() -> None:
 
 def test_generated_orders_use_existing_accounts() -> None:
     source = OrderGenerator(3, banks=2, accounts=20, empty_every=10)
-    opening = source.opening(cents=500)
+    opening = source.opening_balances(cents=500)
     for order in islice(source.orders(), 200):
         assert order.account_from in opening[HOME_BANK]
         assert order.account_to in opening[order.bank_to]
@@ -225,4 +225,4 @@ def test_generated_orders_use_existing_accounts() -> None:
 def test_generated_orders_need_1_to_26_banks(banks: int) -> None:
     with pytest.raises(ConfigError):
         OrderGenerator(1, banks=banks)
-    assert len(OrderGenerator(1, banks=26).opening()) == 27
+    assert len(OrderGenerator(1, banks=26).opening_balances()) == 27

@@ -52,7 +52,7 @@ class FakeCluster:
     def choose(self, names: Sequence[str]) -> str:
         return names[-1]
 
-    async def leader(self) -> Leader:
+    async def find_leader(self) -> Leader:
         return self.leads
 
     async def can_decide(self, name: str) -> bool:

@@ -50,7 +50,7 @@ def test_kill_leader_drill_passes_and_cleans_up(temp: Path) -> None:
         events.append(event)
         started.extend(pids(temp))
 
-    report = catalog.run("kill-leader", DrillOptions(duration_s=1, rate=20), on_event)
+    report = catalog.run_drill("kill-leader", DrillOptions(duration_s=1, rate=20), on_event)
     assert report.held, report.verdict
     assert report.figures["failovers"] == len(report.faults) >= 1
     assert report.figures["aborted"] > 0, "orders of empty accounts are refused"
@@ -70,7 +70,7 @@ def test_drill_detects_reply_before_commit(temp: Path, monkeypatch: pytest.Monke
     monkeypatch.setenv("RAFTCOORD_BUG", "reply-before-commit")
     monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=":")
     options = DrillOptions(rounds=1, rate=400, node_module="tests.tools.drills.broken_node")
-    report = catalog.run("kill-all", options)
+    report = catalog.run_drill("kill-all", options)
     assert not report.held
     told_wrongly = [violation for violation in report.violations if violation.kind in ("changed", "lost")]
     assert told_wrongly, report.verdict
@@ -82,7 +82,7 @@ def test_drill_detects_reply_before_commit(temp: Path, monkeypatch: pytest.Monke
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_wiped_node_is_refused_until_replaced(temp: Path) -> None:
-    report = catalog.run("wipe-node", DrillOptions(rounds=1, rate=100))
+    report = catalog.run_drill("wipe-node", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
     assert "its data directory deleted" in fault.what
@@ -92,7 +92,7 @@ def test_wiped_node_is_refused_until_replaced(temp: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_majority_commits_while_leader_is_isolated(temp: Path) -> None:
-    report = catalog.run("partition-leader", DrillOptions(rounds=1, rate=100))
+    report = catalog.run_drill("partition-leader", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
     assert "cut off from" in fault.what
@@ -105,7 +105,7 @@ def test_majority_commits_while_leader_is_isolated(temp: Path) -> None:
 @pytest.mark.nightly
 @pytest.mark.cluster
 def test_paused_follower_does_not_depose_leader(temp: Path) -> None:
-    report = catalog.run("pause-follower", DrillOptions(rounds=1, rate=100))
+    report = catalog.run_drill("pause-follower", DrillOptions(rounds=1, rate=100))
     assert report.held, report.verdict
     (fault,) = report.faults
     assert "leads as before" in fault.healed
@@ -155,11 +155,11 @@ def test_ctrl_c_heals_audits_and_cleans_up(temp: Path) -> None:
 def test_interrupted_drill_stops_its_processes(temp: Path, number: signal.Signals) -> None:
     """The drill is stopped by a second Ctrl-C or by SIGTERM."""
     program = (
-        "from raftcoord.tools.drills.catalog import DrillOptions, run\n"
+        "from raftcoord.tools.drills.catalog import DrillOptions, run_drill\n"
         "def tell(event):\n"
         "    print(event.kind, flush=True)\n"
         "    if event.kind == 'step': input()\n"  # the audit waits for the second signal
-        "try: run('kill-all', DrillOptions(), tell)\n"
+        "try: run_drill('kill-all', DrillOptions(), tell)\n"
         "except KeyboardInterrupt: print('interrupted')\n"
     )
     environment = os.environ | {"TMPDIR": str(temp)}
@@ -193,7 +193,7 @@ def test_crashed_drill_stops_processes_and_keeps_files(temp: Path) -> None:
         raise ValueError
 
     with pytest.raises(ValueError, match="files and logs are kept in") as caught:
-        catalog.run("kill-all", DrillOptions(), on_event)
+        catalog.run_drill("kill-all", DrillOptions(), on_event)
     assert len(started) == 5
     assert running(started) == []
     (directory,) = temp.iterdir()

@@ -12,7 +12,7 @@ from raftcoord.tools.drills import catalog, report_text
 from raftcoord.tools.drills.audit import AuditViolation
 from raftcoord.tools.drills.catalog import DRILLS
 from raftcoord.tools.drills.drill import Drill
-from raftcoord.tools.drills.faults.failpoints import NodePoint
+from raftcoord.tools.drills.faults.failpoints import NodeCrashPoint
 from raftcoord.tools.drills.options import FLAGS, DrillOptions
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, OnEvent
 from raftcoord.tools.drills.report_text import format_figure
@@ -53,7 +53,7 @@ def test_report_sections_appear_in_order() -> None:
 
 
 def test_report_counts_failpoint_hits() -> None:
-    report = DrillReport("storm", [], {}, 1, more={"points": {NodePoint.VOTED: 2, NodePoint.REPLIED: 1}})
+    report = DrillReport("storm", [], {}, 1, more={"points": {NodeCrashPoint.VOTED: 2, NodeCrashPoint.REPLIED: 1}})
     assert report_text.describe_actions(report) == [
         "points that were hit: 2 x after the votes, before the proposal; 1 x after the reply, before delivery"
     ]
@@ -72,7 +72,7 @@ def test_rerun_command_reproduces_options(monkeypatch: pytest.MonkeyPatch) -> No
     )
     everything = Drill("storm", "", run=storm, takes=frozenset(FLAGS))
     monkeypatch.setitem(DRILLS, "storm", everything)
-    command = catalog.run("storm", options).details.command
+    command = catalog.run_drill("storm", options).details.command
     given: list[DrillOptions] = []
 
     def keeps(options: DrillOptions, on_event: OnEvent) -> DrillReport:

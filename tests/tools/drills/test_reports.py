@@ -20,7 +20,7 @@ from raftcoord.tools.drills import trial
 from raftcoord.tools.drills.audit import AuditViolation
 from raftcoord.tools.drills.catalog import get_drill
 from raftcoord.tools.drills.client_history import History
-from raftcoord.tools.drills.cluster import ClusterPlan, spread_banks
+from raftcoord.tools.drills.cluster import ClusterPlan, assign_banks_to_processes
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.orders import OrderGenerator
 from raftcoord.tools.drills.report import DrillReport, FaultRecord, client_figures, failover_figures
@@ -173,13 +173,13 @@ def test_measurements_serialize_to_json() -> None:
 
 
 def test_home_bank_gets_its_own_process() -> None:
-    opening = OrderGenerator(1, banks=5).opening()
-    assert spread_banks(opening, 2) == {
+    opening = OrderGenerator(1, banks=5).opening_balances()
+    assert assign_banks_to_processes(opening, 2) == {
         "bank-home": ("bank-home",),
         "banks-1": ("bank-aa", "bank-cc", "bank-ee"),
         "banks-2": ("bank-bb", "bank-dd"),
     }
-    assert spread_banks(OrderGenerator(1, banks=1).opening(), 2) == {
+    assert assign_banks_to_processes(OrderGenerator(1, banks=1).opening_balances(), 2) == {
         "bank-home": ("bank-home",),
         "bank-aa": ("bank-aa",),
     }

@@ -17,7 +17,7 @@ from raftcoord import TxId
 from raftcoord.tools.drills import catalog
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.paying_program import PayingJob
-from raftcoord.tools.drills.shop_provider import Provider, ProviderCall, Sale, audit_provider
+from raftcoord.tools.drills.shop_provider import FakeProvider, ProviderCall, Sale, audit_provider
 from raftcoord_cli.main import main
 from tests.support.paths import ROOT
 from tests.tools.drills.broken_shop import MODULE
@@ -28,10 +28,10 @@ OTHER, REFUND = ProviderCall("charge", "b", "ch-b", 1, 950), ProviderCall("refun
 
 
 def test_audit_accepts_repeated_calls_and_refunds(tmp_path: Path) -> None:
-    Provider(tmp_path).create()
+    FakeProvider(tmp_path).create_table()
     for call in [OTHER, REFUND, CHARGE, MAIL] * 2:
-        Provider(tmp_path).receive(call)
-    found = audit_provider(Provider(tmp_path).calls(), [SALE])
+        FakeProvider(tmp_path).record_call(call)
+    found = audit_provider(FakeProvider(tmp_path).read_calls(), [SALE])
     assert found.held
     assert found.figures == {
         "orders": 1,
@@ -71,7 +71,7 @@ def test_unsupported_option_is_rejected(option: str) -> None:
 
 def test_workers_and_programs_use_separate_kill_files() -> None:
     first, second, worker = (
-        PayingJob(name, "", "", ("", ""), 0, 0, 0, 0).point_file("after a refund")
+        PayingJob(name, "", "", ("", ""), 0, 0, 0, 0).crash_point_path("after a refund")
         for name in ("program-1", "program-2", "worker-1")
     )
     assert first == second != worker
@@ -81,7 +81,7 @@ def test_workers_and_programs_use_separate_kill_files() -> None:
 @pytest.mark.cluster
 @pytest.mark.parametrize(("name", "servers"), [("shop", []), ("databases-shop", ["postgresql"])])
 def test_shop_drill_passes_with_every_kind_of_kill(name: str, servers: list[str]) -> None:
-    report = catalog.run(name, DrillOptions(duration_s=1))
+    report = catalog.run_drill(name, DrillOptions(duration_s=1))
     assert report.held, report.verdict
     assert report.more["killed"].keys() == {"program", "worker", "node", "resolver", *servers}
     assert report.figures["orders"] == report.figures["mails"] == report.figures["committed"]

@@ -17,7 +17,7 @@ from tests.storage.journals import lived
 @pytest.mark.parametrize(
     ("harm", "says"),
     [
-        (storage._cut_journal, "is damaged"),
+        (storage._truncate_journal, "is damaged"),
         (storage._flip_bit, "is damaged"),
         (storage._lose_batches, "were acknowledged"),
     ],

@@ -32,10 +32,10 @@ class FakeCluster:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
-        self.plan = SimpleNamespace(seed=1, accounts=SOURCE.opening())
+        self.plan = SimpleNamespace(seed=1, accounts=SOURCE.opening_balances())
         self.rng = random.Random(0)
         self.clients: list[Any] = [self]
-        self.balances = {bank: dict(accounts) for bank, accounts in SOURCE.opening().items()}
+        self.balances = {bank: dict(accounts) for bank, accounts in SOURCE.opening_balances().items()}
         self.rows: dict[TxId, LedgerRow] = {}
         self.finished: dict[TxId, State] = {}
         self.term = 1
@@ -66,12 +66,12 @@ class FakeCluster:
     async def wait_until_settled(self, seconds: float) -> str:
         return self.left
 
-    async def ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
+    async def fetch_ledgers(self, txids: Iterable[TxId]) -> dict[str, dict[TxId, LedgerRow]]:
         if self.unreachable:
             raise Unavailable("node n1 cannot be reached; start it")
         return {"n1": {txid: self.rows[txid] for txid in txids}}
 
-    def books(self) -> dict[str, Books]:
+    def read_all_books(self) -> dict[str, Books]:
         return {bank: Books(balances, self.finished) for bank, balances in self.balances.items()}
 
 

@@ -14,7 +14,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, CallStatus, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 
 
@@ -56,7 +56,7 @@ class Search:
         self.history = history
         self.unseen_resolves = unseen_resolves
         self.horizon_ms = horizon_ms
-        self.told = frozenset(n for n, o in enumerate(history) if o.ending is Ending.ANSWERED)
+        self.told = frozenset(n for n, o in enumerate(history) if o.ending is CallStatus.ANSWERED)
         self.before = [
             frozenset(m for m in self.told if history[m].returned < operation.called) for operation in history
         ]
@@ -94,12 +94,12 @@ class Search:
         for number, operation in enumerate(self.history):
             if number in world.answered or not self.before[number] <= world.answered:
                 continue
-            if operation.ending is not Ending.NOT_ATTEMPTED:
+            if operation.ending is not CallStatus.NOT_ATTEMPTED:
                 writes = {operation.proposed} if operation.kind is CallKind.DECIDE else WRITES[operation.kind]
                 for verdict in writes:
                     assert verdict is not None
                     yield from self._write(world, operation.txid, verdict)
-            if operation.ending is Ending.ANSWERED:
+            if operation.ending is CallStatus.ANSWERED:
                 for later in self._answer(world, operation):
                     yield later._replace(answered=world.answered | {number})
 

@@ -15,7 +15,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftcoord.tools.history import checker, rules
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, CallStatus, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 from tests.tools.history.search import Search
 from tests.tools.history.worlds import TXIDS, History, falsified, played
@@ -29,7 +29,7 @@ NOT_SEARCHED = "invalid record"
 
 def judged(history: History) -> checker.HistoryReport:
     operations, unseen_resolves, horizon_ms = history
-    return checker.judge(operations, unseen_resolves=unseen_resolves, horizon_ms=horizon_ms)
+    return checker.verify_history(operations, unseen_resolves=unseen_resolves, horizon_ms=horizon_ms)
 
 
 def made(seed: int, *, false: bool) -> History:
@@ -39,12 +39,12 @@ def made(seed: int, *, false: bool) -> History:
 
 
 def shown(history: History) -> str:
-    lines = (f"{o.txid.ms}: {o}: {o.answer}" for o in history.operations)
+    lines = (f"{o.txid.ms}: {o}: {o.response_text}" for o in history.operations)
     return "\n".join([f"{history.unseen_resolves=} {history.horizon_ms=}", *lines])
 
 
 def told(kind: CallKind, txid: TxId, called: float, returned: float, state: State, index: int = 0) -> RecordedCall:
-    return RecordedCall(0, kind, txid, called, None, returned, Ending.ANSWERED, state, min(index, 1), index)
+    return RecordedCall(0, kind, txid, called, None, returned, CallStatus.ANSWERED, state, min(index, 1), index)
 
 
 def corners() -> list[History]:
@@ -81,7 +81,7 @@ def _made_first() -> None:
 
 
 def disagreements() -> Iterator[History]:
-    return (history for history, valid in pool() if judged(history).valid is not valid)
+    return (history for history, valid in pool() if judged(history).is_valid is not valid)
 
 
 @settings(deadline=None, max_examples=300)
@@ -96,7 +96,7 @@ def test_correct_history_is_accepted(seed: int) -> None:
 @given(SEEDS)
 def test_checker_matches_search_on_corrupted_histories(seed: int) -> None:
     history = made(seed, false=True)
-    assert judged(history).valid is Search(*history).finds_an_order(), shown(history)
+    assert judged(history).is_valid is Search(*history).finds_an_order(), shown(history)
 
 
 def test_checker_matches_search_on_fixed_histories() -> None:
@@ -108,7 +108,7 @@ def test_recording_order_does_not_matter() -> None:
     rng = random.Random(1)
     for history, valid in pool()[:500]:
         rng.shuffle(history.operations)
-        assert judged(history).valid is valid
+        assert judged(history).is_valid is valid
 
 
 def test_sample_histories_cover_every_rule() -> None:
@@ -117,7 +117,7 @@ def test_sample_histories_cover_every_rule() -> None:
     kinds = Counter(violation.kind for history, _ in pool() for violation in judged(history).violations)
     assert all(kinds[kind] >= 10 for kind in {kind for table in ALL_RULES for kind in table} - {NOT_SEARCHED}), kinds
     answers = Counter(
-        (o.kind, o.state) for history, _ in pool() for o in history.operations if o.ending is Ending.ANSWERED
+        (o.kind, o.state) for history, _ in pool() for o in history.operations if o.ending is CallStatus.ANSWERED
     )
     assert all(
         answers[kind, state] > 100 for kind in CallKind for state in (State.ABORTED, State.COMMITTED, State.FORGOTTEN)
@@ -214,4 +214,6 @@ def test_search_models_write_once_register() -> None:
     commit.complete(2.0, State.COMMITTED)
     assert found(commit, early)
     assert not found(commit, late)
-    assert not found(late, RecordedCall(3, CallKind.RESOLVE, txid, 5.0, None, 6.0, Ending.ANSWERED, State.COMMITTED))
+    assert not found(
+        late, RecordedCall(3, CallKind.RESOLVE, txid, 5.0, None, 6.0, CallStatus.ANSWERED, State.COMMITTED)
+    )

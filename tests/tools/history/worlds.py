@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from raftcoord.tools.history.operations import CallKind, Ending, RecordedCall
+from raftcoord.tools.history.operations import CallKind, CallStatus, RecordedCall
 from raftcoord.types import State, TxId, Verdict
 
 TXIDS = tuple(TxId.new(ms, bytes([ms // 1000] * 10)) for ms in (1000, 2000))
@@ -139,7 +139,7 @@ class Cluster:
             call.waiting = False
             if untouched and operation.kind is CallKind.SUBMIT:
                 call.tries = 0
-                operation.not_attempted(self.now)
+                operation.mark_not_attempted(self.now)
 
     def _tell(self, call: Call, answer: tuple[State, int, int]) -> None:
         call.waiting = False
@@ -164,7 +164,7 @@ def falsified(rng: random.Random, history: History) -> History:
     """Return the history with one to three responses changed. The result may still be valid."""
     operations = [replace(operation) for operation in history.operations]
     for _ in range(rng.choice([1, 2, 3])):
-        told = [operation for operation in operations if operation.ending is Ending.ANSWERED]
+        told = [operation for operation in operations if operation.ending is CallStatus.ANSWERED]
         if told:
             rng.choice(LIES)(rng, rng.choice(told), rng.choice(told))
     if rng.random() < 0.15:
@@ -203,7 +203,7 @@ def _no_entry(rng: random.Random, o: RecordedCall, other: RecordedCall) -> None:
 
 def _refused(rng: random.Random, o: RecordedCall, other: RecordedCall) -> None:
     if o.kind is not CallKind.STATUS:
-        o.ending, o.state, o.term, o.index = Ending.NOT_ATTEMPTED, None, 0, 0
+        o.ending, o.state, o.term, o.index = CallStatus.NOT_ATTEMPTED, None, 0, 0
 
 
 def _another_transaction(rng: random.Random, o: RecordedCall, other: RecordedCall) -> None:

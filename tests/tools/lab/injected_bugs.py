@@ -92,7 +92,9 @@ CONTRADICTING = {
     "a voter that misses a vote aborts": Mistake(
         with_row("d2cp", "participant", (decentralised.VOTED, "timeout"), _ABORT_ALONE), 2, ALL
     ),
-    "a new leader does not propose what was accepted": Mistake(with_acceptors(_proposal=_no_for_all), 0, ALL),
+    "a new leader does not propose what was accepted": Mistake(
+        with_acceptors(_choose_votes_to_propose=_no_for_all), 0, ALL
+    ),
     "one acceptor is taken for a majority": Mistake(with_acceptors(_is_majority=_one_is_enough), 0, ALL),
 }
 

@@ -11,8 +11,8 @@ import pytest
 from raftcoord.tools.lab.catalog import PROTOCOLS
 from raftcoord.tools.lab.diagram import SequenceDiagram
 from raftcoord.tools.lab.page import LabFindings, cost_rows
-from raftcoord.tools.lab.play import play
-from raftcoord.tools.lab.scenario import FAULTS, draw
+from raftcoord.tools.lab.play import run_scenario
+from raftcoord.tools.lab.scenario import FAULTS, draw_scenario
 from raftcoord.tools.lab.study import ProtocolMeasurements, TransactionResult, count_costs, evaluate_run
 from tests.support.paths import ROOT
 
@@ -55,7 +55,7 @@ def test_commit_costs_match_docs() -> None:
 
 def fate_of(name: str, run: NamedRun) -> tuple[TransactionResult, int]:
     """Return the transaction's result and the number of messages."""
-    course = play(PROTOCOLS[name], draw(run.seed, run.kinds), letters=True)
+    course = run_scenario(PROTOCOLS[name], draw_scenario(run.seed, run.kinds), letters=True)
     (fate,) = (each for each in evaluate_run(course).fates if each.transaction == run.transaction)
     return fate, sum(letter.transaction == run.transaction for letter in course.letters)
 
@@ -63,11 +63,11 @@ def fate_of(name: str, run: NamedRun) -> tuple[TransactionResult, int]:
 def in_words(fate: TransactionResult, messages: int, run: NamedRun) -> str:
     """Format a result as a cell of the documented table."""
     if run.faults == "none":
-        return f"{fate.word}, {messages} messages"
+        return f"{fate.outcome_label}, {messages} messages"
     longest_s = max(fate.held_up_s, default=0.0)
     if longest_s == math.inf:
         return "**blocked**"
-    word = f"**{fate.word}**" if fate.contradicted else fate.word
+    word = f"**{fate.outcome_label}**" if fate.has_conflicting_outcomes else fate.outcome_label
     return f"{word}, {longest_s:.1f} s" if longest_s else f"{word}, at once"
 
 
@@ -90,8 +90,8 @@ def test_replay_matches_docs(name: str) -> None:
 
 def test_documented_diagram_matches_replay() -> None:
     run = RUNS[1]
-    course = play(PROTOCOLS["3pc"], draw(run.seed, run.kinds))
-    drawn = SequenceDiagram(course, run.transaction).svg(alone=True)
+    course = run_scenario(PROTOCOLS["3pc"], draw_scenario(run.seed, run.kinds))
+    drawn = SequenceDiagram(course, run.transaction).render_svg(alone=True)
     assert drawn == (DOCS / "pictures" / "three-phase-split.svg").read_text(encoding="utf-8")
 
 
@@ -100,7 +100,7 @@ def test_raftcoord_stays_consistent_and_never_blocks() -> None:
     """The docs give upper bounds, because raftcoord's timings change with its code."""
     for run, cell in zip(RUNS, CELLS["raftcoord"], strict=True):
         fate, messages = fate_of("raftcoord", run)
-        assert fate.word in ("committed", "aborted")
+        assert fate.outcome_label in ("committed", "aborted")
         if run.faults == "none":
             assert cell == f"committed, {messages} messages"
             continue

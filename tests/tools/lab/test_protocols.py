@@ -11,9 +11,9 @@ import pytest
 from raftcoord.tools.lab import machine
 from raftcoord.tools.lab.catalog import PROTOCOLS, CommitProtocol
 from raftcoord.tools.lab.machine import COMMITTED, Begin, ComeBack, Hear, Sites, Tell, TimeIsUp, Whom, WriteLog
-from raftcoord.tools.lab.play import play
+from raftcoord.tools.lab.play import run_scenario
 from raftcoord.tools.lab.protocols.paxos_commit import PaxosSite
-from raftcoord.tools.lab.scenario import Scenario, alone, draw
+from raftcoord.tools.lab.scenario import Scenario, draw_scenario, make_fault_free_scenario
 from raftcoord.tools.lab.study import RunResult, count_costs, evaluate_run
 from raftcoord.tools.sim.fault import Fault
 from tests.support.sources import SIDE_EFFECTS, imports, tree_of
@@ -25,7 +25,7 @@ every_table = pytest.mark.parametrize("protocol", TABLES, ids=lambda protocol: p
 
 
 def ruling(protocol: CommitProtocol, seed: int, faults: tuple[str, ...]) -> RunResult:
-    return evaluate_run(play(protocol, draw(seed, faults)))
+    return evaluate_run(run_scenario(protocol, draw_scenario(seed, faults)))
 
 
 # -- what the papers say
@@ -56,7 +56,7 @@ def test_abort_costs_match_paper(name: str) -> None:
 def test_protocol_guarantees_hold_under_faults(name: str, faults: tuple[str, ...]) -> None:
     for seed in range(40):
         found = ruling(PROTOCOLS[name], seed, faults)
-        assert not found.severity[0], (seed, found.worst)
+        assert not found.severity[0], (seed, found.worst_transaction)
         if name in ("3pc", "paxos-commit"):
             assert not found.severity[1], f"seed {seed}: somebody waits for ever"
 
@@ -71,27 +71,32 @@ def test_planted_bug_causes_contradiction(what: str) -> None:
 
 def with_faults(*faults: Fault) -> Scenario:
     """Return a scenario with one transaction, two participants and 10 ms message latency."""
-    return alone(2)._replace(faults=faults)
+    return make_fault_free_scenario(2)._replace(faults=faults)
 
 
 def test_unforced_commit_record_causes_contradiction() -> None:
     """p2 misses the commit, and the coordinator loses power after p1 has received it."""
     scenario = with_faults(Fault(0.025, 1.0, "kill", ("p2",)), Fault(0.033, 0.8, "power", ("c",)))
-    assert evaluate_run(play(PROTOCOLS["2pc"], scenario, steady=True)).worst.word == COMMITTED
-    assert evaluate_run(play(UNFORCED_COMMIT, scenario, steady=True)).worst.contradicted
+    assert (
+        evaluate_run(run_scenario(PROTOCOLS["2pc"], scenario, steady=True)).worst_transaction.outcome_label == COMMITTED
+    )
+    assert evaluate_run(run_scenario(UNFORCED_COMMIT, scenario, steady=True)).worst_transaction.has_conflicting_outcomes
 
 
 def test_unforced_vote_is_lost_and_never_committed() -> None:
     scenario = with_faults(Fault(0.015, 1.0, "power", ("p1",)))
-    assert evaluate_run(play(PROTOCOLS["d2cp"], scenario, steady=True)).worst.outcomes["p1"] == COMMITTED
-    assert "p1" not in evaluate_run(play(UNFORCED_VOTE, scenario, steady=True)).worst.outcomes
+    assert (
+        evaluate_run(run_scenario(PROTOCOLS["d2cp"], scenario, steady=True)).worst_transaction.outcomes["p1"]
+        == COMMITTED
+    )
+    assert "p1" not in evaluate_run(run_scenario(UNFORCED_VOTE, scenario, steady=True)).worst_transaction.outcomes
 
 
 def test_two_phase_commit_blocks_while_coordinator_is_down() -> None:
     back_s = 7.0
     scenario = with_faults(Fault(0.015, back_s, "kill", ("c",)))
     for name in ("2pc", "2pc-pa"):
-        (held_up_s, _) = evaluate_run(play(PROTOCOLS[name], scenario, steady=True)).worst.held_up_s
+        (held_up_s, _) = evaluate_run(run_scenario(PROTOCOLS[name], scenario, steady=True)).worst_transaction.held_up_s
         assert back_s - 0.1 < held_up_s < back_s + 0.6
 
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from unittest import mock
 
 from raftcoord.consensus import group, wire
-from raftcoord.consensus.entries import acceptable
+from raftcoord.consensus.entries import decode_forwarded
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.pysyncobj.raft import Peer
 from raftcoord.errors import RemoteProtocolError
@@ -30,22 +30,22 @@ def _unpickled(entry: bytes, *bounds: Any) -> Any:
     """Unpickle incoming data without validation, as PySyncObj does."""
     with suppress(Exception):  # most entries are not pickles
         pickle.loads(entry)
-    return acceptable(entry, *bounds)
+    return decode_forwarded(entry, *bounds)
 
 
-h8_pickle_on_the_wire = both(hazards.h8_pickle_in_the_engine, replacing((group, "acceptable", _unpickled)))
+h8_pickle_on_the_wire = both(hazards.h8_pickle_in_the_engine, replacing((group, "decode_forwarded", _unpickled)))
 
 # -- H9: what cannot be applied ---------------------------------------------------------------------------------------
 
 
 def _lenient(entry: bytes, *bounds: Any) -> Any:
     try:
-        return acceptable(entry, *bounds)
+        return decode_forwarded(entry, *bounds)
     except RemoteProtocolError:
         return ()
 
 
-h9_whatever_a_peer_proposes = replacing((group, "acceptable", _lenient))
+h9_whatever_a_peer_proposes = replacing((group, "decode_forwarded", _lenient))
 
 # -- H15: administrative commands -------------------------------------------------------------------------------------
 

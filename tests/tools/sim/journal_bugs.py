@@ -40,23 +40,24 @@ def _begun_without_term_and_vote(self: Any) -> None:
     self._hard_state = kept
 
 
-_begin_next = RaftJournal._begin_next
+_begin_next = RaftJournal._start_next_segment
 JOURNALING["a new segment begins without term and vote"] = replacing(
-    (RaftJournal, "_begin_next", _begun_without_term_and_vote)
+    (RaftJournal, "_start_next_segment", _begun_without_term_and_vote)
 )
 
 JOURNALING["a segment is given up that is still needed"] = replacing(
-    (RaftJournal, "oldest", lambda self, first, since: self._segment.number)
+    (RaftJournal, "oldest_needed_segment", lambda self, first, since: self._segment.number)
 )
 
 
 def _given_up_unsynced(self: Any) -> None:
-    self._journal.forget(_oldest(self._journal, self._state.first, self._state.base.since))
+    self._journal.delete_segments(_oldest(self._journal, self._state.first, self._state.base.since))
 
 
-_oldest = RaftJournal.oldest
+_oldest = RaftJournal.oldest_needed_segment
 JOURNALING["a segment is given up before node.db is synced"] = replacing(
-    (NodeDb, "_forget", _given_up_unsynced), (RaftJournal, "oldest", lambda self, first, since: 1)
+    (NodeDb, "_delete_obsolete_segments", _given_up_unsynced),
+    (RaftJournal, "oldest_needed_segment", lambda self, first, since: 1),
 )
 
 
@@ -67,9 +68,9 @@ def _read_up_to_the_damage(self: Any, written: bytes, head: Any) -> bytes | None
         return None
 
 
-_body = Segment._body
+_body = Segment._read_body
 JOURNALING["damage is taken for a torn end"] = both(
-    replacing((Segment, "_body", _read_up_to_the_damage), (Segment, "_check_tail", lambda *_: None)),
+    replacing((Segment, "_read_body", _read_up_to_the_damage), (Segment, "_check_tail", lambda *_: None)),
     replacing((files, "_read_watermark", lambda directory: INITIAL_POSITION)),
 )
 

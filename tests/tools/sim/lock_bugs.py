@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftcoord.api.payloads import payload_with_token
+from raftcoord.api.payloads import substitute_fencing_token
 from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.decisions import Decide, Decisions
 from raftcoord.core.tables.locks import Expire, LockTable
@@ -47,7 +47,7 @@ def _drop_waiters_after_first_term(self: Any, key: Any, *how: Any) -> None:
 def _pick_arbitrary_victim(self: LockTable, circle: set[int], index: int) -> None:
     """Choose the deadlock victim differently on each node."""
     victim = sorted(circle)[id(self) // 16 % len(circle)]
-    self._revoke(self._waiting(victim), TicketState.DEADLOCK, "deadlock", index)
+    self._revoke(self._waiting_tickets(victim), TicketState.DEADLOCK, "deadlock", index)
 
 
 def _expire_at_half_ttl(self: Any) -> None:
@@ -59,7 +59,7 @@ def _expire_at_half_ttl(self: Any) -> None:
     leases.update((name, whole[name]) for name in leases)
 
 
-_look = LeaseExpiry._look
+_look = LeaseExpiry._check_leases
 
 
 def _skip_lock_wait(self: Any, locks: Any) -> None:
@@ -80,7 +80,7 @@ _renewed = AsyncLock.renewed
 
 
 def _omit_token(payload: Any, token: int) -> Any:
-    return payload_with_token(payload, 0)
+    return substitute_fencing_token(payload, 0)
 
 
 PLANTS: dict[str, Plant] = {
@@ -88,13 +88,13 @@ PLANTS: dict[str, Plant] = {
     "a token is not from the log": replacing((LockTable, "_next_sequence_number", _use_local_counter)),
     "who waits is forgotten when the leader changes": replacing((LockQueue, "_wait", _drop_waiters_after_first_term)),
     "each node has a victim of its own": replacing((LockTable, "_end_deadlock", _pick_arbitrary_victim)),
-    "a participant is given no token": replacing((transactions, "payload_with_token", _omit_token)),
+    "a participant is given no token": replacing((transactions, "substitute_fencing_token", _omit_token)),
 }
 
 AMONG_PROGRAMS: dict[str, Plant] = {
     "a program does not look at its clock": replacing((AsyncLock, "lost", property(_is_lost_ignoring_clock))),
     "a lease counts from the answer to its renewal": replacing((AsyncLock, "renewed", _renew_from_response_time)),
-    "a lease ends after half of its time": replacing((LeaseExpiry, "_look", _expire_at_half_ttl)),
+    "a lease ends after half of its time": replacing((LeaseExpiry, "_check_leases", _expire_at_half_ttl)),
     "a transaction does not wait for its locks": replacing(
         (transactions.RunningTransaction, "await_locks", _skip_lock_wait)
     ),
@@ -127,7 +127,7 @@ def _allow_decided_transaction(self: LockTable, command: Any) -> bool:
     return command.lease not in self.leases if command.branches is not None else _may_take(self, command)
 
 
-_apply_and_release, _may_take, _propose = LockTable.apply_and_release, LockTable._may_take, LeaseExpiry._propose
+_apply_and_release, _may_take, _propose = LockTable.apply_and_release, LockTable._can_add_ticket, LeaseExpiry._propose
 
 # Each bug changes the model too. Otherwise the comparison of table and model would find it first.
 TRANSACTIONS: dict[str, tuple[int, Plant]] = {
@@ -146,7 +146,7 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
             (LocksModel, "_is_transaction", lambda self, lease: False),
         ),
     ),
-    "what is decided takes locks": (30, replacing((LockTable, "_may_take", _allow_decided_transaction))),
+    "what is decided takes locks": (30, replacing((LockTable, "_can_add_ticket", _allow_decided_transaction))),
 }
 """Each bug with a seed that finds it.
 

@@ -67,7 +67,7 @@ plant(
 )
 
 
-plant("nothing is proposed again after a copy", (Proposals, "hand_over_again", lambda self: None))
+plant("nothing is proposed again after a copy", (Proposals, "mark_for_resend", lambda self: None))
 
 
 def _measured(self: Any, inbound: Any, rows: Any, wall_ms: int) -> None:
@@ -111,8 +111,8 @@ def _copy_without_participants(copy: Any, node_db: Path, cluster_name: str) -> A
     return head
 
 
-_fill = snapshot._fill
-plant("a ledger copy without the participants", (snapshot, "_fill", _copy_without_participants))
+_fill = snapshot._copy_ledger
+plant("a ledger copy without the participants", (snapshot, "_copy_ledger", _copy_without_participants))
 
 
 def _evict_before_flush(self: Any, stored_index: int, rows_max: int) -> None:
@@ -125,14 +125,14 @@ def _evict_before_flush(self: Any, stored_index: int, rows_max: int) -> None:
 
 def _applied_and_shed(self: Any, now: float) -> None:
     _apply(self, now)
-    self.ledger.shed(self.applied_index, self._memory_max)
+    self.ledger.evict_cached_rows(self.applied_index, self._memory_max)
 
 
-_shed = Decisions.shed
+_shed = Decisions.evict_cached_rows
 _apply = Group.apply
 plant(
     "the ledger is shed before it is stored",
-    (Decisions, "shed", _evict_before_flush),
+    (Decisions, "evict_cached_rows", _evict_before_flush),
     (Group, "apply", _applied_and_shed),
 )
 
@@ -143,7 +143,7 @@ def _stored_whatever_came_since(self: Any, change: TableChange) -> None:
 
 
 UNSEEN["a newer put is dropped when an older one is stored"] = Unseen(
-    replacing((Decisions, "stored", _stored_whatever_came_since)),
+    replacing((Decisions, "on_stored", _stored_whatever_came_since)),
     "the driver applies nothing between taking the changes and the end of their commit",
     "tests/core/test_ledger.py::test_decision_changed_during_flush_keeps_newest_state",
 )
@@ -193,7 +193,7 @@ def _ignore_barrier_failure(applied: Any, txid: TxId, branch: str | None = None)
 
 
 plant("UNDECIDED when the barrier fails", (outcome_queries, "status", _ignore_barrier_failure))
-plant("a decided or running txid runs again", (outcome_queries, "check_new", lambda *_: None))
+plant("a decided or running txid runs again", (outcome_queries, "check_new_txid", lambda *_: None))
 plant(
     "the commit of another transaction is told",
     (outcome_queries, "is_same_transaction", lambda decision, digest, applied: True),
@@ -234,8 +234,8 @@ def _leak_in_flight_count(self: Any, outcome: Any) -> None:
     _overdue(self, outcome)
 
 
-_overdue = _DeliveryQueue._overdue
-plant("an overdue delivery keeps its place", (_DeliveryQueue, "_overdue", _leak_in_flight_count))
+_overdue = _DeliveryQueue._on_timeout
+plant("an overdue delivery keeps its place", (_DeliveryQueue, "_on_timeout", _leak_in_flight_count))
 
 
 def _any_session(self: Any, name: str, *, but: Any = None) -> Any:

@@ -35,7 +35,7 @@ from raftcoord.core.tables.table import NO_CHANGES, CommandKind
 from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.node import port_rpc
 from raftcoord.node.admission import Admission
-from raftcoord.node.completion import Completion
+from raftcoord.node.completion import AckBatcher
 from raftcoord.node.recovery import Recovery
 from raftcoord.node.retention import HorizonAdvancer
 from raftcoord.node.transactions import RunningTransaction
@@ -90,7 +90,7 @@ _propose = consensus.Consensus.propose
 plant("reply before commit", (consensus.Consensus, "propose", _reply_before_commit))
 
 
-_propose_together = consensus.Consensus.propose_together
+_propose_together = consensus.Consensus.propose_batch
 
 
 def together(name: str, changed: Callable[[Any, Any], Any]) -> None:
@@ -99,7 +99,7 @@ def together(name: str, changed: Callable[[Any, Any], Any]) -> None:
     def propose(self: Any, commands: Any, deadline: float, done: Callable[[Any], None]) -> None:
         _propose_together(self, commands, deadline, lambda results: done(changed(commands, results)))
 
-    plant(name, (consensus.Consensus, "propose_together", propose))
+    plant(name, (consensus.Consensus, "propose_batch", propose))
 
 
 def _as_proposed(commands: Any, results: Any) -> Any:
@@ -124,7 +124,7 @@ together(
 
 
 def _send_before_inline_sync(self: Any, ready: Any, write: Any, now: float) -> None:
-    if self._runner.is_quick:
+    if self._runner.can_sync_inline:
         self._send(ready.after_sync)
         ready = ready._replace(after_sync=[])
     _sync(self, ready, write, now)
@@ -172,8 +172,8 @@ def _treat_unknown_as_abort(self: Any, proposal: ProposeDecide, result: Any) -> 
     _decided(self, proposal, result)
 
 
-_decided = RunningTransaction._decided
-plant("not known is taken for an abort", (RunningTransaction, "_decided", _treat_unknown_as_abort))
+_decided = RunningTransaction._on_decided
+plant("not known is taken for an abort", (RunningTransaction, "_on_decided", _treat_unknown_as_abort))
 plant("not known is told as unavailable", (proposals, "NotKnown", lambda: Unavailable(proposals.NO_LEADER_MESSAGE)))
 
 
@@ -183,7 +183,7 @@ def _skip_recording_if(which: Callable[[ProposeDecide], bool]) -> Callable[[Any,
             _run_propose(self, proposal)
             return
         made = _decision(self._request.txid, proposal, self._owner.replica)
-        self._decided(proposal, DecideResult(made.state, made, True))  # as if the ledger had said so
+        self._on_decided(proposal, DecideResult(made.state, made, True))  # as if the ledger had said so
 
     return propose
 
@@ -237,7 +237,7 @@ def _ignore_branch_list(known: TxnStatus, txid: Any, branch: str, applied: Any) 
     return known._replace(state=State.ABORTED, branch="") if known.state is State.FORGOTTEN else known
 
 
-plant("a commit is told to a branch that it does not name", (outcome_queries, "for_branch", _ignore_branch_list))
+plant("a commit is told to a branch that it does not name", (outcome_queries, "status_for_branch", _ignore_branch_list))
 
 
 def _report_last_applied_entry(txid: Any, applied: Any) -> Any:
@@ -276,7 +276,7 @@ def _decided_anew(self: Any, command: Decide, term: int, index: int) -> DecideRe
 
 
 deciding("a forgotten txid is decided anew", _decided_anew)
-plant("an open commit is forgotten", (Decision, "retirable", property(lambda self: True)))
+plant("an open commit is forgotten", (Decision, "is_deletable", property(lambda self: True)))
 
 
 def _use_wrong_retention_unit(
@@ -289,7 +289,7 @@ _retirement = HorizonAdvancer.__init__
 plant("the horizon moved too early", (HorizonAdvancer, "__init__", _use_wrong_retention_unit))
 plant(
     "the horizon moved by a wrong clock",
-    (HorizonAdvancer, "clock_agrees", lambda self: True),
+    (HorizonAdvancer, "is_clock_in_sync", lambda self: True),
     (HorizonAdvancer, "_compute_target_ms", lambda self: self._env.wall_ms() - self._retention_ms),
 )
 
@@ -306,15 +306,15 @@ def _credit_ack_to_wrong_branch(self: Any, txid: Any, branch: str, **_: bool) ->
     _add(self, txid, others[0] if others else branch)
 
 
-_add = Completion.add
-plant("complete before the last acknowledgement", (Completion, "add", _complete_on_first_ack))
-plant("an acknowledgement taken from another branch", (Completion, "add", _credit_ack_to_wrong_branch))
+_add = AckBatcher.add
+plant("complete before the last acknowledgement", (AckBatcher, "add", _complete_on_first_ack))
+plant("an acknowledgement taken from another branch", (AckBatcher, "add", _credit_ack_to_wrong_branch))
 plant("the request to abort a branch has no name", (port_rpc, "_METHOD", {Verdict.COMMIT: "commit"}))
-plant("acknowledgements are not recorded", (Completion, "add", lambda self, txid, branch, **_: None))
+plant("acknowledgements are not recorded", (AckBatcher, "add", lambda self, txid, branch, **_: None))
 
 
 def _redeliver_timeout_as_abort(self: Any, txid: Any, branch: str) -> bool:
-    seen = self._outstanding(txid, branch)
+    seen = self._find_outstanding_decision(txid, branch)
     if seen is None or not self._sessions.pick(branch):
         return False
     overdue = self._delivery.env.wall_ms() - seen.at_ms > 1_000
@@ -405,8 +405,8 @@ def _vote_before_sync(self: Any, messages: Any) -> Any:
     return at_once + votes, [pair for pair in after_sync if pair not in votes]
 
 
-_sorted = Raft._sorted
-plant("a vote before its sync", (Raft, "_sorted", _vote_before_sync))
+_sorted = Raft._partition_messages
+plant("a vote before its sync", (Raft, "_partition_messages", _vote_before_sync))
 
 
 def _count_unsynced_entries(self: Any) -> int:
@@ -442,16 +442,16 @@ MUTATIONS["a vote for an incomplete log"] = both(
 )
 plant(
     "a vote is forgotten by a restart",
-    (consensus, "log_of", lambda stored: _log_of(stored._replace(vote=None))),
+    (consensus, "to_stored_log", lambda stored: _log_of(stored._replace(vote=None))),
 )
-_log_of = consensus.log_of
+_log_of = consensus.to_stored_log
 
 
 def _apply_uncommitted(self: Any) -> None:
     if self.is_leader:
         _apply_committed(self)
         return
-    self._committed.extend(self.log.between(self.applied_index, self.log.last_index))
+    self._committed.extend(self.log.entries_between(self.applied_index, self.log.last_index))
     self._SyncObj__raftLastApplied = self.log.last_index
 
 
@@ -468,7 +468,7 @@ _replica = Group.__init__
 plant("every life numbers its proposals alike", (Group, "__init__", _reuse_boot_id))
 plant(
     "a copy replaces an acknowledged tail",
-    (Group, "needs_copy", lambda self, index, term: index > self.applied_index),
+    (Group, "needs_snapshot", lambda self, index, term: index > self.applied_index),
 )
 
 
@@ -478,8 +478,8 @@ def _copy_without_open_decisions(copy: Any, node_db: Path, cluster_name: str) ->
     return head
 
 
-_fill = snapshot._fill
-plant("a ledger copy without the open decisions", (snapshot, "_fill", _copy_without_open_decisions))
+_fill = snapshot._copy_ledger
+plant("a ledger copy without the open decisions", (snapshot, "_copy_ledger", _copy_without_open_decisions))
 
 
 def _store_decisions_late(self: Any, w: Any) -> None:

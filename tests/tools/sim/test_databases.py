@@ -10,7 +10,7 @@ import pytest
 from raftcoord.databases import gid as gids
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.programs import BranchEnded, BranchStatus, HoldingSessions, SqlProgram, Statement
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.tools.sim.database import READ, UPDATE, SimBranch, SimServer
 from raftcoord.tools.sim.database_kinds import MariaDbServer, PostgreSqlServer
 from raftcoord.tools.sim.loop import Process, SimLoop
@@ -70,13 +70,13 @@ class Bench:
 @pytest.mark.parametrize("kind", [MariaDbServer, PostgreSqlServer])
 def test_prepared_branch_survives_disconnect_and_restart(kind: type[SimServer]) -> None:
     bench = Bench(kind)
-    bench.prepared().connection.hang_up()
+    bench.prepared().connection.disconnect()
     bench.pass_s(1.0)
     bench.server.kill()
     bench.server.start()
     session = bench.session("resolver")
-    assert bench.run(session, named(kind.kind).dialect.proof(bench.gid)) is BranchStatus.PREPARED
-    assert bench.run(session, named(kind.kind).dialect.commit_prepared(bench.gid)) is BranchStatus.COMMITTED
+    assert bench.run(session, get_database(kind.kind).dialect.read_branch_status(bench.gid)) is BranchStatus.PREPARED
+    assert bench.run(session, get_database(kind.kind).dialect.commit_prepared(bench.gid)) is BranchStatus.COMMITTED
     assert bench.ends.told == ["resolver commits what was prepared"]
 
 
@@ -85,7 +85,7 @@ def test_disconnect_rolls_back_unprepared_branch(kind: type[SimServer]) -> None:
     bench = Bench(kind)
     session = bench.session()
     bench.run(session, session.dialect.begin(bench.gid, checked=True))
-    session.connection.hang_up()
+    session.connection.disconnect()
     bench.pass_s(1.0)
     assert bench.ends.told == ["program rolls back"]
 
@@ -102,7 +102,7 @@ def test_snapshot_ignores_later_commits(kind: type[SimServer]) -> None:
 
     def read() -> SqlProgram[tuple[int, int]]:
         ((amount,),) = (yield Statement(READ)).rows
-        return amount, len((yield from dialect.seen([bench.gid])))
+        return amount, len((yield from dialect.find_visible_gids([bench.gid])))
 
     bench.run(reader, dialect.add_owner(Owner(CLUSTER, "ledger")))
     bench.run(reader, dialect.begin_snapshot(bench.gid))
@@ -124,7 +124,7 @@ def test_mariadb_branch_is_exclusive_to_its_open_session() -> None:
     bench = Bench(MariaDbServer)
     program = bench.prepared()
     other = bench.session("resolver")
-    holders = bench.run(other, other.dialect.holders([bench.gid]))
+    holders = bench.run(other, other.dialect.read_holders([bench.gid]))
     assert isinstance(holders, HoldingSessions)
     assert holders.locking == {bench.gid: program.connection.id}
     other.connection.process.spawn(other.run(other.dialect.commit_prepared(bench.gid)), "commit")
@@ -138,7 +138,7 @@ def test_mariadb_commit_after_disconnect_may_have_no_effect() -> None:
     effects = Counter()
     for seed in range(100):
         bench = Bench(MariaDbServer, seed)
-        bench.prepared().connection.hang_up()
+        bench.prepared().connection.disconnect()
         bench.pass_s(0.2)
         other = bench.session("resolver")
         effect = bench.run(other, other.dialect.commit_prepared(bench.gid))
@@ -146,7 +146,7 @@ def test_mariadb_commit_after_disconnect_may_have_no_effect() -> None:
         if effect is BranchStatus.ABSENT:  # until the server is restarted
             bench.server.kill()
             bench.server.start()
-            assert bench.run(bench.session(), other.dialect.proof(bench.gid)) is BranchStatus.PREPARED
+            assert bench.run(bench.session(), other.dialect.read_branch_status(bench.gid)) is BranchStatus.PREPARED
     assert set(effects) == {BranchStatus.COMMITTED, BranchStatus.PREPARED, BranchStatus.ABSENT}
 
 
@@ -185,5 +185,5 @@ def test_foreign_cluster_branch_is_listed() -> None:
     bench = Bench(PostgreSqlServer)
     foreign = str(bench.gid).replace(CLUSTER, "f00df00df00df00d")
     bench.server.prepared[foreign] = SimBranch(foreign, None)
-    listed = bench.run(bench.session(), named("postgresql").dialect.list_prepared(None))
+    listed = bench.run(bench.session(), get_database("postgresql").dialect.list_prepared(None))
     assert [str(each.gid) for each in listed] == [foreign]  # type: ignore[attr-defined]

@@ -199,6 +199,6 @@ def test_every_invariant_has_an_injected_bug() -> None:
             if isinstance(node, ast.Call):
                 called = node.func.attr if isinstance(node.func, ast.Attribute) else getattr(node.func, "id", "")
                 texts = [each.value for each in node.args if isinstance(each, ast.Constant) and each.value is not False]
-                if called.lstrip("_") in ("must", "violate") and texts:
+                if called.lstrip("_") in ("must", "require", "violate", "report_violation") and texts:
                     found.add(texts[0])
     assert found == BUGS.keys()

@@ -9,10 +9,10 @@ import pytest
 
 from raftcoord.consensus.engine import MEMBERS, NO_OP
 from raftcoord.core.tables.locks import Acquire
-from raftcoord.core.tables.members import encode, founded
+from raftcoord.core.tables.members import encode, make_initial_members
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.participants.interface import Abort, Commit, Prepare
-from raftcoord.storage.node_db import Stored
+from raftcoord.storage.node_db import StoredState
 from raftcoord.storage.records import Entry
 from raftcoord.tools.sim.branches import BranchChecker
 from raftcoord.tools.sim.lock_programs import LockPrograms, _HeldLock
@@ -86,12 +86,16 @@ def test_duplicate_run_is_a_violation_unless_txid_reused() -> None:
 def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
     found: list[Violation] = []
     identities = {NodeName(f"n{number}"): str(number) * 32 for number in (1, 2, 3)}
-    members = founded({name: (int(name[1]), identity, "peer:1", "client:1") for name, identity in identities.items()})
+    members = make_initial_members(
+        {name: (int(name[1]), identity, "peer:1", "client:1") for name, identity in identities.items()}
+    )
     disks = DurabilityChecker(list(identities), found.append)
     disks.on_wiped("n2", removed=False)
     disks._identity["n2"] = identities[NodeName("n2")]
     log = [Entry(NO_OP, 1, 0), Entry(MEMBERS + encode(members) if stored else NO_OP, 2, 1)]
-    disks._record_disk_state("n1", Stored(1, None, log, 1, 0, {}, bytes(16), {}))  # what n1 finds when it starts again
+    disks._record_disk_state(
+        "n1", StoredState(1, None, log, 1, 0, {}, bytes(16), {})
+    )  # what n1 finds when it starts again
     disks.check_may_vote("n2", "an acknowledgement")
     assert [violation.invariant for violation in found] == ([] if stored else ["one leader"])
 

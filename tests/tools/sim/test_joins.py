@@ -32,7 +32,7 @@ BUGS = {
     "an omitted branch gets the COMMIT": (Handoff, "_offer", _offer_the_transactions_outcome),
     "an omitted branch counts as finished": (Handoff, "_is_complete", lambda self, name, wait: not wait.is_named),
     "the resolver reports outcomes without finishing them": (Sweep, "_try_to_end", lambda self, outcome: True),
-    "MariaDB's branches are ended between sweeps": (MariaDb, "detaches", Dialect.detaches),
+    "MariaDB's branches are ended between sweeps": (MariaDb, "detaches_on_prepare", Dialect.detaches_on_prepare),
 }
 
 

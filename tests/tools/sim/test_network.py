@@ -81,10 +81,10 @@ def test_sent_since_accounts_for_delayed_data() -> None:
     line.say(b"y")
     released_at = line.loop.now
     on_time = pytest.approx(released_at, abs=0.02)
-    assert line.network.sent_since("a", "b", released_at) == on_time
+    assert line.network.earliest_send_time("a", "b", released_at) == on_time
     line.network.unclog("a", "b")
     line.pass_time()
-    assert line.network.sent_since("a", "b", released_at) == sent_at
-    assert line.network.sent_since("a", "c", released_at) == on_time
-    assert line.network.sent_since("b", "a", released_at) == on_time
-    assert line.network.sent_since("a", "b", released_at + 0.5) > released_at
+    assert line.network.earliest_send_time("a", "b", released_at) == sent_at
+    assert line.network.earliest_send_time("a", "c", released_at) == on_time
+    assert line.network.earliest_send_time("b", "a", released_at) == on_time
+    assert line.network.earliest_send_time("a", "b", released_at + 0.5) > released_at

@@ -11,7 +11,7 @@ PROGRAM = """
 import signal, sys
 from multiprocessing import util
 
-from raftcoord.tools.sim.seed_runner import hunt
+from raftcoord.tools.sim.seed_runner import simulate_seeds
 from raftcoord.tools.sim.recipe import Recipe
 
 spawn, left = util.spawnv_passfds, [int(sys.argv[1])]
@@ -25,7 +25,7 @@ def spawn_and_interrupt(*given):
 
 util.spawnv_passfds = spawn_and_interrupt
 try:
-    for ended in hunt(Recipe(), range(100), workers=2):
+    for ended in simulate_seeds(Recipe(), range(100), workers=2):
         pass
 except KeyboardInterrupt:
     print("interrupted")

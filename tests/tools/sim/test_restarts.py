@@ -21,7 +21,7 @@ def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write
     disks = DurabilityChecker(["n1"], found.append)
     disks.on_stored("n1", confirmed)
     if failed is not None:
-        disks.on_failed("n1", failed)
+        disks.on_write_failed("n1", failed)
     db: Any = NodeDb.open(directory, cluster_name="sim", node="n1")
     for write in stored:
         db.write(write)
@@ -30,7 +30,7 @@ def broken(directory: Path, stored: list[Write], confirmed: Write, failed: Write
     data = db.load()
     raft = SimpleNamespace(term=data.term, vote=data.vote, log=SimpleNamespace(last_index=data.log[-1].index))
     consensus: Any = SimpleNamespace(group=SimpleNamespace(raft=raft), ledger=None)
-    disks.compare = lambda *_: None  # these tests have no ledger
+    disks.check_ledger_matches_log = lambda *_: None  # these tests have no ledger
     disks.on_node_opened("n1", db, consensus)
     db.close()
     return [violation.invariant for violation in found]

@@ -19,7 +19,7 @@ from raftcoord.tools.sim import pool
 from raftcoord.tools.sim.faults import KINDS
 from raftcoord.tools.sim.pool import WORKERS_MAX
 from raftcoord.tools.sim.recipe import Recipe
-from raftcoord.tools.sim.seed_runner import SeedResult, Summary, hunt, run_one
+from raftcoord.tools.sim.seed_runner import SeedResult, Summary, simulate_seed, simulate_seeds
 from tests.tools.sim import seed_runner_hooks
 
 SHORT = Recipe(duration_s=1.0)
@@ -36,8 +36,11 @@ def summary_of(results: Any) -> Summary:
 @pytest.mark.parametrize("workers", [1, 2])
 def test_summary_is_independent_of_workers_and_order(workers: int) -> None:
     seeds = range(30, 32)
-    seed_runner_hooks = summary_of(hunt(SHORT, seeds, workers=workers)).to_json()
-    assert seed_runner_hooks == summary_of(run_one(seed, SHORT.made()) for seed in reversed(seeds)).to_json()
+    seed_runner_hooks = summary_of(simulate_seeds(SHORT, seeds, workers=workers)).to_json()
+    assert (
+        seed_runner_hooks
+        == summary_of(simulate_seed(seed, SHORT.build_settings()) for seed in reversed(seeds)).to_json()
+    )
     assert seed_runner_hooks["held"] is True
     assert seed_runner_hooks["seeds"] == 2
     assert seed_runner_hooks["decisions"] > 0
@@ -48,7 +51,7 @@ def test_summary_is_independent_of_workers_and_order(workers: int) -> None:
 @pytest.mark.nightly
 def test_hung_or_crashed_seed_does_not_stop_other_seeds() -> None:
     recipe = Recipe(duration_s=1.0, kinds=(), around="tests.tools.sim.seed_runner_hooks:misbehaving")
-    summary = summary_of(hunt(recipe, range(2, 9), workers=1, seed_s_max=1.0))
+    summary = summary_of(simulate_seeds(recipe, range(2, 9), workers=1, seed_s_max=1.0))
     assert summary.seeds == 7
     failures = {result.seed: result.failure for result in summary.failed}
     assert set(failures) == {seed_runner_hooks.HANGS, seed_runner_hooks.DIES, seed_runner_hooks.RAISES}
@@ -63,7 +66,9 @@ def test_hung_or_crashed_seed_does_not_stop_other_seeds() -> None:
 @pytest.mark.nightly
 def test_worker_killed_after_last_seed_is_not_a_failure() -> None:
     assert summary_of(
-        hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:killed_at_the_end"), range(2), workers=1)
+        simulate_seeds(
+            replace(SHORT, around="tests.tools.sim.seed_runner_hooks:killed_at_the_end"), range(2), workers=1
+        )
     ).held
     assert multiprocessing.active_children() == []
 
@@ -71,19 +76,19 @@ def test_worker_killed_after_last_seed_is_not_a_failure() -> None:
 @pytest.mark.nightly
 def test_seed_timeout_excludes_cpu_wait(monkeypatch: pytest.MonkeyPatch) -> None:
     recipe = replace(SHORT, around="tests.tools.sim.seed_runner_hooks:slow")
-    assert "took longer than 1 s" in summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).verdict
-    monkeypatch.setattr(pool, "queued_s", lambda pid: time.monotonic())
-    assert summary_of(hunt(recipe, range(1), workers=1, seed_s_max=1.0)).held
+    assert "took longer than 1 s" in summary_of(simulate_seeds(recipe, range(1), workers=1, seed_s_max=1.0)).verdict
+    monkeypatch.setattr(pool, "read_cpu_wait_s", lambda pid: time.monotonic())
+    assert summary_of(simulate_seeds(recipe, range(1), workers=1, seed_s_max=1.0)).held
 
 
 @pytest.mark.skipif(not Path("/proc/self/schedstat").exists(), reason="this system does not say it")
 def test_cpu_wait_time_is_reported() -> None:
-    assert 0 < pool.queued_s(os.getpid()) < time.monotonic()
+    assert 0 < pool.read_cpu_wait_s(os.getpid()) < time.monotonic()
 
 
 @pytest.mark.nightly
 def test_closing_results_stops_workers() -> None:
-    results = hunt(SHORT, range(10_000), workers=2)
+    results = simulate_seeds(SHORT, range(10_000), workers=2)
     next(results)
     assert len(multiprocessing.active_children()) == 2
     results.close()  # type: ignore[attr-defined]
@@ -94,10 +99,10 @@ def test_closing_results_stops_workers() -> None:
 def test_workers_exit_when_parent_is_killed(tmp_path: Path) -> None:
     program = (
         "import multiprocessing, sys\n"
-        "from raftcoord.tools.sim.seed_runner import hunt\n"
+        "from raftcoord.tools.sim.seed_runner import simulate_seeds\n"
         "from raftcoord.tools.sim.recipe import Recipe\n"
         "if __name__ == '__main__':\n"
-        "    for result in hunt(Recipe(duration_s=1.0), range(100_000), workers=1):\n"
+        "    for result in simulate_seeds(Recipe(duration_s=1.0), range(100_000), workers=1):\n"
         "        print(*(child.pid for child in multiprocessing.active_children()), flush=True)\n"
     )
     script = tmp_path / "hunting.py"
@@ -123,7 +128,7 @@ def runs(pid: int) -> bool:
 
 @pytest.mark.nightly
 def test_workers_ignore_ctrl_c() -> None:
-    results = hunt(SHORT, range(3), workers=1)
+    results = simulate_seeds(SHORT, range(3), workers=1)
     first = next(results)
     (worker,) = multiprocessing.active_children()
     assert worker.pid is not None
@@ -133,11 +138,11 @@ def test_workers_ignore_ctrl_c() -> None:
 
 @pytest.mark.nightly
 def test_recipe_accepts_custom_settings() -> None:
-    assert Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT").made() == seed_runner_hooks.SHORT
-    assert Recipe(settings="tests.tools.sim.seed_runner_hooks:five", duration_s=3.0, kinds=()).made() == replace(
-        seed_runner_hooks.five(), duration_s=3.0, kinds=()
-    )
-    (result,) = hunt(Recipe(settings="tests.tools.sim.seed_runner_hooks:five", kinds=()), [1], workers=1)
+    assert Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT").build_settings() == seed_runner_hooks.SHORT
+    assert Recipe(
+        settings="tests.tools.sim.seed_runner_hooks:five", duration_s=3.0, kinds=()
+    ).build_settings() == replace(seed_runner_hooks.five(), duration_s=3.0, kinds=())
+    (result,) = simulate_seeds(Recipe(settings="tests.tools.sim.seed_runner_hooks:five", kinds=()), [1], workers=1)
     assert result.held
     assert result.injected == {}
     assert "n5" not in result.outcomes
@@ -175,7 +180,7 @@ def test_recipe_accepts_custom_settings() -> None:
 )
 def test_invalid_recipe_is_refused_before_any_seed_runs(recipe: Recipe, says: str) -> None:
     with pytest.raises(ConfigError) as caught:
-        hunt(recipe, range(4), workers=1)
+        simulate_seeds(recipe, range(4), workers=1)
     assert says in str(caught.value)
     assert multiprocessing.active_children() == []
 
@@ -183,12 +188,12 @@ def test_invalid_recipe_is_refused_before_any_seed_runs(recipe: Recipe, says: st
 @pytest.mark.parametrize("workers", [0, -1, WORKERS_MAX + 1])
 def test_worker_count_out_of_range_is_rejected(workers: int) -> None:
     with pytest.raises(ConfigError, match=f"1 to {WORKERS_MAX}, got {workers}"):
-        hunt(SHORT, range(4), workers=workers)
+        simulate_seeds(SHORT, range(4), workers=workers)
 
 
 def test_failing_around_context_raises_config_error() -> None:
     with pytest.raises(ConfigError, match=r"seed_runner_hooks:failing failed: RuntimeError: no such place"):
-        list(hunt(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:failing"), range(4), workers=1))
+        list(simulate_seeds(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:failing"), range(4), workers=1))
     assert multiprocessing.active_children() == []
 
 
@@ -198,9 +203,9 @@ def test_summary_groups_failing_seeds_by_invariant() -> None:
     )
     for seed in range(100, 200):
         summary.add(SeedResult(seed, settled_s=(seed - 99) / 100))
-    assert summary.by_invariant == {"liveness": [4], "one outcome": [1, 5]}
+    assert summary.seeds_by_invariant == {"liveness": [4], "one outcome": [1, 5]}
     assert summary.verdict == "BROKEN: 3 of 103 seeds; seed 1: one outcome: what 1"
-    assert summary.settled() == {"p50": 0.5, "p99": 0.99, "max": 1.0}
+    assert summary.recovery_percentiles() == {"p50": 0.5, "p99": 0.99, "max": 1.0}
     assert summary.to_json()["seeds_held"] == 100
 
 

@@ -11,7 +11,7 @@ from raftcoord.tools.sim import locks, operators, over_http, sagas
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.liveness import LIVENESS_S
 from raftcoord.tools.sim.recipe import Recipe
-from raftcoord.tools.sim.seed_runner import Summary, hunt
+from raftcoord.tools.sim.seed_runner import Summary, simulate_seeds
 from raftcoord.tools.sim.simulation import Settings, Simulation
 from raftcoord.tools.sim.world import World
 
@@ -52,7 +52,7 @@ def test_move_horizon_deadline_uses_node_clock(monkeypatch: pytest.MonkeyPatch) 
         assert machine.consensus is not None
         assert machine.process is not None
         proposal = machine.consensus.group.proposals.gathering[-1].proposals[-1]
-        left_s.append(proposal.deadline - machine.process.local(world.loop.now))
+        left_s.append(proposal.deadline - machine.process.to_local_time(world.loop.now))
 
     monkeypatch.setattr(operators, "move_horizon", observed)
     plan = [Fault(0.0, 0.0, "drift", value=0.001), Fault(2.0, 2.2, "moved-horizon", value=1e6)]
@@ -72,11 +72,11 @@ def test_mixed_seeds_cover_all_features() -> None:
 @pytest.mark.parametrize(("nodes", "count"), [(3, 24), (5, 12)])
 def test_first_seeds_pass_and_cover_fault_kinds(nodes: int, count: int) -> None:
     summary = Summary()
-    for result in hunt(Recipe(nodes=nodes), range(1, count + 1), workers=2):
+    for result in simulate_seeds(Recipe(nodes=nodes), range(1, count + 1), workers=2):
         summary.add(result)
     again = f"raftcoord sim replay SEED --nodes {nodes}"
-    assert summary.held, f"{summary.verdict}\nby invariant: {summary.by_invariant}\nrun one again: {again}"
+    assert summary.held, f"{summary.verdict}\nby invariant: {summary.seeds_by_invariant}\nrun one again: {again}"
     assert summary.seeds == count
-    assert summary.decisions > 10 * count
-    assert len(summary.unseen) < 3, "the seeds leave faults out"
-    assert summary.settled()["max"] < LIVENESS_S
+    assert summary.decision_count > 10 * count
+    assert len(summary.unseen_fault_kinds) < 3, "the seeds leave faults out"
+    assert summary.recovery_percentiles()["max"] < LIVENESS_S

@@ -11,11 +11,11 @@ from typing import Any
 import pytest
 
 from raftcoord.errors import ConfigError, RaftcoordError
-from raftcoord.tools.sim.case import FailureCase, explain, shrink
+from raftcoord.tools.sim.case import FailureCase, build_failure_case, shrink
 from raftcoord.tools.sim.fault import RESOLVERS, Fault
-from raftcoord.tools.sim.faults import KINDS, draw, draw_for_databases, draw_for_services
+from raftcoord.tools.sim.faults import KINDS, draw_cluster_faults, draw_database_faults, draw_service_faults
 from raftcoord.tools.sim.recipe import Recipe, check_plan, read_plan
-from raftcoord.tools.sim.seed_runner import run_one
+from raftcoord.tools.sim.seed_runner import simulate_seed
 from raftcoord.tools.sim.simulation import BANKS, Settings, Simulation
 from raftcoord.tools.sim.timeline import TracedRun
 from tests.tools.sim import seed_runner_hooks
@@ -27,9 +27,9 @@ PLANTED = Recipe(around="tests.tools.sim.seed_runner_hooks:overwriting", duratio
 def case() -> FailureCase:
     """Return a case caused by the injected bug. The lowest seeds are avoided because they are slow to shrink."""
     with seed_runner_hooks.overwriting():
-        broken = (seed for seed in range(10, 40) if run_one(seed, PLANTED.made()).invariant)
+        broken = (seed for seed in range(10, 40) if simulate_seed(seed, PLANTED.build_settings()).invariant)
         seed = next(broken)
-    return explain(seed, PLANTED)
+    return build_failure_case(seed, PLANTED)
 
 
 @pytest.mark.nightly
@@ -68,14 +68,14 @@ def test_saved_plan_reproduces_violation_and_digest(case: FailureCase, tmp_path:
 
 @pytest.mark.nightly
 def test_shrinking_is_deterministic(case: FailureCase) -> None:
-    again = explain(case.seed, PLANTED)
+    again = build_failure_case(case.seed, PLANTED)
     assert again == case
 
 
 @pytest.mark.nightly
 def test_shrink_returns_failing_plan_at_run_limit(case: FailureCase) -> None:
     with seed_runner_hooks.overwriting():
-        shrunk = shrink(case.seed, PLANTED.made(), runs_max=1)
+        shrunk = shrink(case.seed, PLANTED.build_settings(), runs_max=1)
     assert shrunk is not None
     assert (shrunk.runs, len(shrunk.plan)) == (1, shrunk.drawn)
 
@@ -84,7 +84,7 @@ def test_shrink_returns_failing_plan_at_run_limit(case: FailureCase) -> None:
 def test_passing_seed_cannot_be_shrunk() -> None:
     assert shrink(1, seed_runner_hooks.SHORT) is None
     with pytest.raises(RaftcoordError, match="seed 1 broke a promise in the first run but not in the second"):
-        explain(1, Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT"))
+        build_failure_case(1, Recipe(settings="tests.tools.sim.seed_runner_hooks:SHORT"))
 
 
 @pytest.mark.nightly
@@ -100,7 +100,7 @@ def test_timeline_is_complete_and_filters_by_txid() -> None:
     assert TracedRun(3, settings).format_all() == traced.format_all()
     assert "/raftcoord-sim-" not in told
     txid = next(line.txid for line in traced.lines if line.txid is not None)
-    about = traced.about(txid)
+    about = traced.format_transaction(txid)
     others = {str(line.txid) for line in traced.lines if line.txid not in (None, txid)}
     assert len(about) < len(traced.lines)
     assert not any(other in line for other in others for line in about)
@@ -167,9 +167,9 @@ def test_generated_plans_pass_validation() -> None:
     settings = Settings(nodes=5)
     kinds = set()
     for seed in range(60):
-        plan = draw(random.Random(seed), ["n1", "n2", "n3", "n4", "n5"], list(BANKS), 8.0, tuple(KINDS))
-        plan += draw_for_databases(random.Random(seed), RESOLVERS, 8.0, tuple(KINDS))
-        plan += draw_for_services(random.Random(seed), settings.machines, 8.0, tuple(KINDS))
+        plan = draw_cluster_faults(random.Random(seed), ["n1", "n2", "n3", "n4", "n5"], list(BANKS), 8.0, tuple(KINDS))
+        plan += draw_database_faults(random.Random(seed), RESOLVERS, 8.0, tuple(KINDS))
+        plan += draw_service_faults(random.Random(seed), settings.machines, 8.0, tuple(KINDS))
         check_plan(plan, settings)
         kinds |= {fault.kind for fault in plan}
     assert kinds == set(KINDS)

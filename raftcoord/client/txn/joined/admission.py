@@ -13,7 +13,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.problems import DATABASE_TAG, database_prefix
 from raftcoord.client.transport.side_channel import SideChannel
-from raftcoord.databases.database import identity_of
+from raftcoord.databases.database import read_database_identity
 from raftcoord.databases.owners import Owner
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Unavailable
@@ -26,7 +26,7 @@ _RECHECK_INTERVAL_S: Final = 60.0
 """How often the join flag is checked, because a restore can remove it (s)."""
 
 
-class Admission:
+class ResolverCheck:
     """Checks that a service's database has a resolver. This class is thread-safe.
 
     The constructor raises ConfigError if the resource is named "default" or has no URL.
@@ -124,12 +124,18 @@ class Admission:
 
         with open_session(self._resource) as session:
             dialect = session.dialect
-            named_ms = session.run(dialect.named_ms(self._owner))
-            if named_ms is None and session.database.server is None and session.run(dialect.owners()) is None:
-                session.run(dialect.create_marks())  # a SQLite file otherwise gets the table with its first branch
-            if named_ms is not None and not session.run(dialect.has_join_flag(self._owner)):
+            owner_created_ms = session.run(dialect.read_owner_created_ms(self._owner))
+            if (
+                owner_created_ms is None
+                and session.database.server is None
+                and session.run(dialect.read_owners()) is None
+            ):
+                session.run(
+                    dialect.create_marker_table()
+                )  # a SQLite file otherwise gets the table with its first branch
+            if owner_created_ms is not None and not session.run(dialect.has_join_flag(self._owner)):
                 session.run(dialect.add_owner(self._owner.join_flag))
-            identity = session.run(identity_of(session.database))
-        if (prefix := "" if named_ms is None else database_prefix(named_ms)) != self._prefix:
+            identity = session.run(read_database_identity(session.database))
+        if (prefix := "" if owner_created_ms is None else database_prefix(owner_created_ms)) != self._prefix:
             self._valid_until = -math.inf
         self._prefix, self.identity, self._read_at = prefix, identity, monotonic()

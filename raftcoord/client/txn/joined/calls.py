@@ -30,7 +30,7 @@ from raftcoord.client.txn.operations import ENDED
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import AbortCause, Aborted, Declined, LocalProtocolError, RaftcoordError
-from raftcoord.types import TxId, checked_branch
+from raftcoord.types import TxId, validate_branch
 
 _log: Final = logging.getLogger("raftcoord.client")
 
@@ -66,12 +66,12 @@ class ServiceCalls:
         """Whether the services have applied the outcome."""
 
     @property
-    def prepared(self) -> tuple[str, ...]:
+    def prepared_branches(self) -> tuple[str, ...]:
         """The branches that a COMMIT must name."""
         return tuple(name for call in self._calls if call.state is ReceiptState.PREPARED for name in call.branches)
 
     @property
-    def taken(self) -> set[str]:
+    def used_branches(self) -> set[str]:
         """The branch names that services may have prepared. These names cannot be used for another call."""
         calls = (call for call in self._calls if call.state is not ReceiptState.DECLINED)
         return {name for call in calls for name in (call.ticket.resource, *call.branches)}
@@ -89,11 +89,11 @@ class ServiceCalls:
 
         ``others`` names the transaction's other branches, and ``left`` returns its remaining seconds.
         """
-        name, shared = checked_branch(service), get_join_state(self._services)
+        name, shared = validate_branch(service), get_join_state(self._services)
         shared.hooks.check_capacity()
         key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
         with self._lock:
-            used = tuple(sorted({*others, *self.taken}))
+            used = tuple(sorted({*others, *self.used_branches}))
             if self._is_closed:
                 raise LocalProtocolError(ENDED)
             if name in used:
@@ -105,7 +105,7 @@ class ServiceCalls:
                 raise LocalProtocolError(f"a transaction with {len(used)} branches cannot call another service")
             left_ms = max(1, int(left() * 1000))
             ticket = Ticket(key_id, self._txid, secrets.token_hex(8), name, wall_ms(), left_ms, used)
-            self._calls.append(call := ServiceCall(ticket.signed(key)))
+            self._calls.append(call := ServiceCall(ticket.with_signature(key)))
         return call
 
     def end(self, call: ServiceCall, response: Any) -> None:
@@ -174,7 +174,7 @@ class ServiceCalls:
         call.state = ReceiptState.FAILED
         return Aborted(self._txid, reason, call.ticket.resource, cause)
 
-    def mark(self) -> Callable[[], None]:
+    def mark_rollback_point(self) -> Callable[[], None]:
         """Return a callback to run when a savepoint set at this point is rolled back.
 
         The callback makes the transaction rollback-only if a service may have prepared inside the savepoint.
@@ -196,7 +196,7 @@ class ServiceCalls:
         """Stop accepting calls. Force a rollback if a call is unfinished or its branches are invalid."""
         with self._lock:
             self._is_closed = True
-        names = [*others, *self.prepared]
+        names = [*others, *self.prepared_branches]
         for call in self._calls:
             if call.state is None:
                 self._fail_call(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
@@ -209,7 +209,7 @@ class ServiceCalls:
 
     async def finish(self, seconds: float) -> None:
         """Have the services' resolvers apply the decision immediately, and wait for them. Log a warning on timeout."""
-        names, until, failures = self.prepared, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
+        names, until, failures = self.prepared_branches, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
         while names and not self.are_finished:
             if self._io.time() >= until:
                 _log.warning(
@@ -230,7 +230,7 @@ class ServiceCalls:
 
         An undecided transaction is aborted. If the request fails, the resolvers' periodic sweeps finish the branches.
         """
-        txid, names = self._txid, tuple(self.taken)
+        txid, names = self._txid, tuple(self.used_branches)
 
         async def finish(executor: RequestExecutor) -> None:
             await executor.ask(operations.FINISH, (txid, names), _FINISH_TIMEOUT_S)

@@ -51,26 +51,28 @@ class Join:
     def ticket(self) -> Ticket:
         """The parsed ticket. Raises InvalidTicket if it is missing or malformed."""
         if self._ticket is None:
-            raise refuse(f"the header {TICKET_HEADER} is missing or malformed; call this endpoint with tx.http")
+            raise reject_ticket(f"the header {TICKET_HEADER} is missing or malformed; call this endpoint with tx.http")
         return self._ticket
 
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
         """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
         ticket, shared = self.ticket, get_join_state(services)
         if ticket.has_expired(wall_ms()):
-            raise refuse("the ticket has expired; check the clocks of the caller and the service")
+            raise reject_ticket("the ticket has expired; check the clocks of the caller and the service")
         key = shared.keys.get_cached(ticket.key_id) or await services.call(shared.keys.fetch, ticket.key_id)
         if key is None:
             self._is_key_unknown = True
             raise Unavailable("no node that this service can reach has the ticket's key")
         if not ticket.is_signed_with(key):
-            raise refuse("the ticket's signature is wrong")
+            raise reject_ticket("the ticket's signature is wrong")
         if ticket.resource not in resources:
-            raise refuse(f"the ticket is for {ticket.resource!r}, but this service has {', '.join(sorted(resources))}")
+            raise reject_ticket(
+                f"the ticket is for {ticket.resource!r}, but this service has {', '.join(sorted(resources))}"
+            )
         shared.hooks.check_capacity()
 
     @contextmanager
-    def running(self) -> Iterator[None]:
+    def track_request(self) -> Iterator[None]:
         """Record the result of the whole request, from ``verify`` to the end of its transaction."""
         try:
             yield
@@ -80,7 +82,7 @@ class Join:
         self._is_done = True
 
     @contextmanager
-    def in_view(self) -> Iterator[None]:
+    def track_view(self) -> Iterator[None]:
         """Record an exception from the application's code. Only such an exception can decline the request."""
         try:
             yield
@@ -91,12 +93,12 @@ class Join:
     def headers(self, status: int) -> dict[str, str]:
         """Return the receipt headers for a final response with this HTTP status."""
         call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._choose_receipt_state(status)
-        unsure = () if self.nested is None else sorted(self.nested.taken)[: limits.TICKET_NAMES_MAX]
+        unsure = () if self.nested is None else sorted(self.nested.used_branches)[: limits.TICKET_NAMES_MAX]
         receipt = Receipt(call_id, state, self.branches if state is ReceiptState.PREPARED else tuple(unsure))
         return {RECEIPT_HEADER: receipt.header, "Cache-Control": "no-store"}
 
     def _choose_receipt_state(self, status: int) -> ReceiptState:
-        error, has_nested = self._error, self.nested is not None and bool(self.nested.taken)
+        error, has_nested = self._error, self.nested is not None and bool(self.nested.used_branches)
         if self.nested is not None and self.nested.forbids_retry:
             return ReceiptState.INVALID
         if self._is_done:
@@ -109,7 +111,7 @@ class Join:
             return ReceiptState.INVALID
         if error is None or error is not self._view_error:
             return ReceiptState.INVALID if isinstance(error, Refused | Declined) else ReceiptState.FAILED
-        if self.is_doomed or isinstance(error, Unavailable) or is_temporary(status):
+        if self.is_doomed or isinstance(error, Unavailable) or is_retryable_status(status):
             return ReceiptState.FAILED
         if has_nested or status < 400:
             why = "refused after a nested call had prepared" if has_nested else f"rolled back with status {status}"
@@ -118,12 +120,12 @@ class Join:
         return ReceiptState.DECLINED
 
 
-def is_temporary(status: int) -> bool:
+def is_retryable_status(status: int) -> bool:
     """Return whether a request that got this status may succeed in a new transaction."""
     return status >= 500 or status in (408, 429)
 
 
-def refuse(reason: str) -> InvalidTicket:
+def reject_ticket(reason: str) -> InvalidTicket:
     """Log why a ticket was rejected, and return the InvalidTicket to raise.
 
     The reason is logged because the caller's error message only points to the service's log.

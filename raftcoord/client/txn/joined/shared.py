@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from typing import Final
 
-from raftcoord.client.txn.joined.admission import Admission
+from raftcoord.client.txn.joined.admission import ResolverCheck
 from raftcoord.client.txn.joined.hooks import WaitingHooks
 from raftcoord.client.txn.joined.keys import TicketKeys
 from raftcoord.client.txn.services import ClientServices
@@ -18,14 +18,14 @@ class JoinState:
     def __init__(self, services: ClientServices) -> None:
         self._side_channel = services.side_channel
         self._resources = () if services.settings.home is None else services.settings.home.resources
-        self._admissions: dict[Owner, Admission] = {}
+        self._admissions: dict[Owner, ResolverCheck] = {}
         self.keys = TicketKeys(services.side_channel)
         self.hooks = WaitingHooks(services.side_channel)
 
-    def admission(self, owner: Owner) -> Admission:
+    def get_resolver_check(self, owner: Owner) -> ResolverCheck:
         """Return the cached resolver check for ``owner``. Raises ConfigError."""
         known = self._admissions
-        return known.get(owner) or known.setdefault(owner, Admission(owner, self._resources, self._side_channel))
+        return known.get(owner) or known.setdefault(owner, ResolverCheck(owner, self._resources, self._side_channel))
 
     def close(self) -> None:
         self.hooks.close()

@@ -38,7 +38,7 @@ class Command(BaseCommand):  # type: ignore[misc]
             runtime.import_views()
             for name in modules:
                 import_application(name)
-            stop = daemon.stop_event()
+            stop = daemon.install_stop_handlers()
             runtime.start(threads)
         except RaftcoordError as error:
             raise CommandError(str(error)) from None

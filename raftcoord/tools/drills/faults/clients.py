@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple
 from raftcoord._internal.loops import wait_until
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.databases import drivers
-from raftcoord.databases.fences import make_table
+from raftcoord.databases.fences import ensure_table
 from raftcoord.errors import Aborted, InDoubt, Overloaded, RaftcoordError, Unavailable
 from raftcoord.tools.drills import programs
 from raftcoord.tools.drills.banks import list_prepared_txids
@@ -211,8 +211,8 @@ def _create_counters(database: Path) -> None:
         counters = [(lock, kind) for lock in LOCKS for kind in (FENCED, UNFENCED)]
         connection.executemany("INSERT INTO counters VALUES (?, ?, 0)", counters)
     with closing(drivers.connect(f"sqlite:///{database}")) as session:
-        session.run(session.dialect.create_marks())
-        make_table(session)
+        session.run(session.dialect.create_marker_table())
+        ensure_table(session)
 
 
 def _count_lost_increments(database: Path, kind: str) -> tuple[int, int]:

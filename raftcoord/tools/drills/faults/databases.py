@@ -17,7 +17,7 @@ from dataclasses import astuple
 from typing import TYPE_CHECKING, Final
 
 from raftcoord._internal.loops import wait_until
-from raftcoord.databases.registry import named
+from raftcoord.databases.registry import get_database
 from raftcoord.errors import RaftcoordError
 from raftcoord.tools import database_servers as servers
 from raftcoord.tools.drills import programs
@@ -25,7 +25,7 @@ from raftcoord.tools.drills.client_history import Told
 from raftcoord.tools.drills.database_banks import PlannedDatabase
 from raftcoord.tools.drills.faults.nodes import kill
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
-from raftcoord.tools.drills.load import Load
+from raftcoord.tools.drills.load import LoadGenerator
 from raftcoord.tools.drills.orders import HOME_BANK, OpeningBalances, Order
 from raftcoord.tools.drills.paying_program import PayingJob, pay_all
 from raftcoord.tools.drills.programs import Begun, HeldAtPoint, JournalReader, LeftToResolver
@@ -51,7 +51,9 @@ def plan_two_databases(opening: OpeningBalances, second: str = "mariadb") -> Map
 
 def describe_missing_databases(*, mysql: bool = False) -> str:
     """Describe the missing database servers and drivers and how to install them, or return "" if none is missing."""
-    absent = [why for title, why in servers.missing(variants=mysql).items() if not (mysql and title == "MariaDB")]
+    absent = [
+        why for title, why in servers.find_missing_servers(variants=mysql).items() if not (mysql and title == "MariaDB")
+    ]
     if not all(importlib.util.find_spec(driver) for driver in ("psycopg", "pymysql")):
         absent.append("psycopg or PyMySQL is not installed (pip install 'psycopg[binary]' 'PyMySQL[rsa]')")
     return "; ".join(absent)
@@ -89,17 +91,17 @@ class PayingProgram:
         self.has_open = False
         self.is_up = False
         self.orders = {order.order_id for order in orders}
-        self.journal = JournalReader(job.file("journal"))
+        self.journal = JournalReader(job.file_path("journal"))
         self.process = cluster.add_program(job.name)
         self.job = job
         self._work = work
         self._client_id_step = client_id_step
-        job.file("orders").write_text(json.dumps([astuple(order) for order in orders]), encoding="utf-8")
+        job.file_path("orders").write_text(json.dumps([astuple(order) for order in orders]), encoding="utf-8")
 
     def start(self) -> None:
         """Start or restart the program, and block until it is ready."""
         self.held_in = None
-        self.job.file("stop").unlink(missing_ok=True)
+        self.job.file_path("stop").unlink(missing_ok=True)
         self.process.command = programs.build_command(self._work, self.job)
         self.job = self.job._replace(client=self.job.client + self._client_id_step)  # use a new client ID per start
         self.process.start()
@@ -113,7 +115,7 @@ class PayingProgram:
 
     async def kill_in_mid_commit(self) -> TxId:
         """Kill the program after COMMIT is decided but before either database commits, and return the txid."""
-        self.job.file("stop").touch()
+        self.job.file_path("stop").touch()
         if (held_in := await wait_until(lambda: self.held_in, STOP_TIMEOUT_S)) is None:
             raise RaftcoordError(
                 f"{self.name} decided nothing for {STOP_TIMEOUT_S:g} s, so it was not killed; check its log"
@@ -139,7 +141,7 @@ class PayingPrograms:
     def __init__(
         self,
         cluster: DrillCluster,
-        load: Load,
+        load: LoadGenerator,
         orders: Sequence[Order],
         count: int,
         resources: tuple[str, str],
@@ -219,7 +221,7 @@ class PayingPrograms:
             for entry in program.journal.read_new():
                 match entry:
                     case Begun(txid, order):
-                        history.begin(txid, order)
+                        history.record_attempt(txid, order)
                         program.has_open = True
                     case HeldAtPoint(txid):
                         program.held_in = txid
@@ -253,13 +255,13 @@ async def kill_at(point: str, candidates: Sequence[PayingProgram], cluster: Dril
 
     The first program to reach the point kills itself.
     """
-    candidates[0].job.point_file(point).touch()
+    candidates[0].job.crash_point_path(point).touch()
     ended = await wait_until(lambda: [each for each in candidates if each.process.pid is None], POINT_TIMEOUT_S)
     if not ended:
         raise PromiseBroken("stalled", f"no process reached the point '{point}' within {POINT_TIMEOUT_S:g} s")
     program = ended[0]
     program.is_up = False
-    if program.process.ended()[1] != -signal.SIGKILL:
+    if program.process.poll_exit()[1] != -signal.SIGKILL:
         raise PromiseBroken("program fell", f"{program.name} exited unexpectedly: {program.last_log_line()}")
     yield FaultStep(f"kill -9 of {program.name} {point}")
     await asyncio.to_thread(program.start)
@@ -296,12 +298,12 @@ async def kill_resolver_in_mid_commit(program: PayingProgram, cluster: DrillClus
 
 async def kill_server(kind: str, cluster: DrillCluster) -> FaultSteps:
     """Kill and restart a database server, then check that the resolver finishes its prepared branches."""
-    title = named(kind).title
+    title = get_database(kind).title
     await cluster.kill(kind)
     yield FaultStep(f"kill -9 of the {title} server")
     await cluster.start(kind)
     since_s = asyncio.get_running_loop().time()
-    if not (left := await asyncio.to_thread(cluster.databases.prepared, kind)):
+    if not (left := await asyncio.to_thread(cluster.databases.list_prepared, kind)):
         yield FaultStep(f"{title} started again; no branch was left prepared there")
         return
     held_s = await cluster.wait_until_unlocked(left, since_s)

@@ -15,8 +15,8 @@ from raftcoord._internal.env import wall_ms
 from raftcoord._internal.loops import wait_until
 from raftcoord.limits import ClockBounds
 from raftcoord.tools.drills.failpoints import (
-    NodePoint,
-    PointHit,
+    CrashPointHit,
+    NodeCrashPoint,
     clear_claim,
     read_claim,
     read_failpoints,
@@ -41,27 +41,29 @@ SYNC_DELAY_MS: Final = 100
 """Extra fsync latency of a slow disk. It is about 100 times a good disk's, but too short to trigger an election."""
 
 
-def kill_at(point: NodePoint) -> FaultAction:
+def kill_at(point: NodeCrashPoint) -> FaultAction:
     """Return a fault that kills a coordinator at ``point`` and checks the transaction's outcome."""
 
     async def kill(cluster: DrillCluster) -> FaultSteps:
-        leader = await cluster.leader()
+        leader = await cluster.find_leader()
         hit = await _trigger_crash(cluster, point)
         if hit is None:
             raise PromiseBroken("not reached", f"no node that coordinates a transaction reached the point {point!s}")
         deposed = leader if hit.name == leader.name else None
         yield FaultStep(f"kill -9 of {hit.name} in transaction {hit.txid}, {point}", deposed)
         await cluster.start(hit.name)
-        state = await cluster.outcome(hit.txid)
-        if state is not point.outcome:
-            what = f"its coordinator {hit.name} was killed {point}, so it must be {point.outcome}; it is {state}"
+        state = await cluster.resolve_outcome(hit.txid)
+        if state is not point.expected_outcome:
+            what = (
+                f"its coordinator {hit.name} was killed {point}, so it must be {point.expected_outcome}; it is {state}"
+            )
             raise PromiseBroken("wrong outcome", what, hit.txid)
         yield FaultStep(f"{hit.name} started again; the transaction is {state}")
 
     return kill
 
 
-async def _trigger_crash(cluster: DrillCluster, point: NodePoint) -> PointHit | None:
+async def _trigger_crash(cluster: DrillCluster, point: NodeCrashPoint) -> CrashPointHit | None:
     """Arm ``point`` on all running nodes and return the resulting crash, or None after POINT_TIMEOUT_S."""
     directory = cluster.config.data_dir
     clear_claim(directory)
@@ -96,12 +98,12 @@ async def _enable_failpoint(cluster: DrillCluster, name: str, wanted: str, value
 
 async def set_leader_clock_ahead(cluster: DrillCluster) -> FaultSteps:
     """Set the leader's clock two days ahead, and check that the horizon does not advance early."""
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     async with _enable_failpoint(cluster, leader.name, "clock_ms", CLOCK_JUMP_HOURS * _HOUR_MS):
         yield FaultStep(
             f"the clock of {leader.name}, the leader of term {leader.term}, jumps {CLOCK_JUMP_HOURS} hours ahead"
         )
-        for name, node in (await cluster.node_statuses()).items():
+        for name, node in (await cluster.fetch_node_statuses()).items():
             early_ms = node["horizon_ms"] - (wall_ms() - node["retention_ms"])
             if early_ms > ClockBounds().spread_ms_max:
                 early = f"{name} forgets {early_ms / _HOUR_MS:.1f} hours too early"
@@ -124,7 +126,7 @@ async def slow_leader_disk(cluster: DrillCluster) -> FaultSteps:
 
     The leader handles messages only between fsyncs, and each decision waits for a majority of the disks.
     """
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     async with _enable_failpoint(cluster, leader.name, "sync_ms", SYNC_DELAY_MS):
         yield FaultStep(
             f"each sync of {leader.name}, the leader of term {leader.term}, takes {SYNC_DELAY_MS} ms longer"
@@ -134,7 +136,7 @@ async def slow_leader_disk(cluster: DrillCluster) -> FaultSteps:
 
 async def slow_follower_disk(cluster: DrillCluster) -> FaultSteps:
     """Slow down a follower's disk, and check that the leader keeps its term."""
-    before = await cluster.leader()
+    before = await cluster.find_leader()
     name = await find_follower(cluster)
     async with _enable_failpoint(cluster, name, "sync_ms", SYNC_DELAY_MS):
         yield FaultStep(f"each sync of {name}, a follower, takes {SYNC_DELAY_MS} ms longer")

@@ -37,7 +37,7 @@ def _make_partition_fault(choose: Callable[[DrillCluster, Leader], Sequence[str]
     """Return a fault that partitions the minority selected by ``choose`` from the other nodes."""
 
     async def partition(cluster: DrillCluster) -> FaultSteps:
-        leader = await cluster.leader()
+        leader = await cluster.find_leader()
         minority = choose(cluster, leader)
         majority = [name for name in cluster.nodes if name not in minority]
         ours, theirs = _join_names(minority), _join_names(majority)
@@ -71,7 +71,7 @@ async def deafen_leader(cluster: DrillCluster) -> FaultSteps:
 
     Check that the leader can no longer commit, and that the other nodes still can.
     """
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     others = [name for name in cluster.nodes if name != leader.name]
     with _heal_on_exit(cluster) as network:
         network.cut(others, [leader.name])
@@ -86,7 +86,7 @@ async def deafen_follower(cluster: DrillCluster) -> FaultSteps:
 
     Check that the follower's vote requests do not depose the leader (hazard H12).
     """
-    before = await cluster.leader()
+    before = await cluster.find_leader()
     name = cluster.choose([name for name in cluster.nodes if name != before.name])
     with _heal_on_exit(cluster) as network:
         network.cut([other for other in cluster.nodes if other != name], [name])
@@ -102,7 +102,7 @@ async def form_ring(cluster: DrillCluster) -> FaultSteps:
     Each node keeps just enough neighbours on both sides to reach a majority. A ring of three nodes is fully connected,
     so in that case the link between the leader and one follower is cut.
     """
-    before = await cluster.leader()
+    before = await cluster.find_leader()
     ring = [before.name, *(name for name in cluster.nodes if name != before.name)]
     reach = (len(ring) // 2 + 1) // 2
     far = [
@@ -123,10 +123,10 @@ async def form_ring(cluster: DrillCluster) -> FaultSteps:
 
 async def slow_follower(cluster: DrillCluster) -> FaultSteps:
     """Delay the link between the leader and one follower, so that the majority forms without that follower."""
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     name = cluster.choose([name for name in cluster.nodes if name != leader.name])
     with _heal_on_exit(cluster) as network:
-        network.slow(leader.name, name, FOLLOWER_DELAY_S)
+        network.set_delay(leader.name, name, FOLLOWER_DELAY_S)
         yield FaultStep(
             f"the link between {leader.name}, the leader, and {name} takes {1000 * FOLLOWER_DELAY_S:g} ms each way"
         )
@@ -138,7 +138,7 @@ async def slow_links(cluster: DrillCluster) -> FaultSteps:
     with _heal_on_exit(cluster) as network:
         for number, one in enumerate(cluster.nodes):
             for other in cluster.nodes[number + 1 :]:
-                network.slow(one, other, ALL_LINKS_DELAY_S)
+                network.set_delay(one, other, ALL_LINKS_DELAY_S)
         yield FaultStep(f"every link between nodes takes {1000 * ALL_LINKS_DELAY_S:g} ms each way")
     yield FaultStep("the links are fast again")
 

@@ -27,12 +27,12 @@ def choose_follower(cluster: DrillCluster, leader: Leader) -> str:
 
 async def find_follower(cluster: DrillCluster) -> str:
     """Wait for a leader, then pick a running follower, or the leader if it is the only running node."""
-    return choose_follower(cluster, await cluster.leader())
+    return choose_follower(cluster, await cluster.find_leader())
 
 
 def _make_kill_fault(which: Literal["node", "leader", "follower", "coordinator"]) -> FaultAction:
     async def kill_one(cluster: DrillCluster) -> FaultSteps:
-        leader = await cluster.leader()
+        leader = await cluster.find_leader()
         match which:
             case "node":
                 name = cluster.choose(cluster.up)
@@ -41,7 +41,7 @@ def _make_kill_fault(which: Literal["node", "leader", "follower", "coordinator"]
             case "follower":
                 name = choose_follower(cluster, leader)
             case "coordinator":
-                name = await cluster.busiest_node()
+                name = await cluster.find_busiest_node()
         await cluster.kill(name)
         if name == leader.name:
             yield FaultStep(f"kill -9 of {name}, the leader of term {leader.term}", leader)
@@ -116,7 +116,7 @@ async def pause_leader(cluster: DrillCluster) -> FaultSteps:
 
     If another node was elected in the meantime, the suspended node resumes as a stale leader.
     """
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     await cluster.pause(leader.name)
     yield FaultStep(f"{leader.name}, the leader of term {leader.term}, paused", leader)
     await cluster.resume(leader.name)
@@ -125,7 +125,7 @@ async def pause_leader(cluster: DrillCluster) -> FaultSteps:
 
 async def pause_follower(cluster: DrillCluster) -> FaultSteps:
     """Suspend and resume a follower, and check that it does not depose the leader (hazard H12)."""
-    before = await cluster.leader()
+    before = await cluster.find_leader()
     name = choose_follower(cluster, before)
     await cluster.pause(name)
     yield FaultStep(f"{name}, a follower in term {before.term}, paused")
@@ -140,7 +140,7 @@ async def check_leader_unchanged(cluster: DrillCluster, before: Leader, after: s
 
     ``after`` describes the fault in the error message.
     """
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     if leader != before:
         raise PromiseBroken(
             "deposed",
@@ -157,7 +157,7 @@ async def rolling_restart(cluster: DrillCluster) -> FaultSteps:
 
     Each node must rejoin the cluster before the next is stopped.
     """
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     names = sorted(cluster.up, key=lambda name: name == leader.name)
     await _stop_within_timeout(cluster, names[0])
     yield FaultStep(f"SIGTERM of {names[0]}, and then of each other node in turn, the leader last")
@@ -185,7 +185,7 @@ async def _check_rejoined(cluster: DrillCluster, name: str, after: str) -> None:
 
 async def wipe_node(cluster: DrillCluster) -> FaultSteps:
     """Delete a follower's data, and check that its peers refuse it until it is replaced (hazard H16)."""
-    leader = await cluster.leader()
+    leader = await cluster.find_leader()
     name = choose_follower(cluster, leader)
     await _start_without_data(cluster, name)
     what = f"kill -9 of {name}, a follower; its data directory deleted, and it was started without it"

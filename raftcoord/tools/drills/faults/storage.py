@@ -12,7 +12,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from raftcoord.storage.segment import SECTOR, batch_starts
+from raftcoord.storage.segment import SECTOR, batch_offsets
 from raftcoord.tools.drills.faults.nodes import find_follower, replace_wiped_node
 from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
 
@@ -76,7 +76,7 @@ def _make_corruption_fault(harm: Callable[[Path, random.Random], str]) -> FaultA
     return damage
 
 
-def _cut_journal(directory: Path, rng: random.Random) -> str:
+def _truncate_journal(directory: Path, rng: random.Random) -> str:
     path, written = _find_newest_journal(directory)
     at = max(0, written[-1] - _LOST_SECTORS) * SECTOR + SECTOR // 2
     with path.open("r+b") as file:
@@ -97,7 +97,7 @@ def _flip_bit(directory: Path, rng: random.Random) -> str:
 
 def _lose_batches(directory: Path, rng: random.Random) -> str:
     path, _ = _find_newest_journal(directory)
-    at = batch_starts(path.read_bytes())[-_LOST_BATCHES:][0]
+    at = batch_offsets(path.read_bytes())[-_LOST_BATCHES:][0]
     size = path.stat().st_size
     with path.open("r+b") as file:
         file.truncate(at)
@@ -115,7 +115,7 @@ def _find_newest_journal(directory: Path) -> tuple[Path, list[int]]:
     return path, [number for number, marker in enumerate(path.read_bytes()[SECTOR - 1 :: SECTOR]) if marker]
 
 
-truncate_journal: Final = _make_corruption_fault(_cut_journal)
+truncate_journal: Final = _make_corruption_fault(_truncate_journal)
 """A fault that truncates the journal in the middle of an acknowledged record (a torn tail)."""
 
 discard_last_batches: Final = _make_corruption_fault(_lose_batches)
@@ -132,13 +132,13 @@ async def swap_data(cluster: DrillCluster) -> FaultSteps:
     one, other = sorted(cluster.rng.sample(list(cluster.up), 2))
     for name in (one, other):
         await cluster.kill(name)
-    cluster.swap_data(one, other)
+    cluster.swap_data_dirs(one, other)
     refused = [await cluster.refuses_to_start(name, "belongs to node") for name in (one, other)]
     if not all(refused):
         wrong = one if not refused[0] else other
         raise PromiseBroken("damage not seen", f"{wrong} has started on the data of another node")
     yield FaultStep(f"kill -9 of {one} and {other}, and their data directories were swapped; both refused to start")
-    cluster.swap_data(one, other)
+    cluster.swap_data_dirs(one, other)
     for name in (one, other):
         await cluster.start(name)
     yield FaultStep(f"{one} and {other} have their own data again, and were started again")

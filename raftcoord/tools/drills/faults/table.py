@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from raftcoord.tools.drills.failpoints import NodePoint
+from raftcoord.tools.drills.failpoints import NodeCrashPoint
 from raftcoord.tools.drills.faults import clients, failpoints, links, nodes, storage
 from raftcoord.tools.drills.faults.record import DrillFault
 from raftcoord.tools.drills.user_nodes import KILL, PAUSE, RESUME, START, STOP
@@ -12,11 +12,11 @@ from raftcoord.tools.drills.user_nodes import KILL, PAUSE, RESUME, START, STOP
 _KILL_HOOKS: Final = (KILL, START)
 _PAUSE_HOOKS: Final = (PAUSE, RESUME)
 _POINTS: Final = {
-    "before-votes": NodePoint.SUBMITTED,
-    "after-votes": NodePoint.VOTED,
-    "after-decision": NodePoint.DECIDED,
-    "after-reply": NodePoint.REPLIED,
-    "after-commit": NodePoint.ACKNOWLEDGED,
+    "before-votes": NodeCrashPoint.SUBMITTED,
+    "after-votes": NodeCrashPoint.VOTED,
+    "after-decision": NodeCrashPoint.DECIDED,
+    "after-reply": NodeCrashPoint.REPLIED,
+    "after-commit": NodeCrashPoint.ACKNOWLEDGED,
 }
 
 _ALL_FAULTS: Final = (
