@@ -47,7 +47,7 @@ class ObservedState(enum.StrEnum):
     ABSENT = "absent"
     """The database did not participate, or its branch was rolled back, or the marker was deleted."""
     NO_MARKERS = "no_markers"
-    """The marker table is missing, or is younger than the transaction."""
+    """The marker table is missing, or is newer than the transaction."""
     UNREADABLE = "unreadable"
 
 

@@ -84,13 +84,13 @@ _CLOSE_CASE_ADVICE: Final = (
     "necessary, and close the case with: raftcoord txn close {0} --all --as NAME --why TEXT"
 )
 _NO_MARKER_TABLE_MESSAGE: Final = (
-    "committed in the ledger and not prepared here. The table of markers is missing, so the database cannot show "
+    "committed in the ledger and not prepared here. The marker table is missing, so the database cannot show "
     + _CLOSE_CASE_ADVICE
     + ". "
     "raftcoord resource init {0} creates the table for later transactions"
 )
 _NEW_MARKER_TABLE_MESSAGE: Final = (
-    "committed in the ledger and not prepared here. The table of markers is younger than the transaction, or was "
+    "committed in the ledger and not prepared here. The marker table is newer than the transaction, or was "
     "emptied, so it cannot show " + _CLOSE_CASE_ADVICE
 )
 

@@ -29,7 +29,7 @@ from raftcoord._internal.backoff import backoff
 from raftcoord.api import fields, operations
 from raftcoord.api.watches import WatchPage
 from raftcoord.client.transport.cluster_requests import ClusterRequests
-from raftcoord.client.txn.coordinator import lost
+from raftcoord.client.txn.coordinator import convert_connection_error
 from raftcoord.client.txn.io import BRANCH_ERRORS, BlockIO, LoopIO, ThreadIO
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.databases import drivers
@@ -211,9 +211,11 @@ class SnapshotCoordinator:
             except BranchEnded:
                 ended.append(session.branch)
             except Occupied as error:
-                torn = lost(error, f"the snapshot of {session.branch!r} became invalid during the block")
+                torn = convert_connection_error(
+                    error, f"the snapshot of {session.branch!r} became invalid during the block"
+                )
             except BRANCH_ERRORS as error:
-                torn = lost(
+                torn = convert_connection_error(
                     error,
                     f"the snapshot of {session.branch!r} could not be validated at the end of the block; read "
                     "everything again",
@@ -236,7 +238,7 @@ class SnapshotCoordinator:
 
 
 def _make_snapshot_error(session: BaseSession, error: RaftcoordError) -> RaftcoordError:
-    return lost(error, f"no snapshot was taken of {session.branch!r}")
+    return convert_connection_error(error, f"no snapshot was taken of {session.branch!r}")
 
 
 def validate_connections(connections: Mapping[str, Any], resources: frozenset[str]) -> dict[Branch, Any]:
