@@ -257,7 +257,10 @@ class Rehearsal:
         return all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
 
     def end(self, kind: type[BaseException] | None) -> None:
-        """Leave the savepoints. Raises Aborted or LocalProtocolError where a real block would."""
+        """Release the savepoints, or roll them back after an error.
+
+        Raises Aborted or LocalProtocolError in the same cases as a real transaction.
+        """
         self._operations.close()
         try:
             with contextlib.suppress(RolledBackError), self._savepoints:

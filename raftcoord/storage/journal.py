@@ -313,8 +313,8 @@ class RaftJournal:
     def _preallocate(self, descriptor: int, size: int) -> None:
         """Extend a file of ``size`` bytes to its full length with zeros.
 
-        If the disk is nearly full, the file grows with each write instead. That is slower, but leaves the space to the
-        node.
+        If the disk is nearly full, the file grows with each write instead. That is slower, but keeps space free for
+        the node's other files.
         """
         if size >= self._length or shutil.disk_usage(self._directory).free < PREALLOCATION_SPACE_FACTOR * self._length:
             return

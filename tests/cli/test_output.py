@@ -11,7 +11,7 @@ import pytest
 FULL = Path("/dev/full")
 RUN = "import sys; from raftcoord_cli.entry import main; sys.exit(main())"
 OUTCOME = """import sys; from raftcoord_cli.options import Output
-Output({json}).outcome({{'txid': 'a1'}}, 'COMMITTED a1'); sys.exit(3)"""
+Output({json}).print_outcome({{'txid': 'a1'}}, 'COMMITTED a1'); sys.exit(3)"""
 
 
 @pytest.mark.skipif(not FULL.exists(), reason="there is no /dev/full here")

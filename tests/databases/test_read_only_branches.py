@@ -47,7 +47,7 @@ def execute_sql(connection: Any, sql: str) -> None:
     cursor.close()
 
 
-def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
+def has_no_writes(bank: Bank, *said: str, connection: Any = None) -> bool:
     made, session, given = begin_branch(bank, connection or bank.connect())
     for sql in said:
         execute_sql(given, sql)
@@ -59,10 +59,10 @@ def has_only_read(bank: Bank, *said: str, connection: Any = None) -> bool:
 
 
 def test_read_only_branch_is_detected(bank: Bank) -> None:
-    assert has_only_read(bank)
-    assert has_only_read(bank, LOOK)
-    assert not has_only_read(bank, LOOK, ADD)
-    assert not has_only_read(bank, "INSERT INTO accounts VALUES ('bob', 1)", "DELETE FROM accounts WHERE name = 'bob'")
+    assert has_no_writes(bank)
+    assert has_no_writes(bank, LOOK)
+    assert not has_no_writes(bank, LOOK, ADD)
+    assert not has_no_writes(bank, "INSERT INTO accounts VALUES ('bob', 1)", "DELETE FROM accounts WHERE name = 'bob'")
 
 
 def test_ended_branch_is_not_read_only(bank: Bank) -> None:
@@ -75,13 +75,13 @@ def test_ended_branch_is_not_read_only(bank: Bank) -> None:
 
 
 def test_locking_or_serializable_branch_is_not_read_only(pg: PostgreSqlBank) -> None:
-    assert not has_only_read(pg, f"{LOOK} FOR UPDATE")
-    assert not has_only_read(pg, "LOCK TABLE accounts IN SHARE MODE")
+    assert not has_no_writes(pg, f"{LOOK} FOR UPDATE")
+    assert not has_no_writes(pg, "LOCK TABLE accounts IN SHARE MODE")
     serializable = pg.connect()
     serializable.isolation_level = psycopg.IsolationLevel.SERIALIZABLE
-    assert not has_only_read(pg, LOOK, connection=serializable)
-    assert has_only_read(pg, "SELECT pg_advisory_xact_lock(1)")
-    assert not has_only_read(pg, "DECLARE later CURSOR WITH HOLD FOR SELECT 1")  # it runs at COMMIT
+    assert not has_no_writes(pg, LOOK, connection=serializable)
+    assert has_no_writes(pg, "SELECT pg_advisory_xact_lock(1)")
+    assert not has_no_writes(pg, "DECLARE later CURSOR WITH HOLD FOR SELECT 1")  # it runs at COMMIT
 
 
 def test_writing_through_foreign_table_counts_as_writing(
@@ -100,9 +100,9 @@ def test_writing_through_foreign_table_counts_as_writing(
     ):
         with psycopg.connect(pg.url, autocommit=True) as admin:
             admin.execute(sql)  # type: ignore[call-overload]
-    assert not has_only_read(pg, "SELECT * FROM far_accounts")
-    assert not has_only_read(pg, "SELECT * FROM far_accounts FOR UPDATE")
-    assert not has_only_read(pg, "UPDATE far_accounts SET amount = 0")
+    assert not has_no_writes(pg, "SELECT * FROM far_accounts")
+    assert not has_no_writes(pg, "SELECT * FROM far_accounts FOR UPDATE")
+    assert not has_no_writes(pg, "UPDATE far_accounts SET amount = 0")
     made, session, given = begin_branch(pg, pg.connect())
     execute_sql(given, "UPDATE far_accounts SET amount = 0")
     assert given.execute("SELECT txid_current_if_assigned()").fetchone() == (None,)

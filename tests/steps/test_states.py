@@ -100,7 +100,7 @@ def test_transitions_change_only_expected_rows(shop: Shop) -> None:
 def test_job_properties_decode_owner_column() -> None:
     for name, rows in {
         "has_lease": f"{LEASED} held/lease",
-        "deaths": f"{LEASED} held/lease",
+        "expired_lease_count": f"{LEASED} held/lease",
         "is_queued": "open/in-line undoing/in-line held/in-line",
         "is_forced": "undoing/operator",
         "is_paused": "held/txid held/in-line held/paused held/paused-open held/lease",

@@ -129,7 +129,7 @@ async def test_both_peers_report_rejected_credentials(
             await asyncio.to_thread(dialed_by_a_thread, served.node.client_port, who)
 
 
-@pytest.mark.parametrize("step", ["secured", "SharedConnection"])
+@pytest.mark.parametrize("step", ["wrap_socket", "SharedConnection"])
 async def test_connection_reset_does_not_hide_tls_error(
     step: str, keys: Keys, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -188,14 +188,14 @@ class ParticipantCalls:
         The decision must be ABORT, because only this block can propose COMMIT. The transaction becomes rollback-only.
         """
         unexplained = Aborted(self._txid, str(used), None, AbortCause.DECIDED_ELSEWHERE)
-        self._rollback_only.begin(unexplained)
+        self._rollback_only.begin_critical_section(unexplained)
         reason = AbortReason(str(used), AbortCause.DECIDED_ELSEWHERE)
         with suppress(RaftcoordError):
             status = await self._requests.ask(operations.STATUS, self._txid, seconds=limits.RELEASE_WAIT_MS / 1000)
             if status.state is State.ABORTED and status.cause is not None:
                 reason = AbortReason(status.reason, status.cause, status.branch or None, status.code)
         error = self._force_rollback(reason.reason, reason.branch, reason.cause, reason.code)
-        self._rollback_only.end(unexplained)
+        self._rollback_only.end_critical_section(unexplained)
         return error
 
     # -- releasing ------------------------------------------------------------------------------------------------

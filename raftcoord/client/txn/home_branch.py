@@ -62,7 +62,7 @@ class Row:
         self._is_wanted = False
 
     @contextmanager
-    def roll_back_on_error(self) -> Iterator[None]:
+    def mark_rolled_back_on_error(self) -> Iterator[None]:
         """Mark the row as rolled back on error, because the application may catch the error and commit."""
         try:
             yield
@@ -189,7 +189,7 @@ class HomeBranch:
         """Write ``row`` if the home database is enlisted. Otherwise it is written on enlistment."""
         if self._operations.is_closed:  # the row shares the outcome of the transaction
             return
-        with row.roll_back_on_error():
+        with row.mark_rolled_back_on_error():
             async with self._operations.turn:
                 if not self._operations.is_closed:
                     self._operations.check()

@@ -26,11 +26,11 @@ class RollbackOnly:
         """Mark the transaction rollback-only."""
         self._first = self._first or Failure(branch, error)
 
-    def begin(self, error: RaftcoordError) -> None:
+    def begin_critical_section(self, error: RaftcoordError) -> None:
         """Begin work that must not be interrupted. Until ``end(error)``, a commit fails with ``error``."""
         self._unfinished.append(error)
 
-    def end(self, error: RaftcoordError) -> None:
+    def end_critical_section(self, error: RaftcoordError) -> None:
         """End the section started by ``begin(error)``."""
         self._unfinished.remove(error)
 

@@ -58,14 +58,14 @@ class Savepoints:
 
     async def rollback_to(self, name: str) -> None:
         """Roll back to the savepoint, and release it."""
-        self._rollback_only.begin(
+        self._rollback_only.begin_critical_section(
             _INTERRUPTED_ERROR
         )  # Ctrl-C may come after the calls are undone and before the branches are
         if name in self._open:
             self._open[name]()
         self._pop_savepoint(name)
         await self._execute_in_all_branches(f"ROLLBACK TO SAVEPOINT {name}", f"RELEASE SAVEPOINT {name}")
-        self._rollback_only.end(_INTERRUPTED_ERROR)
+        self._rollback_only.end_critical_section(_INTERRUPTED_ERROR)
 
     @property
     def are_open(self) -> bool:
@@ -84,13 +84,13 @@ class Savepoints:
 
     async def _execute_in_all_branches(self, *statements: str) -> None:
         """Execute the statements in every branch, even if one branch fails."""
-        self._rollback_only.begin(_INTERRUPTED_ERROR)
+        self._rollback_only.begin_critical_section(_INTERRUPTED_ERROR)
         for branch in self._branches:
             try:
                 await self._io.run(branch.session, _run_statements(*statements))
             except BRANCH_ERRORS as error:
                 self._rollback_only.set(error, branch)
-        self._rollback_only.end(_INTERRUPTED_ERROR)
+        self._rollback_only.end_critical_section(_INTERRUPTED_ERROR)
 
 
 def _run_statements(*statements: str) -> SqlProgram[None]:

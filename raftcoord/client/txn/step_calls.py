@@ -55,7 +55,7 @@ class _StepCall(NamedTuple):
 
 
 class StepCalls:
-    """Runs a transaction's steps, and records them through ``home``."""
+    """Runs a transaction's steps, and records them in the home database, which stores its jobs."""
 
     def __init__(self, coordinator: ClientCoordinator, home: HomeBranch) -> None:
         # A call in a thread must not keep the connections open.
@@ -158,7 +158,7 @@ class StepCalls:
             if (claim := await self._home.claim(found.id)) is None:
                 continue
             known = self._request.known.get(found.id)
-            with claim.roll_back_on_error():
+            with claim.mark_rolled_back_on_error():
                 if known is not None and known.is_running:  # its caller was cancelled, and its thread continues
                     until = monotonic() + self._coordinator.remaining_s()
                     await self._request.call(self._request.wait_for_calls, [found.id], until)
@@ -237,7 +237,7 @@ class StepCalls:
         )
         claim = await self._home.claim(intent.id)
         assert claim is not None  # the id is new
-        with claim.roll_back_on_error():
+        with claim.mark_rolled_back_on_error():
             request.open_steps.add(intent.id)
             request.known[intent.id] = KnownStep(step, unsent_by=self._txid)
             await self._home.call_outside_transaction(store.steps.insert, intent)

@@ -422,7 +422,7 @@ def _skew_client_clock(run: Nemesis, fault: Fault) -> None:
 
 @_fault_kind("moved-horizon", 1, 2.0, value=FaultValue(lambda draw: draw.rng.uniform(2_000.0, 2e8)))
 def _move_horizon_ahead(run: Nemesis, fault: Fault) -> None:
-    """The horizon is moved into the future by up to two days, and an operator lowers it."""
+    """An operator moves the horizon up to two days into the future, and later lowers it."""
 
     def lower() -> None:
         if not run.is_healed:

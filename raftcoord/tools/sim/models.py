@@ -295,7 +295,7 @@ class DecisionsModel(TableModel):
         """Apply a Decide, Complete, Close or Settle command. Return the new decision if one was made, else None."""
         match command:
             case Decide(txid, verdict, branches):
-                forgets_ms = self.models[HorizonModel].ms
+                forgets_ms = self.models[HorizonModel].horizon_ms
                 if (txid not in self.decided or txid in self.lost) and txid.ms >= forgets_ms:
                     asked = self.models[LocksModel].possibly_prepared(txid) if verdict is Verdict.ABORT else frozenset()
                     made = self.decided[txid] = ModelDecision(verdict, asked.union(branches), term, index)

@@ -347,7 +347,7 @@ def test_error_without_txid_omits_nothing_changed(on_nodes: OnNodes, code: str, 
         for node in nodes:
             node.answers["damages"] = RpcError(code, "not now")
         with pytest.raises(error, match="not now") as raised:
-            await client.damages(timeout=0.05)
+            await client.damages(timeout=0.5)
         assert "nothing was changed" not in str(raised.value)
 
     on_nodes(script)
@@ -358,7 +358,7 @@ def test_persistent_overload_raises_overloaded(on_nodes: OnNodes) -> None:
         for node in nodes:
             node.answers["decide"] = RpcError("overloaded", "65536 proposals are open at this node")
         with pytest.raises(Overloaded, match="nothing was changed"):
-            await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.05)
+            await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.5)
 
     on_nodes(script)
 

@@ -102,7 +102,7 @@ def test_close_does_not_wait_for_silent_node(monkeypatch: pytest.MonkeyPatch) ->
             waited_s.append(seconds)
             report(done, seconds)
 
-        monkeypatch.setattr(client._requests._acks, "_start_sender", noted)
+        monkeypatch.setattr(client._requests._acks, "_report", noted)
         client.close()
         assert 0 < sum(waited_s) <= 0.1
 

@@ -41,7 +41,7 @@ def fresh() -> dict[str, Connection]:
 
 def test_single_writer_with_reader_needs_no_decision() -> None:
     course = Asked("ab", fresh(), reading="a")
-    assert course.said == ["has_only_read a", "has_only_read b", "commit_one_phase b", "commit_one_phase a"]
+    assert course.said == ["has_no_writes a", "has_no_writes b", "commit_one_phase b", "commit_one_phase a"]
     assert course.coordinator.outcome is None
     assert course.coordinator.txid is None
 

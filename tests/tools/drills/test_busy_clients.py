@@ -31,7 +31,7 @@ class Cluster(SimpleNamespace):
         super().__init__(
             directory=directory,
             config_path=directory / "cluster.yaml",
-            plan=SimpleNamespace(opening_balances=OPENING),
+            plan=SimpleNamespace(opening=OPENING),
             files=create_bank_databases(directory, OPENING),
             programs={},
             attempts=attempts,
