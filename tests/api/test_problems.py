@@ -30,7 +30,7 @@ def test_reachable_database_has_no_problems() -> None:
     assert find_problems({"n1": node(report("ledger")), "n2": Unavailable("connection refused")}) == []
 
 
-def test_newest_report_across_nodes_wins() -> None:
+def test_newest_resolver_report_overrides_older_one_on_other_node() -> None:
     old = report("ledger", 5 * SILENT_MS, trouble="it cannot be reached: refused")
     assert find_problems({"n1": node(old), "n2": node(report("ledger")), "n3": node()}) == []
 

@@ -28,7 +28,7 @@ def test_quantile_is_capped_at_last_bucket() -> None:
     assert quantile_ms(durations.counts, 0.99) == BOUNDS_MS[-1]
 
 
-def test_dashboard_uses_same_buckets() -> None:
+def test_dashboard_script_and_api_use_same_histogram_buckets() -> None:
     script = Path(raftcoord.__file__).parent.joinpath("node/http/page/plots.js").read_text(encoding="utf-8")
     found = re.search(r"BOUNDS_MS = \[0, ([^]]*)\]", script)
     assert found is not None

@@ -167,7 +167,7 @@ def test_cluster_name_mismatch_is_rejected(site: Site, tmp_path: Path) -> None:
     assert "till" not in {row["name"] for row in site.json("participant", "ls")["participants"]}
 
 
-def test_ctrl_c_in_second_up_keeps_nodes_running(site: Site) -> None:
+def test_ctrl_c_in_up_command_does_not_stop_already_running_nodes(site: Site) -> None:
     up = subprocess.Popen(site.command("up"), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert up.stdout is not None

@@ -93,7 +93,7 @@ def test_interrupted_growth_shows_results_and_exits_130(asked: list[GrowthOption
     assert (told.exit_code, json.loads(told.stdout)["interrupted"]) == (130, True)
 
 
-def test_database_table_omits_unknown_ratio() -> None:
+def test_databases_report_omits_ratio_without_nodes_if_unknown() -> None:
     plain, coordinated = (
         Throughput(100, 1.0, 100.0, 1.0, 1.0, {"clients": 62.0}),
         Throughput(40, 1.0, 40.0, 2.0, 2.0, {"nodes": 9.0}),

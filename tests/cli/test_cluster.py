@@ -33,7 +33,7 @@ PAY = {
 WAIT_S = 120.0
 
 
-def test_second_up_starts_nothing(site: Site) -> None:
+def test_up_command_starts_nothing_if_nodes_are_running(site: Site) -> None:
     assert site.json("up", "-d")["started"] == []
     code, stdout, _ = site.run("up", "-d")
     assert code == 0
@@ -124,7 +124,7 @@ def test_transfer_commits_once_and_appears_in_txn_commands(site: Site) -> None:
     assert site.json("submit", "-", "--txid", txid, stdin=less, code=2)["error"]["kind"] == "TxidUsed"
 
 
-def test_no_vote_aborts_with_exit_code_3(site: Site) -> None:
+def test_submit_exits_3_when_participant_votes_no(site: Site) -> None:
     too_much = {"branches": {"bank-a": [{"op": "add", "key": "alice", "amount": -1000, "min": 0}]}}
     outcome = site.json("submit", "-", stdin=too_much, code=3)
     assert (outcome["state"], outcome["branch"]) == ("ABORTED", "bank-a")
@@ -191,7 +191,7 @@ def test_acknowledge_all_clears_pending_damage(site: Site) -> None:
         assert site.run("txn", "acknowledge", "--as", "ann", *wrong)[0] == 2
 
 
-def test_closing_lost_branch_keeps_outcome(site: Site) -> None:
+def test_txn_close_closes_branch_without_changing_outcome(site: Site) -> None:
     txids = [str(site.client.decide(TxId.new(), Verdict.COMMIT, ["gone", "bank-a"]).txid) for _ in range(3)]
     closing = ("--as", "ann", "--why", "the shop was sold")
     assert site.json("txn", "close", "gone", txids[0], *closing) == {"closed": 1}

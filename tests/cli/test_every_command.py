@@ -170,7 +170,7 @@ def test_bare_subcommand_suggests_its_group(typed: str, meant: str) -> None:
     )
 
 
-def test_restart_does_not_suggest_restore() -> None:
+def test_unknown_restart_command_suggests_node_stop_and_start() -> None:
     """``restore`` is the closest name, but it would recreate the cluster."""
     assert "'node stop', and then 'node start'" in usage_error("restart")
 
@@ -290,7 +290,7 @@ def test_completion_works_in_each_shell(shell: str) -> None:
         (["drill", "databases", "cra"], "crashes"),
     ],
 )
-def test_commands_and_options_are_completed(words: list[str], expected: str) -> None:
+def test_shell_completion_offers_commands_and_options(words: list[str], expected: str) -> None:
     completion = ShellComplete(main, {}, "raftcoord", "_RAFTCOORD_COMPLETE")
     assert expected in [each.value for each in completion.get_completions(words[:-1], words[-1])]
 

@@ -82,7 +82,7 @@ def test_lock_ls_reports_truncation(cluster: OneNodeCluster, shell: Shell) -> No
     "asked",
     [signal.SIGTERM, *(pytest.param(each, marks=pytest.mark.nightly) for each in (signal.SIGINT, signal.SIGHUP))],
 )
-def test_interrupted_command_cleans_up_under_lock(shell: Shell, asked: int) -> None:
+def test_lock_run_forwards_signal_and_waits_for_command_cleanup(shell: Shell, asked: int) -> None:
     script = "trap 'sleep 0.2; echo cleaned; exit 9' INT TERM HUP; echo begun; while :; do sleep 0.1; done"
     # A run under nohup or in the background would pass on its ignored signals.
     command = ["env", "--default-signal", *shell.command("lock", "tidy", "--", "sh", "-c", script)]

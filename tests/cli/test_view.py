@@ -16,7 +16,9 @@ from raftcoord_cli import view
 from raftcoord_cli.view import throughput_between
 
 
-def test_leader_timeout_explains_missing_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_for_leader_timeout_explains_each_unreachable_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """n1 is running but unreachable because cluster.yaml changed, so advice to read its log would not help."""
     monkeypatch.setattr(view, "LEADER_TIMEOUT_S", 0)
 

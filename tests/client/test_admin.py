@@ -13,7 +13,7 @@ from raftcoord import ABORT, Admin, AsyncAdmin, AsyncClient, Client, LocalProtoc
 METHODS = [name for name in vars(AsyncAdmin) if not name.startswith("_")]
 
 
-def test_admin_signatures_and_docstrings_match() -> None:
+def test_sync_and_async_admin_methods_share_signatures_and_docstrings() -> None:
     for name in METHODS:
         original = getattr(AsyncAdmin, name)
         for owner in (Admin, Client, AsyncClient):
@@ -26,7 +26,7 @@ def test_client_mock_has_synchronous_methods() -> None:
     assert not isinstance(Mock(spec=Client).nodes, AsyncMock)
 
 
-def test_admin_shares_results_and_lifetime_with_client() -> None:
+def test_admin_returns_same_results_as_client_and_closes_with_it() -> None:
     async def show() -> object:
         async with cluster.async_client() as client:
             return await client.admin.show(txid, timeout=60)

@@ -16,7 +16,7 @@ def test_decorated_function_needs_a_client() -> None:
         transactional(lambda tx, item: item)("tea")
 
 
-def test_local_needs_a_directory_before_the_resources() -> None:
+def test_client_local_rejects_resources_passed_as_directory() -> None:
     with pytest.raises(LocalProtocolError, match="must be a directory"):
         Client.local({"orders": "sqlite:///orders.db"})
 

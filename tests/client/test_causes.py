@@ -78,7 +78,7 @@ def recorded(client: Client, txid: TxId) -> tuple[Any, ...]:
 
 @pytest.mark.parametrize("code", [None, "declined"])
 @pytest.mark.parametrize("text", MISLEADING)
-def test_no_vote_cause_ignores_reason_text(client: Client, text: str, code: str | None) -> None:
+def test_abort_cause_is_voted_no_regardless_of_reason_text(client: Client, text: str, code: str | None) -> None:
     payload, expected = {"text": text, "code": code}, (AbortCause.VOTED_NO, "card", code)
     outcome = client.submit({"card": payload})
     assert fields(outcome) == recorded(client, outcome.txid) == expected
@@ -158,7 +158,7 @@ def test_unavailable_and_forgotten_errors_carry_txid(cluster: OneNodeCluster, cl
     assert forgotten.value.txid == txid
 
 
-def test_run_and_observers_validate_callbacks(cluster: OneNodeCluster, client: Client) -> None:
+def test_client_run_and_events_attach_reject_invalid_callbacks(cluster: OneNodeCluster, client: Client) -> None:
     async def observe(event: object) -> None:
         raise AssertionError
 

@@ -157,12 +157,12 @@ def test_client_does_not_validate_txid_timestamp() -> None:
 
 
 @pytest.mark.parametrize("grace", [0, 0.5, limits.GRACE_MS_MAX / 1000])
-def test_valid_grace_is_accepted(grace: float) -> None:
+def test_valid_grace_period_is_accepted(grace: float) -> None:
     assert AsyncClient.from_addresses(["127.0.0.1:1"], grace=grace).grace == grace
 
 
 @pytest.mark.parametrize("grace", [-0.001, limits.GRACE_MS_MAX / 1000 + 0.001, True, None, "2", float("nan")])
-def test_out_of_range_grace_is_rejected(grace: Any) -> None:
+def test_out_of_range_grace_period_is_rejected(grace: Any) -> None:
     with pytest.raises(LocalProtocolError, match="grace"):
         AsyncClient.from_addresses(["127.0.0.1:1"], grace=grace)
 

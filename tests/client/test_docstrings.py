@@ -85,7 +85,9 @@ def run_example(name: str, cluster: OneNodeCluster, **names: Any) -> dict[str, A
 
 
 @pytest.mark.parametrize("name", EXAMPLES)
-def test_example_runs(name: str, cluster: OneNodeCluster, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_docstring_example_runs(
+    name: str, cluster: OneNodeCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     assert cluster.config.path is not None
     monkeypatch.chdir(cluster.config.path.parent)
     cluster.reset()

@@ -187,7 +187,7 @@ def test_local_client_reloads_tls_but_keeps_cluster_id(stack: ExitStack, tmp_pat
 
 
 @pytest.mark.cluster
-def test_worker_with_a_url_waits_for_the_nodes(
+def test_worker_configured_by_url_waits_for_cluster_to_start(
     stack: ExitStack, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = write_local_config(tmp_path, 1, "demo")

@@ -172,7 +172,7 @@ def test_file_as_data_directory_is_refused(tmp_path: Path) -> None:
         Client.local(tmp_path / "data")
 
 
-def test_resource_list_is_refused(tmp_path: Path) -> None:
+def test_resources_given_as_list_are_refused(tmp_path: Path) -> None:
     with pytest.raises(LocalProtocolError, match="a mapping of names to URLs"):
         Client.local(tmp_path / "data", ["orders"])  # type: ignore[arg-type]
 
@@ -274,7 +274,7 @@ def test_equivalent_url_is_accepted(tmp_path: Path, known: str, given: str) -> N
     assert _write_config(tmp_path, {"a": given}).resource("a").url() == given
 
 
-def test_incomparable_url_is_not_replaced(tmp_path: Path) -> None:
+def test_stored_url_with_unset_variable_raises_config_error(tmp_path: Path) -> None:
     with_resource(tmp_path, "${NOT_SET_HERE}")
     with pytest.raises(ConfigError, match="NOT_SET_HERE is not set"):
         _write_config(tmp_path, {"a": SHOP})

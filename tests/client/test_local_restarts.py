@@ -269,7 +269,7 @@ def test_embedded_interpreter_passes_on_module_path(
     assert process.log_path.read_text() == f"raftcoord node x ready: {sys.prefix}\n"
 
 
-def test_missing_interpreter_error_suggests_up(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_interpreter_error_suggests_raftcoord_up(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in "executable", "prefix", "base_exec_prefix":
         monkeypatch.setattr(sys, name, str(directory / "frozen"))
     with pytest.raises(ConfigError, match=r"sys\.executable .* is not Python.* raftcoord up -d -c"):

@@ -164,7 +164,7 @@ def test_renewal_completes_interrupted_release(cluster: OneNodeCluster) -> None:
     assert asyncio.run(_released_together(cluster, 0)) == []
 
 
-def test_locks_acquires_all_or_none(client: Client) -> None:
+def test_multiple_locks_are_acquired_atomically(client: Client) -> None:
     with client.lock("y"):
         with pytest.raises(NotLocked):
             threaded(lambda: client.locks(["x", "y", "z"], timeout=0.1).acquire())
@@ -201,7 +201,7 @@ def test_reentrant_acquire_raises_deadlock(client: Client) -> None:
         client.lock("mine").acquire()
 
 
-def test_reused_thread_waits_for_earlier_requests_lock(client: Client) -> None:
+def test_second_request_on_reused_thread_waits_for_held_lock(client: Client) -> None:
     """FastAPI runs ``with client.lock(...): yield`` in a thread, which then serves another request."""
     first, second = client.lock("order:1"), client.lock("order:1")
     with ThreadPoolExecutor(1) as thread:

@@ -40,7 +40,7 @@ def test_unstarted_transaction_is_false() -> None:
     assert not NoOutcome(Unavailable("no node answers"))
 
 
-def test_no_vote_is_false() -> None:
+def test_vote_is_falsy_only_if_it_is_no() -> None:
     assert Vote.yes()
     assert Vote.read_only()
     assert not Vote.no("sold out")

@@ -111,7 +111,7 @@ def test_removed_node_campaigns_until_removal_commits() -> None:
     assert not make_timed_out_node(REMOVED, committed=2).take_messages()
 
 
-def test_node_does_not_campaign_on_reported_membership() -> None:
+def test_node_does_not_campaign_if_membership_was_reported_by_peer() -> None:
     assert make_timed_out_node(VOTER).take_messages()
     assert not make_timed_out_node(VOTER._replace(from_peer=True)).take_messages()
 

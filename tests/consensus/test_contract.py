@@ -75,7 +75,7 @@ def test_all_listed_internals_are_used() -> None:
         assert name in SOURCE or name.removeprefix("_SyncObj__") in needed_inside
 
 
-def test_only_known_settings_are_given() -> None:
+def test_engine_passes_only_supported_settings_to_pysyncobj() -> None:
     """SyncObjConf takes any keyword and ignores what it does not know."""
     given = re.findall(
         r"^        (\w+)=", SOURCE[SOURCE.index("return SyncObjConf(") :].partition("\n    )")[0], re.MULTILINE

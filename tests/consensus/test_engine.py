@@ -246,7 +246,7 @@ def test_failed_sync_halts_host_once() -> None:
     run_with_host(test)
 
 
-def test_disk_job_runs_before_step() -> None:
+def test_queued_disk_job_runs_before_proposal_is_stored() -> None:
     async def test(host: Host, around: FakeHostEnvironment, runner: HeldRunner) -> None:
         done: list[Any] = []
         around.disk_jobs.append(DiskJob(lambda: "stored", lambda result, error: done.append((result, error))))

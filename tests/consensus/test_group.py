@@ -103,7 +103,7 @@ def test_barrier_writes_entry_without_commands() -> None:
 # -- too much ---------------------------------------------------------------------------------------------------------
 
 
-def test_proposal_over_limit_is_overloaded() -> None:
+def test_too_many_open_proposals_raise_overloaded() -> None:
     one = make_single_node(NodeBounds(proposals_max=3))
     for i in range(2):
         one.propose(make_decide(i), 9.0, lambda _: None)
@@ -210,7 +210,7 @@ def move_the_horizon(world: World, leader: int, txid: TxId) -> LowerHorizon:
     return LowerHorizon(moved_ms, txid.ms, "anna", 0)
 
 
-def test_follower_barrier_cannot_overtake_lowered_horizon() -> None:
+def test_follower_barrier_waits_for_pending_horizon_lowering() -> None:
     """If the leader was paused before its step, the barrier can be for a txid above the new horizon."""
     world = World()
     leader, txid = world.elect(), world.txid()
@@ -610,7 +610,7 @@ def test_log_is_also_compacted_by_size(slack: int) -> None:
     assert len(one.log) < 20
 
 
-def test_ledger_write_becomes_overdue_under_load() -> None:
+def test_deferred_ledger_write_is_overdue_after_maximum_delay() -> None:
     one = make_stored_node()
     one.propose(make_decide(), 99.0, lambda _: None)
     ready = one.step(1.0)
@@ -777,7 +777,7 @@ def test_proposal_covered_by_snapshot_completes() -> None:
     assert world.verdict(txid) is Verdict.COMMIT
 
 
-def test_decisions_are_stored_early_for_listing() -> None:
+def test_store_soon_skips_ledger_write_delay() -> None:
     one = make_stored_node()
     assert one.store_soon() == one.stored_index
     one.propose(make_decide(), 9.0, lambda _: None)

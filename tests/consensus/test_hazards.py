@@ -705,19 +705,19 @@ def unadmitted_node_refuses_snapshot() -> None:
 
 
 @pytest.mark.parametrize("name", CLAIMS)
-def test_claim_holds(name: str) -> None:
+def test_hazard_check_passes_with_its_fix(name: str) -> None:
     CLAIMS[name].run()
 
 
 @pytest.mark.parametrize("name", CLAIMS)
-def test_claim_fails_without_its_correction(name: str) -> None:
+def test_hazard_check_fails_without_its_fix(name: str) -> None:
     run, without = CLAIMS[name]
     with pytest.raises((AssertionError, Halt)) as failure, without():
         run()
     print(f"{name}: {str(failure.value).splitlines()[0] if str(failure.value) else 'fails'}")
 
 
-def test_every_hazard_has_claim() -> None:
+def test_every_hazard_has_check() -> None:
     assert {name.partition("-")[0] for name in CLAIMS} == {f"H{number}" for number in range(1, 17)}
 
 

@@ -57,7 +57,7 @@ def run(directory: Path, test: Test, nodes: int = 3, start: bool = True, bounds:
     asyncio.run(within())
 
 
-def test_slow_ledger_write_keeps_syncs_inline() -> None:
+def test_slow_ledger_write_does_not_move_log_syncs_to_thread() -> None:
     """Otherwise each ledger write would move later syncs to the thread, where they are slower and would stay."""
 
     async def test() -> None:
@@ -259,7 +259,7 @@ def test_leader_counts_only_its_synced_entries(tmp_path: Path) -> None:
     run(tmp_path, test, nodes=1, start=False)
 
 
-def test_proposals_during_sync_share_next_one(tmp_path: Path) -> None:
+def test_proposals_made_during_sync_are_batched_into_one_entry(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         runner = HeldRunner()
         await cluster.start(runner=runner)

@@ -110,7 +110,7 @@ def test_peer_with_different_node_list_is_refused(names: tuple[str, ...]) -> Non
     assert one.unsaved == {}
 
 
-def test_peer_with_own_identity_is_refused() -> None:
+def test_peer_with_same_identity_as_local_node_is_refused() -> None:
     for one in (TrackedIdentities(), TrackedIdentities(CONFIRMED)):
         with pytest.raises(ConfigError, match="another process uses a copy of the data of node n1"):
             one.check(make_hello(N1, OWN))
@@ -198,7 +198,7 @@ def test_node_joins_membership_that_lists_its_identity() -> None:
     assert one.invitation is None
 
 
-def test_confirmed_voter_must_meet_all_members() -> None:
+def test_hello_from_one_peer_lets_node_join_as_learner_but_not_voter() -> None:
     """That membership may never commit, and another one may list a different identity for this node."""
     one = TrackedIdentities()
     one.check(make_hello(N2, ONE, members=CONFIRMED))
@@ -292,7 +292,7 @@ def test_newer_membership_is_accepted_from_old_or_new_member() -> None:
     assert (behind.reported, behind.peer_addresses[N4]) == (FOUR, "h4:1")
 
 
-def test_non_member_cannot_report_membership_without_us() -> None:
+def test_non_member_cannot_report_membership_that_omits_local_node() -> None:
     one = TrackedIdentities(CONFIRMED)
     with pytest.raises(ConfigError, match="no member"):
         one.check(make_hello(N4, FOURTH, members=FOUR.without_member(N1)))
@@ -355,7 +355,7 @@ def awaited(cluster: Cluster, name: str) -> set[str]:
     return {peer for peer, link in cluster.nodes[name].peers_status().items() if link["awaited"]}
 
 
-def test_founding_needs_all_nodes_then_only_majority(tmp_path: Path) -> None:
+def test_bootstrap_needs_all_nodes_but_restart_needs_only_majority(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1", "n2")
         await async_until(lambda: awaited(cluster, "n1") == awaited(cluster, "n2") == {"n3"}, "n1 and n2 to meet")

@@ -125,7 +125,7 @@ def test_repeated_change_succeeds_only_after_commit(committed: bool) -> None:
     assert committed or "not committed yet" in str(answers[0])
 
 
-def test_learner_is_promoted_after_fast_round() -> None:
+def test_learner_is_caught_up_only_after_fast_replication_round() -> None:
     learner = Member(4, N4, NEW.identity, False, "", "")
     match = {4: 0}
     round_of = LearnerProgress(lambda node: 1.0)
@@ -171,7 +171,7 @@ def test_sole_voter_leads_while_learner_is_down() -> None:
     assert world.elect() == 1
 
 
-def test_uncommitted_id_does_not_make_node_leader() -> None:
+def test_follower_with_same_id_as_leader_still_forwards_proposals() -> None:
     world = World(3)
     leader = world.elect()
     n = next(n for n in world.running if n != leader)
@@ -302,7 +302,7 @@ def test_removed_follower_reports_removed_role(running: bool, tmp_path: Path) ->
     run(tmp_path, test, nodes=3)
 
 
-def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
+def test_non_member_node_waits_and_suggests_node_add_command(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.start("n4", config=config_with_nodes(cluster.config, "n1", "n2", "n3", "n4"))
@@ -316,7 +316,7 @@ def test_unadded_node_suggests_node_add(tmp_path: Path) -> None:
     run(tmp_path, test)
 
 
-def test_unfounded_cluster_names_awaited_nodes(tmp_path: Path) -> None:
+def test_node_waiting_for_bootstrap_lists_missing_nodes(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await cluster.start("n1", "n2", config=config_with_nodes(cluster.config, "n1", "n2", "n3"))
         await async_until(lambda: cluster.link("n1", "n2")["up"], "the link")
@@ -419,7 +419,7 @@ def test_legacy_data_with_other_node_list_is_refused(file: tuple[str, ...], tmp_
     run(tmp_path, test)
 
 
-def test_lost_members_row_does_not_refound_cluster(tmp_path: Path) -> None:
+def test_missing_members_row_raises_corruption_error_at_startup(tmp_path: Path) -> None:
     async def test(cluster: Cluster) -> None:
         await found(cluster, "n1", "n2", "n3")
         await cluster.decided("n1")

@@ -176,7 +176,7 @@ def test_outcomes_agree_during_membership_changes(nodes: int, seed: int) -> None
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("nodes", [1, 3])
-def test_thousand_seeds_with_membership_changes(nodes: int) -> None:
+def test_cluster_survives_membership_changes_for_1000_seeds(nodes: int) -> None:
     for seed in range(1000):
         survive(nodes, seed)
 

@@ -98,7 +98,7 @@ asyncio.run(main())
 """
 
 
-def test_new_table_needs_one_file_and_one_list_entry(tmp_path: Path) -> None:
+def test_adding_ledger_table_needs_only_one_file_and_one_list_entry(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT / "raftcoord", source / "raftcoord")  # with what is compiled
     table = shutil.copy(NEW / "notes.py", source / "raftcoord/core/tables/notes.py")

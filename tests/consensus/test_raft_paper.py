@@ -248,7 +248,7 @@ def test_vote_requires_up_to_date_log(last: int, last_term: int, granted: bool) 
     assert said == [f"to 2: {'would' if granted else 'would not'} vote, my term is 2"]
 
 
-def test_old_term_entries_do_not_commit_by_counting() -> None:
+def test_old_term_entries_are_not_committed_by_counting_replicas() -> None:
     """5.4.2, figure 8: only an entry of the leader's own term is committed by counting; earlier ones come with it."""
     node = Node([1, 1])
     node.raft._start_election()

@@ -14,7 +14,7 @@ from tests.consensus.single_node import Node
 from tests.consensus.world import TIMING
 
 
-def test_election_timeout_follows_nearest_majority() -> None:
+def test_election_timeout_scales_with_round_trip_to_nearest_majority() -> None:
     raft = Node(size=5).raft
     for peer, round_trip_s in ((2, 0.001), (3, 0.2), (4, 0.3), (5, 0.4)):
         raft.record_round_trip(peer, round_trip_s)
@@ -42,7 +42,7 @@ def test_simultaneous_pre_votes_are_tie_broken() -> None:
         assert reply["granted"] is granted
 
 
-def test_vote_counts_after_election_timeout() -> None:
+def test_vote_received_after_election_timeout_still_counts() -> None:
     """The nearest node hangs and its connection stays up, so the timeout is too short for the one that is left."""
     node = Node([1, 1])
     assert any("pre_vote" in said for said in node.tick(2 * TIMING.election_max))
@@ -54,7 +54,7 @@ def test_vote_counts_after_election_timeout() -> None:
     assert node.raft.term == 2
 
 
-def test_late_vote_is_ignored_after_other_leader() -> None:
+def test_late_vote_is_ignored_if_other_node_won_election() -> None:
     node = Node([1, 1])
     node.raft._start_election()
     node.append(2, 2, 3, 1)

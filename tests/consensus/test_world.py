@@ -39,7 +39,7 @@ def test_single_node_survives_random_faults(seed: int) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("nodes", [1, 3, 5])
-def test_thousand_seeds_of_random_faults(nodes: int) -> None:
+def test_cluster_survives_random_faults_for_1000_seeds(nodes: int) -> None:
     for seed in range(1000):
         survive(nodes, seed)
 

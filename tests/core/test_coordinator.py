@@ -256,7 +256,7 @@ def test_exploration_covers_all_phases_and_replies() -> None:
     assert proposals == {(v, r) for v in Verdict for r in (Reply, ReplyTxidUsed, ReplyInDoubt)}
 
 
-def test_not_begun_aborts_without_deliveries() -> None:
+def test_abort_while_waiting_for_locks_includes_no_branches() -> None:
     """The transaction was still waiting for its locks, so no prepare was sent."""
     expected = ProposeDecide(Verdict.ABORT, (), "the lock is not free", "", AbortCause.LOCKED)
     assert Coordinator("ab").handle(NotBegun("the lock is not free", "", AbortCause.LOCKED)) == [expected]
@@ -312,7 +312,7 @@ def test_transition_table_drives_coordinator(monkeypatch: pytest.MonkeyPatch) ->
     assert [type(effect) for effect in in_phase(Phase.PREPARING).handle(ConnectDeadline())] == [ReplyInDoubt]
 
 
-def test_tables_cover_all_moves_and_ballots() -> None:
+def test_transition_tables_cover_all_enum_values() -> None:
     assert set(MOVES.values()) == set(Move)
     assert {Ballot.ABSENT, *BALLOTS.values()} == set(Ballot)
     assert {meaning for _, meaning in REPLIES} == set(ProposalOutcome)
@@ -366,21 +366,21 @@ def test_read_only_branch_is_omitted_from_commit() -> None:
     assert proposal(coordinator.handle(BranchVoted("b", Vote.yes()))).branches == ("b",)
 
 
-def test_all_read_only_commits_without_branches() -> None:
+def test_commit_lists_no_branches_if_all_vote_read_only() -> None:
     coordinator = preparing("a")
     assert proposal(coordinator.handle(BranchVoted("a", Vote.read_only()))) == ProposeDecide(Verdict.COMMIT, (), "", "")
     result = stands(Verdict.COMMIT)
     assert coordinator.handle(ProposalDecided(result)) == [Reply(result)]
 
 
-def test_no_vote_aborts_with_branch_and_reason() -> None:
+def test_voting_no_aborts_with_branch_and_reason() -> None:
     coordinator = preparing("a", "b", "c")
     coordinator.handle(BranchVoted("a", Vote.yes()))
     made = proposal(coordinator.handle(BranchVoted("b", Vote.no("alice has only 5"))))
     assert made == ProposeDecide(Verdict.ABORT, ("a", "c"), "alice has only 5", "b", AbortCause.VOTED_NO)
 
 
-def test_no_vote_gets_default_reason() -> None:
+def test_voting_no_without_reason_uses_default_reason() -> None:
     assert "no reason" in proposal(preparing("a").handle(BranchVoted("a", Vote.no("")))).reason
 
 

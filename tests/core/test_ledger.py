@@ -354,7 +354,7 @@ def test_commit_with_closed_branch_is_kept_permanently() -> None:
 
 
 @pytest.mark.parametrize("decided", [None, ABORT])
-def test_close_ignores_uncommitted_transactions(decided: Verdict | None) -> None:
+def test_closing_branch_of_uncommitted_transaction_is_ignored(decided: Verdict | None) -> None:
     ledger = Applied()
     if decided is not None:
         ledger.do(a_decide(T, decided, ["a"]))
@@ -364,7 +364,7 @@ def test_close_ignores_uncommitted_transactions(decided: Verdict | None) -> None
     assert ledger.state(T) is (State.UNDECIDED if decided is None else State.ABORTED)
 
 
-def test_close_ignores_complete_decision() -> None:
+def test_closing_branch_of_completed_transaction_is_ignored() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, COMMIT, ["a"]))
     ledger.do(Complete(((T, ("a",)),)))
@@ -421,7 +421,7 @@ def test_unsettled_damage_is_never_forgotten() -> None:
     assert ledger.damage(T, "a") == Damage(T, "a", "gone", 5, "anna")
 
 
-def test_settling_abort_damage_completes_branch() -> None:
+def test_settling_damage_of_aborted_transaction_completes_branch() -> None:
     ledger = Applied()
     ledger.do(a_decide(T, ABORT, ["a"]))
     ledger.do(Heuristic(T, "a", "it was committed by hand", 5))

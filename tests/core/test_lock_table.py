@@ -241,7 +241,7 @@ def test_second_coordinator_cannot_acquire_txid_locks() -> None:
     assert ledger.apply(transaction(T, number=2), 1, 20) == (False,)
 
 
-def test_break_does_not_revoke_undecided_transaction() -> None:
+def test_break_command_is_ignored_while_lock_holder_is_undecided() -> None:
     ledger = played(transaction(T))
     assert ledger.apply(Break("a", "ann", ANY), 1, 20) == (False,)
     ledger.apply(Decide(T, Verdict.COMMIT, ("a",), "", "", 0), 1, 21)
@@ -249,7 +249,7 @@ def test_break_does_not_revoke_undecided_transaction() -> None:
     assert holder(ledger) == ""
 
 
-def test_break_with_old_token_spares_new_holder() -> None:
+def test_break_command_with_old_fencing_token_is_ignored() -> None:
     ledger = played(acquire(1, "a"), acquire(1, "a", lease=LEASES[1], flow=2), Release(LEASES[0], (1,)))
     (ticket,) = ledger[LockTable].holders("a")
     assert ledger.apply(Break("a", "ann", ticket.token - 1), 1, 20) == (False,)
@@ -271,7 +271,7 @@ def test_program_does_not_deadlock_with_decided_transaction() -> None:
         assert ticket.state == TicketState.WAITING
 
 
-def test_renewal_wins_over_stale_expire() -> None:
+def test_expire_command_is_ignored_if_lease_was_renewed() -> None:
     ledger = Ledger(FOUNDED)
     ledger.apply(acquire(1), 1, 5)
     seen = ledger[LockTable].leases[LEASES[0]].renewed

@@ -136,7 +136,7 @@ def test_resubmit_returns_operator_outcome(here: Recovered) -> None:
     assert not outcome_queries.is_same_transaction(of_a_program, "0123456789abcdef", here)
 
 
-def test_surviving_commit_aborts_unlisted_branch() -> None:
+def test_branch_not_listed_in_recovered_commit_is_reported_aborted() -> None:
     shelf = Shelf(gap=LostRange(1, SINCE_MS, UNTIL_MS), horizon_ms=SINCE_MS)
     kept = Ledger()
     kept.apply(decide(LAST, COMMIT, "a"), 1, 1)
@@ -146,7 +146,7 @@ def test_surviving_commit_aborts_unlisted_branch() -> None:
     assert here.ask(outcome_queries.status(here, LAST, "b")).state is State.ABORTED
 
 
-def test_record_rejects_txid_outside_lost_range(here: Recovered) -> None:
+def test_record_lost_outcome_rejects_txid_outside_lost_range(here: Recovered) -> None:
     def record(txid: TxId, verdict: Verdict) -> Any:
         return here.ask(outcome_queries.record_lost_outcome(here, txid, verdict, ("a",), "ann", "seen", UNTIL_MS))
 
@@ -159,7 +159,7 @@ def test_record_rejects_txid_outside_lost_range(here: Recovered) -> None:
         record(LAST, COMMIT)
 
 
-def test_complete_reports_lost_decision(here: Recovered) -> None:
+def test_completing_txid_in_lost_range_reports_lost_decision(here: Recovered) -> None:
     with pytest.raises(LocalProtocolError, match="that decision is lost"):
         here.ask(outcome_queries.complete(here, LAST, None))
     with pytest.raises(LocalProtocolError, match="decide it first"):

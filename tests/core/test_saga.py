@@ -153,7 +153,7 @@ def shown(effect: Effect) -> str:
 
 
 @pytest.mark.parametrize("name", TRANSCRIPTS)
-def test_saga_matches_transcript(name: str) -> None:
+def test_saga_returns_expected_actions_for_each_event_sequence(name: str) -> None:
     saga = Saga(STEPS)
     written = TRANSCRIPTS[name].strip().splitlines()
     told = [f"{line[:32]}{', '.join(map(shown, saga.handle(event_of(line[:32])))) or '-'}" for line in written]

@@ -73,7 +73,7 @@ def test_psycopg2_commits_inside_its_own_with_block(client: Client, pg: PostgreS
         assert (pg.balance(), connection.closed, connection.notices) == (101, 0, [])
 
 
-def test_pooled_connector_with_unread_rows_commits(client: Client, my: MariaDbBank) -> None:
+def test_pooled_mysql_connection_with_unread_rows_commits(client: Client, my: MariaDbBank) -> None:
     pool = MySQLConnectionPool(pool_size=1, pool_name="test", database=my.database, **connections.my(my))
 
     def work(tx: Any) -> None:
@@ -190,7 +190,7 @@ def test_outbox_detects_autocommit_set_by_sql(my: MariaDbBank) -> None:
 
 
 @pytest.mark.parametrize("mistake", ["close", "reset_session"])
-def test_pooled_connector_restores_autocommit_after_error(client: Client, my: MariaDbBank, mistake: str) -> None:
+def test_pooled_mysql_connection_restores_autocommit_after_error(client: Client, my: MariaDbBank, mistake: str) -> None:
     options = {"pool_size": 1, "pool_name": "test", "pool_reset_session": False, "autocommit": True}
     pool = MySQLConnectionPool(database=my.database, **options, **connections.my(my))
     connection = pool.get_connection()

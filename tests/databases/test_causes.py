@@ -93,7 +93,7 @@ def test_only_permanent_errors_are_not_retryable(kind: str, passing: str, final:
     assert Occupied("another writer").cause.retryable
 
 
-def test_connection_lost_chains_driver_error(my: MariaDbBank) -> None:
+def test_connection_lost_error_has_driver_error_as_cause(my: MariaDbBank) -> None:
     with closing(drivers.connect(my.url)) as session:
         my.end_other_sessions()
         with pytest.raises(ConnectionLost) as raised:

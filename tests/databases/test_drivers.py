@@ -105,7 +105,9 @@ class TestSynchronous:
         connection.commit()
         assert bank.balance() == 107
 
-    def test_started_commit_runs_before_response_is_read(self, client: Client, bank: Bank, connection: Any) -> None:
+    def test_pipelined_commit_takes_effect_before_response_is_read(
+        self, client: Client, bank: Bank, connection: Any
+    ) -> None:
         session = drivers.session(connection, Branch("bank"))
         if not isinstance(session, OverlappingSession):
             assert not session.overlaps

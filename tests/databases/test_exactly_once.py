@@ -89,7 +89,7 @@ def test_reading_txid_records_empty_transaction(client: Client) -> None:
     assert client.resolve(txid).state is State.COMMITTED
 
 
-def test_earlier_resolve_aborts_single_branch(client: Client, bank: Bank) -> None:
+def test_resolve_before_commit_aborts_single_branch_transaction(client: Client, bank: Bank) -> None:
     def block() -> None:
         with client.transaction() as tx:
             assert tx.txid is not None
@@ -128,7 +128,7 @@ def test_txid_read_during_commit_is_recorded_or_none(client: Client, tmp_path: P
 # -- the recipe of the page
 
 
-def test_recipe_pays_once_after_failed_attempts(client: Client, tmp_path: Path) -> None:
+def test_exactly_once_example_pays_once_after_failed_attempt(client: Client, tmp_path: Path) -> None:
     """The first attempt died before its decision, and asking for its outcome aborts it."""
     bank = SqliteBank(tmp_path / "bank.db")
     bank.sql("CREATE TABLE attempts (order_id INTEGER, txid CHAR(32))")
@@ -206,7 +206,7 @@ def dying(request: pytest.FixtureRequest, config: Config, tmp_path: Path) -> Ite
 
 
 @pytest.mark.nightly
-def test_recipe_pays_once_at_every_kill_point(client: Client, dying: Recipe) -> None:
+def test_exactly_once_example_pays_once_when_killed_at_any_point(client: Client, dying: Recipe) -> None:
     kills = 0
     for stop in range(1, 40):
         code = dying.run(stop)

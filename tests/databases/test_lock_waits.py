@@ -86,7 +86,9 @@ def test_lock_timeout_keeps_isolation_and_takes_no_snapshot(pg: Bank, client: Cl
                 assert found.fetchone() == (amount, "repeatable read")
 
 
-def test_branch_begins_after_session_timeout_changes(pg: Bank, client: Client, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_lock_timeout_is_applied_when_pooler_switches_sessions(
+    pg: Bank, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Behind a pooler, each transaction can get another session."""
     clean, limits_s = PsycopgSession.clean, itertools.count(100)
 

@@ -75,5 +75,5 @@ def test_messages_name_mysql_and_doctor_accepts_it(client: Client, bank: MariaDb
         ),
     ],
 )
-def test_drill_passes_with_mysql_kills(mysql: DatabaseServer, drill: str, options: DrillOptions) -> None:
+def test_drill_passes_when_mysql_is_killed(mysql: DatabaseServer, drill: str, options: DrillOptions) -> None:
     assert catalog.run_drill(drill, options).held

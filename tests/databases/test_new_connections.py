@@ -88,7 +88,7 @@ async def test_async_connections_are_verified(client: Client, config: Config, pg
             await request()
 
 
-def test_other_kind_of_database_is_verified(warm: Client, my: MariaDbBank) -> None:
+def test_owner_check_rejects_wrong_database_of_other_type(warm: Client, my: MariaDbBank) -> None:
     add_name(warm, my, "orders")
     with closing(my.connect()) as connection, pytest.raises(LocalProtocolError, match="resource 'orders'"):
         in_branch(warm, connection)
@@ -114,7 +114,9 @@ def test_each_resource_in_shared_database_is_verified(warm: Client, pg: PostgreS
 
 @pytest.mark.parametrize("setting", ["lock_timeout", IDLE])
 @pytest.mark.parametrize("is_kept", [False, True])
-def test_branch_only_lowers_timeouts(warm: Client, pg: PostgreSqlBank, setting: str, is_kept: bool) -> None:
+def test_branch_lowers_session_timeouts_but_never_raises_them(
+    warm: Client, pg: PostgreSqlBank, setting: str, is_kept: bool
+) -> None:
     with pg.connect() as kept:
         for own_s in (0, 20, 20, 900, 900, 0):
             with pg.connect() as new:
@@ -126,7 +128,7 @@ def test_branch_only_lowers_timeouts(warm: Client, pg: PostgreSqlBank, setting: 
                 assert query_value(connection, SECONDS.format(setting)) == own_s
 
 
-def test_check_takes_no_snapshot(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
+def test_new_connection_check_takes_no_snapshot(warm: Client, pg: PostgreSqlBank, new: Any) -> None:
     with warm.transaction(timeout=60) as tx:
         query_value(tx.enlist(new, "bank"), "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         for _ in range(2):
@@ -134,7 +136,7 @@ def test_check_takes_no_snapshot(warm: Client, pg: PostgreSqlBank, new: Any) -> 
             assert query_value(new, "SELECT amount FROM accounts") == 101
 
 
-def test_check_keeps_isolation_level_and_leaves_no_lock(warm: Client, pg: PostgreSqlBank) -> None:
+def test_new_connection_check_keeps_isolation_level_and_leaves_no_lock(warm: Client, pg: PostgreSqlBank) -> None:
     locks = """SELECT mode FROM pg_locks JOIN pg_database d ON d.oid = database
         WHERE datname = current_database() AND mode = 'SIReadLock'"""
     with pg.connect() as older, pg.connect() as new:
@@ -145,7 +147,9 @@ def test_check_keeps_isolation_level_and_leaves_no_lock(warm: Client, pg: Postgr
 
 
 @pytest.mark.parametrize("sql", ["UPDATE accounts SET amount = 1", "LOCK TABLE accounts IN SHARE MODE"])
-def test_former_reader_is_prepared_when_it_writes(warm: Client, pg: PostgreSqlBank, new: Any, sql: str) -> None:
+def test_previously_read_only_branch_is_prepared_when_it_writes(
+    warm: Client, pg: PostgreSqlBank, new: Any, sql: str
+) -> None:
     for statement, markers in (("SELECT 1", 0), ("SELECT 1", 0), (sql, 1)):
         with warm.transaction(timeout=60) as tx:
             _ = tx.txid, query_value(tx.enlist(new, "bank"), statement)

@@ -431,7 +431,7 @@ def counting() -> Iterator[DatabaseServer]:
         server.stop()
 
 
-def test_only_gid_statements_grow_pg_stat_statements(
+def test_only_statements_with_gid_add_rows_to_pg_stat_statements(
     client: Client, counting: DatabaseServer, other: SqliteBank
 ) -> None:
     """Before PostgreSQL 17 it stores the gids in CALL, PREPARE TRANSACTION and COMMIT PREPARED, and before 18

@@ -113,7 +113,7 @@ def test_ineffective_xa_commit_is_retried(
     assert (my.balance(), nodes.damages()) == (90, [])
 
 
-def test_unlisted_branch_is_damage_until_server_restart(
+def test_branch_hidden_by_server_is_damage_and_commits_after_restart(
     my: MariaDbBank, nodes: Nodes, deaf: CommitIgnoringSession, look: Any
 ) -> None:
     deaf.hides = True

@@ -138,7 +138,7 @@ def test_disconnect_during_comparison_raises_unavailable(
         end()
 
 
-def test_snapshot_is_inconsistent_without_comparison(
+def test_snapshot_sees_partial_commit_if_consistency_check_is_disabled(
     pair: tuple[Bank, Bank], nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def blind(self: SnapshotCoordinator, wanted: object) -> Any:

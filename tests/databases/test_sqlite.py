@@ -236,7 +236,7 @@ def test_in_memory_database_is_rejected(client: Client) -> None:
     connection.close()
 
 
-def test_prepare_also_freezes_new_tables(bank: SqliteBank) -> None:
+def test_prepared_branch_also_blocks_writes_to_newly_created_tables(bank: SqliteBank) -> None:
     bank.other.run(LITE.create_marker_table())
     bank.sql('CREATE TABLE "odd ""name" (x)')
     made = prepare(bank)

@@ -565,7 +565,7 @@ def test_file_in_utf_16_is_refused(tmp_path: Path) -> None:
     session.close()
 
 
-def test_replace_is_rejected_with_user_triggers(path: Path) -> None:
+def test_insert_or_replace_is_rejected_if_user_triggers_exist(path: Path) -> None:
     with closing(sqlite3.connect(path)) as made:
         made.executescript(TRIGGERS)
     connection = sqlite3.connect(path)

@@ -77,7 +77,7 @@ def test_close_inside_block_reports_possible_commit(
     assert (pg.balance(), other.balance()) == (90, 100)
 
 
-def test_unread_error_aborts(client: Client, my: MariaDbBank, other: SqliteBank) -> None:
+def test_unread_stored_procedure_error_aborts_transaction(client: Client, my: MariaDbBank, other: SqliteBank) -> None:
     """A procedure returns rows, and then fails with a syntax error."""
     my.sql(
         "CREATE PROCEDURE credit(t TEXT) BEGIN SELECT 'crediting'; "
@@ -264,7 +264,7 @@ def test_read_only_branch_is_aborted_at_most_once(client: Client, pg: PostgreSql
     assert (pg.balance(), my.balance()) == (103, 105)
 
 
-def test_reading_txid_records_read_only_branch(client: Client, pg: PostgreSqlBank) -> None:
+def test_read_only_commit_is_recorded_if_txid_was_read(client: Client, pg: PostgreSqlBank) -> None:
     here = pg.connect()
     with client.transaction() as tx:
         tx.enlist(here, "ledger").execute("SET TRANSACTION READ ONLY")

@@ -22,7 +22,7 @@ from raftcoord.types import Branch
         ("%2Frun%2FPostgres:5432", [("/run/Postgres", 5432)]),
     ],
 )
-def test_parse_hosts(authority: str, hosts: list[tuple[str, int | None]]) -> None:
+def test_url_hosts_and_ports_are_parsed(authority: str, hosts: list[tuple[str, int | None]]) -> None:
     assert Url.parse(f"postgresql://{authority}/shop").hosts() == hosts
 
 
@@ -42,7 +42,7 @@ def test_invalid_host_raises_config_error_without_url(hosts: str) -> None:
         ("a:1", "a:2", False),
     ],
 )
-def test_locations_ignore_spelling(one: str, other: str, is_same: bool) -> None:
+def test_equivalent_urls_have_equal_locations(one: str, other: str, is_same: bool) -> None:
     place = ServerUrlFormat(("postgresql",), 5432, several=True)
     assert (place.locations(f"postgresql://{one}/shop") == place.locations(f"postgresql://{other}/shop")) is is_same
 

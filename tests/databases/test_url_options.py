@@ -162,7 +162,7 @@ class TestPostgreSql:
             with pytest.raises(ConnectionLost, match="certificate"):
                 query_row(f"{url}?{options}")
 
-    def test_settings_reach_server(self, kind: str, postgresql: DatabaseServer) -> None:
+    def test_session_settings_in_url_reach_server(self, kind: str, postgresql: DatabaseServer) -> None:
         place = f"host={postgresql.directory}&port={postgresql.port}&user=postgres"
         url = f"postgresql:///postgres?{place}&application_name=a+b%26c&options=-c%20work_mem%3D7MB"
         sql = "SELECT current_setting('application_name'), current_setting('work_mem'), inet_server_port()"

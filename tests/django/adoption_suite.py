@@ -117,7 +117,7 @@ def test_single_alias_block_in_django_atomic_is_savepoint() -> None:
 
 
 @EITHER
-def test_each_placement_works_under_atomic_requests(atomic_requests: None) -> None:
+def test_every_decorator_placement_works_under_atomic_requests(atomic_requests: None) -> None:
     keyed = atomic(key=KEY, timeout=60)
 
     def buy(*_: Any) -> Any:
@@ -207,7 +207,9 @@ def run_sql(sql: str) -> None:
 
 
 @COMMITS
-def test_writing_select_rolls_back_with_handler(raftcoord_django: Any, atomic_requests: None) -> None:
+def test_select_like_write_in_dispatch_rolls_back_if_handler_fails(
+    raftcoord_django: Any, atomic_requests: None
+) -> None:
     Order.objects.create(item="voucher")
     writes = ["WITH used AS (SELECT 1) DELETE FROM shop_order"]
     if connection.vendor == "postgresql":
@@ -333,7 +335,7 @@ def test_double_click_waits_for_the_first_response(raftcoord_django: Any, monkey
 
 
 @ROLLS_BACK
-def test_form_session_commits_with_key() -> None:
+def test_view_with_form_key_saves_django_session() -> None:
     request = RequestFactory().post("/", {"idempotency_key": "k"})
     request.session = SessionStore()
     request.session.create()
@@ -342,7 +344,7 @@ def test_form_session_commits_with_key() -> None:
 
 
 @COMMITS
-def test_rollback_statuses_option(raftcoord_django: Any, caplog: Any) -> None:
+def test_rollback_statuses_option_selects_responses_that_roll_back(raftcoord_django: Any, caplog: Any) -> None:
     def view(request: Any) -> Any:
         return HttpResponse(order("visa"), status=500)
 
@@ -358,7 +360,7 @@ def test_rollback_statuses_option(raftcoord_django: Any, caplog: Any) -> None:
 
 
 @ROLLS_BACK
-def test_render_error_replaces_default_response() -> None:
+def test_render_error_option_replaces_default_error_response() -> None:
     for key in (KEY, None):
         decorator = atomic(key=key, render_error=lambda _, failure: HttpResponse(failure.body["code"]))
         assert serve(decorator(lambda _: order("declined")))().content == b"CardDeclined"

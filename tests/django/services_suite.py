@@ -158,7 +158,7 @@ def mock(state: str = "prepared", *, headers: dict[str, str]) -> Any:
 
 
 @pytest.mark.usefixtures("either")
-def test_caller_works_with_mock() -> None:
+def test_tx_http_works_with_mock_service() -> None:
     async def send(**options: Any) -> Any:
         return mock(**options)
 

@@ -228,7 +228,7 @@ def test_worker_closes_connections_of_async_queries(raftcoord_django: Any) -> No
 
 
 @COMMITS
-def test_settle_waits_for_participant(raftcoord_django: Any, tmp_path: Any) -> None:
+def test_settle_waits_until_participant_finishes_undo(raftcoord_django: Any, tmp_path: Any) -> None:
     undone = []
 
     class Parcels(RemoteStep):
@@ -321,7 +321,9 @@ def test_check_reports_invalid_setting(settings: Any, setting: Any, message: str
         ("mysql", {"OPTIONS": {"ssl": {"ca": "/ca"}}}, "mysql://u@h/a%20b?ssl_ca=/ca"),
     ],
 )
-def test_url_has_connection_settings(monkeypatch: Any, vendor: str, given: Any, url: str) -> None:
+def test_database_url_is_built_from_django_connection_settings(
+    monkeypatch: Any, vendor: str, given: Any, url: str
+) -> None:
     entry = {"NAME": "a b", "USER": "u", "PASSWORD": "", "HOST": "h", "PORT": "", "OPTIONS": {}, **given}
     monkeypatch.setattr(conf, "connections", {"x": SimpleNamespace(vendor=vendor, settings_dict=entry)})
     assert conf.build_database_url("x") == url
@@ -386,7 +388,7 @@ def test_middleware_applies_to_partly_decorated_view() -> None:
 
 
 @COMMITS
-def test_cluster_leaves_real_databases_alone(monkeypatch: Any) -> None:
+def test_cluster_for_tests_uses_only_test_databases(monkeypatch: Any) -> None:
     def make_real(alias: str) -> None:
         monkeypatch.setitem(
             apps.get_app_config("raftcoord").real_names, alias, connections[alias].settings_dict["NAME"]

@@ -111,7 +111,7 @@ def test_task_works_in_admin(sent: Sent, receivers: Any) -> None:
 
 
 @pytest.mark.usefixtures("atomic_requests")
-def test_task_follows_atomic_requests(sent: Sent, monkeypatch: Any) -> None:
+def test_task_under_atomic_requests_runs_only_if_request_commits(sent: Sent, monkeypatch: Any) -> None:
     monkeypatch.setattr("raftcoord.django.tasks.warn_once", (warnings := []).append)
     serve(lambda _: HttpResponse([alone("alone"), in_block("block")]))()
     assert "separate transaction on 'stock'" in warnings[0]
@@ -146,7 +146,7 @@ def test_task_from_another_thread_of_block_is_refused() -> None:
 
 
 @COMMITS
-def test_task_follows_manual_transaction(raftcoord_django: Any) -> None:
+def test_task_in_manual_transaction_runs_only_after_commit(raftcoord_django: Any) -> None:
     announced.clear()
     transaction.set_autocommit(False)
     for end in (transaction.rollback, transaction.commit):

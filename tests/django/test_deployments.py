@@ -54,7 +54,7 @@ def running(source: Path, site: dict[str, Any]) -> Iterator[Callable[[object], A
             process.kill()
 
 
-def test_keys_replay_across_releases(site: dict[str, Any], tmp_path: Path) -> None:
+def test_response_stored_by_one_release_is_replayed_by_another(site: dict[str, Any], tmp_path: Path) -> None:
     with running(unpack(BEFORE, tmp_path), site) as old, running(ROOT, site) as new:
         for key, first, second in (("before", old, new), ("new", new, old), ("during", old, new)):
             assert (first(key), second(key)) == ([[201, False]], [[201, True]])

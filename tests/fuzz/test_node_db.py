@@ -233,7 +233,9 @@ def test_snapshot_with_modified_row_is_intact_or_rejected(
     st.sampled_from([[], whole, whole[:-1], whole[:-2]]),
     st.lists(st.tuples(st.sampled_from([2, 2, 3]), copy_steps), max_size=9),
 )
-def test_reordered_copy_steps_never_produce_wrong_file(scratch: Path, before: list[Any], more: list[Any]) -> None:
+def test_reordered_snapshot_messages_never_produce_incomplete_file(
+    scratch: Path, before: list[Any], more: list[Any]
+) -> None:
     incoming = SnapshotReceiver(scratch)
     incoming.drop()
     for sender, (step, params) in [*before, *more]:

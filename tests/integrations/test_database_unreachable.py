@@ -70,7 +70,7 @@ async def test_driver_connect_error_maps_to_503(driver: Driver, port: int) -> No
     check(error)
 
 
-def test_later_disconnect_does_not_map_to_503(postgresql: DatabaseServer) -> None:
+def test_loss_of_established_connection_does_not_map_to_503(postgresql: DatabaseServer) -> None:
     """It may have been lost in a COMMIT. psycopg2 raises the same error for both, without a code."""
     import psycopg2
 
@@ -85,7 +85,9 @@ def test_later_disconnect_does_not_map_to_503(postgresql: DatabaseServer) -> Non
 
 
 @pytest.mark.parametrize(("driver", "name"), driver_params(asynchronous=False))
-def test_sqlalchemy_connect_error_is_also_unavailable(driver: Driver, name: str, port: int, client: Client) -> None:
+def test_sqlalchemy_connect_error_is_instance_of_unavailable(
+    driver: Driver, name: str, port: int, client: Client
+) -> None:
     skip_unless_installed(driver)
     kind = "postgresql" if driver.kind == "postgresql" else "mysql"
     engine = attach(create_engine(f"{kind}+{name}://root@127.0.0.1:{port}/shop"), "bank")
@@ -100,7 +102,7 @@ def test_sqlalchemy_connect_error_is_also_unavailable(driver: Driver, name: str,
 
 
 @pytest.mark.parametrize(("driver", "name"), driver_params(asynchronous=True))
-async def test_async_session_connect_error_is_also_unavailable(
+async def test_async_session_connect_error_is_instance_of_unavailable(
     driver: Driver, name: str, port: int, config: Config
 ) -> None:
     skip_unless_installed(driver)
@@ -179,7 +181,7 @@ def test_disconnect_in_autocommit_does_not_map_to_503(client: Client, postgresql
 
 
 @pytest.mark.parametrize("alias", ["default", "orders_db"])
-def test_django_connect_error_is_also_unavailable(
+def test_django_connect_error_is_instance_of_unavailable(
     alias: str, port: int, client: Client, site: Site, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from django.db import OperationalError, connections
@@ -200,7 +202,7 @@ def test_django_connect_error_is_also_unavailable(
 
 
 @pytest.mark.parametrize("side", ["ledger", "orders"])
-def test_django_disconnect_error_is_also_unavailable(client: Client, site: Site, side: str) -> None:
+def test_django_disconnect_error_is_instance_of_unavailable(client: Client, site: Site, side: str) -> None:
     from django.db import OperationalError
 
     from raftcoord.integrations.django import atomic

@@ -494,7 +494,9 @@ def test_connection_without_autocommit_is_refused(client: Client, site: Site) ->
     transaction.set_autocommit(True)
 
 
-def test_pool_with_close_returns_is_rejected(client: Client, site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pool_with_close_returns_option_is_rejected(
+    client: Client, site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     from django.db import connections
 
     with monkeypatch.context() as patch:

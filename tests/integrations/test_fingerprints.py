@@ -51,7 +51,7 @@ def test_multipart_is_compared_by_fields() -> None:
     assert len({sent("x", b"1"), sent("y", b"1"), sent("x", b"1\r\n")}) == 3
 
 
-def test_caller_is_compared_without_changing_scope() -> None:
+def test_host_user_class_and_tenant_change_fingerprint_but_not_scope() -> None:
     def options(host: str = "a.test", **caller: Any) -> Any:
         return build_key_options(
             "k", Caller(host, **caller), "POST", "/", [hash_query(b"a=1"), hashed('{"a":1.5}')], None

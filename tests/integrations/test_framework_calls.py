@@ -312,7 +312,7 @@ def test_view_under_middleware_can_call_participant(
 
 
 @pytest.mark.parametrize(("seat", "count"), [("taken", 1), ("broken", 3)])
-def test_zope_retry_waits_for_earlier_attempt_release(client: Client, seat: str, count: int) -> None:
+def test_zope_retry_waits_until_earlier_reservation_is_released(client: Client, seat: str, count: int) -> None:
     manager, attempts = zope_transaction.TransactionManager(), []
 
     def buy() -> None:

@@ -301,7 +301,7 @@ def test_resolver_commits_after_disconnect(shop: Shop, astray: HookedClient, sid
     assert shop.rows() == (2, 2)
 
 
-def test_two_engines_need_node(shop: Shop, engines: Any) -> None:
+def test_session_with_two_engines_fails_if_cluster_is_unreachable(shop: Shop, engines: Any) -> None:
     with (
         Client.from_addresses([f"127.0.0.1:{CLOSED_PORT}"]) as nobody,
         shop.sessions(nobody, engines, timeout=0.2)() as session,
@@ -341,7 +341,9 @@ def test_failing_begin_listener_leaks_no_connection(shop: Shop, made: Any, engin
 @pytest.mark.filterwarnings("ignore:nested transaction already deassociated")  # SQLAlchemy's, of any session
 @pytest.mark.parametrize("side", [0, 1])
 @pytest.mark.parametrize("ends", ["rollback", "failed flush", "release"])
-def test_partly_ended_savepoint_prevents_commit(shop: Shop, made: Any, engines: Any, side: int, ends: str) -> None:
+def test_interrupted_savepoint_release_or_rollback_prevents_commit(
+    shop: Shop, made: Any, engines: Any, side: int, ends: str
+) -> None:
     """For example, a time limit of a task queue interrupts it, and the program catches the exception and continues."""
 
     def interrupt(*_: object) -> None:
@@ -560,7 +562,7 @@ def test_stale_lock_holder_commits_nothing(shop: Shop, made: Any, tokens: Any, n
     assert shop.rows() == (before[0] + 1, before[1] + 1)
 
 
-def test_rolled_back_fence_aborts(shop: Shop, made: Any, tokens: Any) -> None:
+def test_fence_in_rolled_back_savepoint_aborts_transaction(shop: Shop, made: Any, tokens: Any) -> None:
     with made() as session:
         session.add(spongebob())
         session.flush()

@@ -52,7 +52,7 @@ def roll_back_blindly(shop: Shop) -> None:
     until(finish)
 
 
-def test_native_twophase_diverges_after_kill(shop: Shop, client: Client) -> None:
+def test_native_twophase_is_not_atomic_if_killed_between_commits(shop: Shop, client: Client) -> None:
     """The program is killed between the two commits. One side has the row, and the other side's is rolled back."""
     diverged = []
     for stop in PLAIN_STOPS:

@@ -183,7 +183,7 @@ def test_other_data_manager_veto_prevents_prepare(client: Client, world: World) 
     assert not world.prepared(client)
 
 
-def test_later_sorting_data_manager_is_rejected(client: Client, world: World) -> None:
+def test_data_manager_that_would_vote_after_raftcoord_is_rejected(client: Client, world: World) -> None:
     late = Voter("\x7f")
     branches = world.pay(client)
     transaction.get().join(late)
@@ -219,7 +219,7 @@ def test_commit_survives_later_data_manager_failure(client: Client, world: World
     assert client.status(branches.txid).state is State.COMMITTED
 
 
-def test_attempts_retry_after_abort(astray: HookedClient, world: World) -> None:
+def test_manager_attempts_loop_retries_aborted_transaction(astray: HookedClient, world: World) -> None:
     tried: list[TxId] = []
 
     def meddle(txid: TxId) -> None:

@@ -65,7 +65,7 @@ def test_rotation_bounds_size_and_loses_no_lines(tmp_path: Path) -> None:
     assert all(file.stat().st_mode & 0o077 == 0 for file in logs.list_files(log) if file != log)
 
 
-def test_two_writers_share_rotation(tmp_path: Path) -> None:
+def test_two_processes_can_write_and_rotate_same_log(tmp_path: Path) -> None:
     log = tmp_path / "x.log"
     both = [run(log, who, 300) for who in ("a", "b")]
     assert [process.wait() for process in both] == [1, 1]

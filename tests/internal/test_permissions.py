@@ -151,7 +151,7 @@ def test_legacy_data_directory_is_made_private(place: Path, caplog: pytest.LogCa
     assert f"removed the permissions of other users from: {directory}, {directory / 'node.db'}" in caplog.text
 
 
-def test_other_node_directory_keeps_its_mode(place: Path) -> None:
+def test_opening_another_nodes_directory_keeps_its_permissions(place: Path) -> None:
     directory = place / "n1"
     NodeDb.open(directory, cluster_name="demo", node="n1").close()
     directory.chmod(0o755)

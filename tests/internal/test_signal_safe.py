@@ -38,7 +38,7 @@ def test_lock_is_released_after_any_interrupt() -> None:
         signal.signal(signal.SIGALRM, before)
 
 
-def test_result_and_error_reach_caller() -> None:
+def test_call_with_lock_passes_result_or_error_to_caller() -> None:
     lock = threading.RLock()
     assert call_with_lock(lock, lambda: call_with_lock(lock, lambda: 7)) == 7
     try:

@@ -105,7 +105,7 @@ async def thread_and_loop() -> tuple[threading.Thread, asyncio.AbstractEventLoop
     return threading.current_thread(), asyncio.get_running_loop()
 
 
-def test_call_reuses_one_loop() -> None:
+def test_async_user_functions_share_one_thread_and_event_loop() -> None:
     assert call(thread_and_loop) == call(thread_and_loop)
 
 
@@ -124,7 +124,7 @@ def test_stop_iteration_reaches_awaiting_caller(start: Callable[..., Any]) -> No
         asyncio.run(main())
 
 
-def test_start_in_thread_inherits_only_runner() -> None:
+def test_start_in_thread_inherits_runner_but_no_other_context() -> None:
     variable = contextvars.ContextVar("variable", default="unset")
 
     async def main() -> None:

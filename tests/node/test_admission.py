@@ -131,7 +131,7 @@ async def test_only_bound_participants_connect_without_leader() -> None:
 
 
 @pytest.mark.parametrize("given", [None, OTHER])
-async def test_operator_replaces_lost_state(given: str | None) -> None:
+async def test_replace_participant_binds_name_to_new_identity(given: str | None) -> None:
     log = Log("n1", "n2")
     async with serving(log) as (n1, n2):
         lost = await bank("a", ONE).join(n1, n2)
@@ -159,7 +159,7 @@ async def test_replace_closes_old_sessions_on_all_nodes() -> None:
         assert lost.conns[0].closed
 
 
-async def test_replaced_state_is_not_asked_to_prepare() -> None:
+async def test_replaced_participant_is_not_asked_to_prepare() -> None:
     async with serving_one() as served:
         lost = await bank("a", ONE).join(served)
         served.consensus.log.append(Bind("a", OTHER, ONE, "ops", 1))
@@ -168,7 +168,7 @@ async def test_replaced_state_is_not_asked_to_prepare() -> None:
         assert ("prepare", txid) not in lost.heard
 
 
-async def test_replace_requires_unambiguous_identity() -> None:
+async def test_replace_participant_requires_unambiguous_identity() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         assert "no state is bound" in (await client.refused("replace_participant", "a", None, "ops")).message
@@ -207,7 +207,7 @@ async def test_concurrent_replace_reports_conflict() -> None:
         assert "ops" in str(second)
 
 
-async def test_missing_identity_is_accepted_only_while_unbound(caplog: pytest.LogCaptureFixture) -> None:
+async def test_participant_without_identity_is_refused_once_name_is_bound(caplog: pytest.LogCaptureFixture) -> None:
     async with serving_one() as served:
         old = await bank("a", "").join(served)
         await bank("a", "", 2).join(served)

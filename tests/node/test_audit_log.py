@@ -36,7 +36,7 @@ async def test_repeated_acknowledge_is_not_recorded() -> None:
         assert await perform_action(served, client, "acknowledge_all", None, served.clock.ms, "bob") == first
 
 
-async def test_repeated_close_is_not_recorded() -> None:
+async def test_closing_branch_again_adds_no_audit_entry() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), decided(served, "a", "b", "c")
         await client.ask("complete", txid, ["a"])
@@ -48,7 +48,7 @@ async def test_repeated_close_is_not_recorded() -> None:
         ]
 
 
-def test_conflicting_outcome_is_not_recorded() -> None:
+def test_conflicting_record_outcome_request_adds_no_audit_entry() -> None:
     text = get_audit_formatter(RECORD_OUTCOME)
     txid = new_txid()
     ann = RECORD_OUTCOME.build_request(txid, Verdict.COMMIT, ["a"], "ann", "a has committed it")

@@ -36,7 +36,7 @@ async def proposed(served: Served, kind: type) -> None:
             consensus.release()
 
 
-async def test_late_break_spares_next_holder_after_release() -> None:
+async def test_break_lock_applied_after_release_does_not_affect_next_holder() -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         await lock(client, HOLDER, 1)
@@ -53,7 +53,7 @@ async def test_late_break_spares_next_holder_after_release() -> None:
         assert holder(served) == NEXT
 
 
-async def test_late_break_spares_next_holder_after_abort() -> None:
+async def test_break_lock_applied_after_abort_does_not_affect_next_holder() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         bank = await Bank("bank", prepare=SILENCE, abort=SILENCE).join(served)

@@ -91,7 +91,7 @@ async def test_closing_several_branches_is_atomic() -> None:
         assert served.decision(good).outstanding == ("a",)  # type: ignore[union-attr]
 
 
-async def test_connected_participant_cannot_be_closed() -> None:
+async def test_branch_of_connected_participant_cannot_be_closed() -> None:
     async with serving_one() as served:
         await Bank("a", commit=SILENCE).join(served)
         client, txid = await Caller.of(served), new_txid()

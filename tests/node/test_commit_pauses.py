@@ -79,7 +79,7 @@ async def test_resolve_during_pause_wins_over_paused_commit() -> None:
         assert (await commit)[0] == State.ABORTED
 
 
-async def test_commit_rejected_after_pause_is_unavailable() -> None:
+async def test_paused_commit_returns_unavailable_if_proposal_is_refused() -> None:
     async with serving_one(bounds=LONG) as served:
         caller = await Caller.of(served)
         assert await request_pause(caller) > 0

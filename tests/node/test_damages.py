@@ -243,7 +243,7 @@ async def test_acknowledge_requires_valid_name(who: object) -> None:
         assert (await client.ask("acknowledge", txid, "ledger", "x" * limits.WHO_LENGTH_MAX))["acknowledged_by"]
 
 
-async def test_partial_ack_from_older_release_is_finished() -> None:
+async def test_acknowledge_completes_branch_left_open_by_older_release() -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), commit_of(served, "ledger")
         await client.ask("report_damage", txid, "ledger", "gone")
@@ -349,7 +349,7 @@ async def test_forgotten_damaged_branch_is_not_presumed_aborted() -> None:
         assert (state, "by hand" in reason) == (State.FORGOTTEN, True)
 
 
-async def test_participant_gets_forgotten_for_damaged_branch() -> None:
+async def test_damaged_branch_behind_horizon_resolves_to_forgotten() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", commit=SILENCE).join(served), await Caller.of(served), new_txid()
         served.consensus.log.append(Heuristic(txid, "a", "restored from a backup", 0))

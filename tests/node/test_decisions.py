@@ -150,7 +150,7 @@ async def test_batch_refuses_non_list_branches(branches: Any) -> None:
         assert served.decision(txid) is None
 
 
-async def test_abort_reaches_branches_added_by_ledger() -> None:
+async def test_abort_reaches_branches_named_only_in_lock_request() -> None:
     """The program that took the locks has gone. Its transaction may have prepared at the participant."""
     log, txid = Log("n1", "n2"), new_txid()
     async with serving(log) as (_, follower):

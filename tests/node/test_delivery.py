@@ -108,7 +108,7 @@ async def test_in_flight_deliveries_are_limited() -> None:
         assert [heard[1] for heard in bank.heard if heard[0] == "commit"] == txids
 
 
-async def test_outcomes_over_limit_are_left_to_leader() -> None:
+async def test_full_delivery_queue_drops_oldest_outcome() -> None:
     async with serving_one(bounds=replace(SHORT, deliveries_pending_max=2)) as served:
         delivery, txids = served.node.delivery, [new_txid() for _ in range(3)]
         for txid in txids[:2]:

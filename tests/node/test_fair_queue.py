@@ -100,7 +100,7 @@ async def test_status_resolve_and_complete_bypass_queue() -> None:
             one.add_done_callback(lambda future: future.exception())
 
 
-async def test_decisions_of_greedy_tenant_are_counted_too(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_decide_requests_count_towards_tenant_share(monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving_one(bounds=BOUNDS) as served:
         greedy, polite = await Caller.of(served), await Caller.of(served)
         await activate_tenants(served, greedy, polite)
@@ -148,7 +148,7 @@ async def test_request_queued_for_half_its_timeout_is_refused() -> None:
         (NodeBounds(tenant_kib_max=400), "x" * 99_000, "the limit for one client is"),
     ],
 )
-async def test_tenant_over_limit_is_overloaded(bounds: NodeBounds, payload: str, says: str) -> None:
+async def test_tenant_over_limit_gets_overloaded_error(bounds: NodeBounds, payload: str, says: str) -> None:
     async with serving_one(bounds=bounds) as served:
         client = await Caller.of(served)
         bank = await Bank("bank", prepare=SILENCE).join(served)

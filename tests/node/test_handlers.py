@@ -51,7 +51,7 @@ def shout(request: ShoutRequest, caller: callers.Caller, answer: callers.OnAnswe
     answer(request.text.upper() * request.times)
 
 
-async def test_new_operation_works_on_node_and_client() -> None:
+async def test_client_can_call_newly_registered_operation() -> None:
     async with serving_one() as served:
         served.node.handlers.add(SHOUT, shout)
         async with AsyncClient.from_addresses([f"127.0.0.1:{served.node.client_port}"]) as client:

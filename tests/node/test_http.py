@@ -516,7 +516,7 @@ async def test_participants_over_limit_share_one_label(monkeypatch: pytest.Monke
     assert 'raftcoord_vote_seconds_count{participant="others"} 2.0' in text
 
 
-def test_start_times_drop_oldest_when_full(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_metrics_drop_oldest_start_time_at_limit(monkeypatch: pytest.MonkeyPatch) -> None:
     """A transaction that is not confirmed in time never produces a Decided event."""
     monkeypatch.setattr(metrics, "START_TIMES_MAX", 2)
     begun, now = metrics.StartTimes(lambda: now), 1.0

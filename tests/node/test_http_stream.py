@@ -130,7 +130,7 @@ async def test_stream_without_id_sends_only_new_outcomes() -> None:
             assert (await anext(news)).told["txid"] == str(txid)
 
 
-async def test_await_returns_later_outcome() -> None:
+async def test_await_endpoint_responds_when_transaction_is_decided() -> None:
     async with served_over_http() as world:
         txid = new_txid()
         waiting = asyncio.create_task(world.http.get("/v1/await", params={"txid": str(txid), "timeout_ms": 60_000}))

@@ -89,7 +89,7 @@ def test_new_leader_resets_lease_timers() -> None:
     assert leader.proposed
 
 
-def test_expired_transaction_aborts_but_keeps_lease() -> None:
+def test_transaction_with_expired_lease_aborts_but_keeps_its_locks() -> None:
     """The lease remains until the participants have received the abort. Decided transactions are not affected."""
     leader, txid = Leader(), TxId.new()
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
@@ -106,7 +106,7 @@ def test_expired_transaction_aborts_but_keeps_lease() -> None:
     assert not leader.proposed
 
 
-def test_possibly_lost_decision_is_not_aborted() -> None:
+def test_lease_expiry_does_not_abort_if_decision_may_be_lost() -> None:
     leader, txid = Leader(), TxId.new()
     leader.apply(Acquire(str(txid), 1, "shop", int(TTL_S * 1000), ("b",), False, 1, 0, branches=("bank",)))
     leader.apply(Release(LEASE, (1,)))

@@ -73,7 +73,7 @@ async def test_long_listings_do_not_block_other_requests(
         assert len(pages) == 401
 
 
-async def test_listing_over_connection_limit_is_overloaded() -> None:
+async def test_too_many_listings_on_one_connection_return_overloaded() -> None:
     async with serving_one(bounds=NodeBounds(listing_page_rows=1)) as served:
         client = await fill_ledger(served, 5)
         asked = [client.begin("txns", {"limit": 5}) for _ in range(limits.LISTINGS_WAITING_MAX + 1)]

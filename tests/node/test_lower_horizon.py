@@ -56,7 +56,9 @@ async def test_lowered_horizon_accepts_new_txids(peer_ms: int, ahead_ms: int) ->
         ((-limits.ClockBounds.spread_ms_max - 1, 0), "the clock of node n2 is more than 60 s"),
     ],
 )
-async def test_every_clock_must_be_known_and_agree(peers: tuple[int | None, ...], why: str) -> None:
+async def test_horizon_is_lowered_only_if_all_clocks_are_known_and_agree(
+    peers: tuple[int | None, ...], why: str
+) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(MOVED_MS))
@@ -68,7 +70,7 @@ async def test_every_clock_must_be_known_and_agree(peers: tuple[int | None, ...]
 
 
 @pytest.mark.parametrize("over_ms", [0, 1])
-async def test_past_horizon_is_not_lowered(over_ms: int) -> None:
+async def test_horizon_is_lowered_only_if_too_far_in_future(over_ms: int) -> None:
     async with serving_one() as served:
         client = await Caller.of(served)
         served.consensus.log.append(AdvanceHorizon(NOW_MS + BEYOND_MS + over_ms))
@@ -95,7 +97,7 @@ async def test_error_explains_why_horizon_is_not_lowered(horizon_ms: int, why: s
         assert why in (await client.refused("lower_horizon", "anna", MOVED_MS + 60_000)).message
 
 
-async def test_after_option_covers_fast_client_clock() -> None:
+async def test_after_option_keeps_horizon_above_txid_from_fast_clock() -> None:
     async with serving_one() as served:
         client, ahead = await Caller.of(served), new_txid(NOW_MS + DAY_MS)
         await client.decide(ahead, Verdict.COMMIT, "a")

@@ -74,7 +74,7 @@ def test_doctor_reports_loopback_host_name(tmp_path: Path, monkeypatch: pytest.M
         "an address and no name",
     ],
 )
-def test_other_addresses_are_accepted(
+def test_preflight_accepts_usable_node_addresses(
     text: str, addresses: dict[str, str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     hosts(monkeypatch, **addresses)

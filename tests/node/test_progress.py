@@ -15,7 +15,7 @@ from tests.storage.sample_data import fill, opened
 from tests.support.until import until
 
 
-def test_progress_counts_decisions_read(tmp_path: Path) -> None:
+def test_startup_progress_counts_decisions_read_from_node_db(tmp_path: Path) -> None:
     db = opened(tmp_path / "n1")
     fill(db, decisions=60)
     stored = len(db.decisions(None, 1000, None))

@@ -57,7 +57,7 @@ async def test_new_leader_catches_up_before_delivering() -> None:
 
 
 @pytest.mark.parametrize("how", ["refused", "not known"])
-async def test_failed_barrier_is_retried(how: str) -> None:
+async def test_new_leader_retries_failed_barrier_and_then_delivers(how: str) -> None:
     log = Log("n1", "n2")
     async with serving(log, bounds=replace(SHORT, redrive_every_ms=5, ask_ms=10)) as (_, n2):
         bank, made = await Bank("a").join(n2), committed("a")

@@ -79,7 +79,7 @@ async def test_unchanged_horizon_is_not_proposed() -> None:
 
 
 @pytest.mark.parametrize(("late_ms", "moved_ms"), [(0, 0), (1, 1), (STEP, STEP), (STEP + 1, STEP), (1 << 40, STEP)])
-async def test_horizon_moves_by_one_step_at_time(late_ms: int, moved_ms: int) -> None:
+async def test_horizon_advances_at_most_one_step_per_update(late_ms: int, moved_ms: int) -> None:
     clock = Clock()
     async with serving_one(clock=clock) as served:
         served.node.retirement._update_target()
@@ -90,7 +90,7 @@ async def test_horizon_moves_by_one_step_at_time(late_ms: int, moved_ms: int) ->
         await async_until(lambda: served.consensus.ledger.horizon_ms == before_ms + moved_ms)
 
 
-async def test_recovery_freezes_horizon_for_one_retention() -> None:
+async def test_recovery_freezes_horizon_for_one_retention_period() -> None:
     """The outage exceeded the retention. Behind the horizon, outcomes cannot be recorded and branches stay prepared."""
     clock, retention_ms = Clock(), limits.RETENTION_MS_DEFAULT
     began_ms, recovered_ms = NOW_MS - 2 * retention_ms, NOW_MS

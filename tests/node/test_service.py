@@ -64,7 +64,7 @@ async def test_decide_on_lagging_node_returns_recorded_outcome() -> None:
 
 
 @pytest.mark.parametrize("known_here", [True, False])
-async def test_commit_with_other_branches_is_txid_used(known_here: bool) -> None:
+async def test_second_commit_with_different_branches_returns_txid_used(known_here: bool) -> None:
     async with serving_one() as served:
         client, txid = await Caller.of(served), new_txid()
         served.consensus.behind = not known_here
@@ -185,7 +185,7 @@ async def test_undecided_status_requires_read_barrier() -> None:
         assert (await answer)[0] == State.COMMITTED
 
 
-async def test_unconfirmed_status_is_unavailable() -> None:
+async def test_status_returns_unavailable_if_read_barrier_times_out() -> None:
     async with serving_one(bounds=NodeBounds(question_ms=10)) as served:
         client = await Caller.of(served)
         served.consensus.held = True
@@ -338,7 +338,7 @@ async def test_in_doubt_complete_is_safe_to_retry() -> None:
         assert "complete it again, that is safe" in error.message
 
 
-async def test_unattempted_complete_is_unavailable() -> None:
+async def test_complete_request_without_leader_returns_unavailable() -> None:
     log = Log("n1")
     async with serving(log, bounds=NodeBounds(question_ms=10)) as (served,):
         client, txid = await Caller.of(served), new_txid()
@@ -420,7 +420,7 @@ async def test_self_removed_leader_returns_unavailable() -> None:
         assert n1.proposed(AuditEntry) == []
 
 
-async def test_node_operation_returns_status() -> None:
+async def test_node_request_returns_role_peers_and_counters() -> None:
     async with serving(Log("n1", "n2")) as (n1, n2):
         await Bank("bank-a").join(n1)
         client = await Caller.of(n1)
@@ -455,7 +455,7 @@ async def test_txns_pages_newest_first() -> None:
         assert (row["state"], row["reason"], row["term"]) == (State.COMMITTED, "", 1)
 
 
-async def test_show_returns_decided_running_or_none() -> None:
+async def test_show_describes_running_or_decided_txid_and_returns_none_otherwise() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         assert await client.ask("show", txid) is None
@@ -476,7 +476,7 @@ async def test_show_returns_decided_running_or_none() -> None:
 # -- hello --------------------------------------------------------------------------------------------------------
 
 
-async def test_participant_is_refused_before_founding() -> None:
+async def test_participant_is_refused_until_cluster_has_id() -> None:
     log = Log("n1", founded=False)
     log.nodes[0].held = True
     async with serving(log) as (served,):
@@ -631,7 +631,7 @@ async def test_submit_behind_horizon_is_refused() -> None:
 
 
 @pytest.mark.parametrize("method", ["status", "resolve", "submit"])
-async def test_unconfirmed_horizon_returns_unavailable(method: str) -> None:
+async def test_old_txid_returns_unavailable_if_horizon_cannot_be_confirmed(method: str) -> None:
     """The horizon may have been lowered, and the transaction committed since."""
     async with serving_one(bounds=NodeBounds(question_ms=50)) as served:
         bank, client, old = await Bank("a").join(served), await Caller.of(served), new_txid(NOW_MS - 5_001)
@@ -678,7 +678,7 @@ async def test_broken_invariant_halts_node(monkeypatch: pytest.MonkeyPatch) -> N
         await answer
 
 
-async def test_notification_closes_only_its_connection() -> None:
+async def test_unexpected_notification_closes_only_senders_connection() -> None:
     async with serving_one() as served:
         rude, client = await Caller.of(served), await Caller.of(served)
         rude.conn.notify("hurry", [])

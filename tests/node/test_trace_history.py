@@ -90,7 +90,7 @@ async def found(past: TraceHistory, txid: TxId) -> RecordedTrace:
     return told  # type: ignore[no-any-return]
 
 
-async def test_repeated_steps_are_written_at_powers_of_two(
+async def test_repeated_step_is_written_only_when_its_count_doubles(
     tmp_path: Path,
 ) -> None:
     past = TraceHistory(TraceStore(tmp_path, 16 << 20, NOW_MS), TimerQueue(), lambda: NOW_MS)

@@ -265,7 +265,7 @@ async def test_wait_completed_returns_outcome_at_timeout() -> None:
 # -- a txid used twice --------------------------------------------------------------------------------------------
 
 
-async def test_running_txid_is_refused() -> None:
+async def test_submit_with_txid_of_running_transaction_is_refused() -> None:
     async with serving_one() as served:
         bank, client, txid = await Bank("a", prepare=SILENCE).join(served), await Caller.of(served), new_txid()
         first = client.submit(txid, "a")

@@ -114,7 +114,7 @@ async def test_why_reports_evicted_trace_as_unknown() -> None:
     assert [line.partition(";")[0] for line in why.unknown] == ["No reachable node has a record of how it ran"]
 
 
-async def test_why_does_not_blame_coordinator_for_resolve() -> None:
+async def test_why_does_not_blame_coordinator_for_abort_by_resolve() -> None:
     async with serving(Log("n1")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         running = asyncio.ensure_future(client.submit({"bank-a": 1}, txid=txid))

@@ -80,7 +80,7 @@ def test_leftover_files_prevent_new_ledger(grown: Hosts) -> None:
     assert "has the cluster id" in grown.call(first, "node start n1").stderr
 
 
-def test_joined_host_cannot_create_authority(grown: Hosts) -> None:
+def test_joined_host_cannot_create_certificate_authority(grown: Hosts) -> None:
     second = grown.directory("host2")
     age(second / "certs/node.n2.pem", grown.directory("host1") / "certs", 20)
     before = {path: path.read_bytes() for path in second.glob("certs/*")}
@@ -153,7 +153,7 @@ def test_revocation_reports_nodes_it_missed(grown: Hosts) -> None:
     assert "client:shop" in (grown.directory("host3") / "certs/revoked").read_text()
 
 
-def test_invitation_does_not_reuse_name(grown: Hosts) -> None:
+def test_node_invite_does_not_reuse_name_of_removed_node(grown: Hosts) -> None:
     first = grown.directory("host1")
     assert grown.call(first, "node remove n3 -y").code == 0
     grown.power_off("host3")

@@ -113,7 +113,7 @@ def test_invalid_adapter_is_refused_at_startup(adapter: Any, why: str) -> None:
         OutboxRelay("sqlite:///unused.db", "orders", adapter)
 
 
-def test_decorated_generator_does_not_count_as_sent(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_message_is_kept_if_send_is_decorated_generator(url: str, caplog: pytest.LogCaptureFixture) -> None:
     with relaying(url, SimpleNamespace(send=functools.wraps(generator)(lambda message: generator(message)))):
         until(lambda: "contains `yield`" in caplog.text)
     assert waiting(url) == 20

@@ -290,7 +290,7 @@ def test_overlapping_relays_preserve_order(url: str, monkeypatch: pytest.MonkeyP
         assert target.bodies(f"k{key}") == list(range(key, 100, 4))
 
 
-def test_timeout_backoff_survives_other_key_recovery(tmp_path: Path) -> None:
+def test_timed_out_key_keeps_backoff_when_another_key_recovers(tmp_path: Path) -> None:
     """The target may still work on the message. It must not get the next one of that key before it has finished."""
     (tmp_path / "shop.db").touch()
     url, target, tries = f"sqlite:///{tmp_path}/shop.db", Remembering(), []
@@ -373,7 +373,7 @@ def test_keys_equal_by_collation_are_sent_serially(url: str) -> None:
     assert sorted(each.key for each in target.taken) == ["alice", "alice "]
 
 
-def test_held_key_limit_blocks_new_keys(tmp_path: Path) -> None:
+def test_relay_tries_no_new_keys_while_too_many_keys_are_failing(tmp_path: Path) -> None:
     bounds = OutboxBounds(held_keys_max=5, page_rows=5, retry_ms_min=50, retry_ms_max=100)
     url, target, tried = f"sqlite:///{tmp_path}/shop.db", Remembering(), set()
     (tmp_path / "shop.db").touch()
@@ -428,7 +428,7 @@ def test_relay_memory_is_bounded_with_slow_target(tmp_path: Path, monkeypatch: p
     assert held < 800_000
 
 
-def test_message_follows_distributed_outcome(tmp_path: Path) -> None:
+def test_message_is_sent_only_if_distributed_transaction_commits(tmp_path: Path) -> None:
     resources = {}
     for name in ("ledger", "orders"):
         (tmp_path / name).touch()
@@ -592,7 +592,7 @@ def test_key_pruning_does_not_block_writers(
     assert len(wrote) == 2
 
 
-def test_retry_reads_message_by_number(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_retry_looks_up_message_by_number_instead_of_key(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """There is no index of the keys. A search for a key would read all waiting messages each time."""
     real, said, target = pages.execute, list[str](), Remembering()
 

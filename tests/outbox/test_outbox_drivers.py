@@ -156,7 +156,7 @@ def test_put_works_with_sqlalchemy(kind: str, request: pytest.FixtureRequest, tm
     engine.dispose()
 
 
-def test_put_in_distributed_sqlalchemy_transaction(tmp_path: Path) -> None:
+def test_put_works_in_distributed_sqlalchemy_transaction(tmp_path: Path) -> None:
     """With SQLite, the branch does not use driver_connection, and a message on that connection aborts the
     transaction.
     """
@@ -235,7 +235,7 @@ def test_unused_keys_are_deleted(kind: str, request: pytest.FixtureRequest, tmp_
         ensure_tables(other)
 
 
-def test_put_in_distributed_django_transaction(tmp_path: Path) -> None:
+def test_put_works_in_distributed_django_transaction(tmp_path: Path) -> None:
     """In a distributed transaction, Django uses a proxy for the connection."""
     for name in ("ledger", "orders"):
         (tmp_path / name).touch()

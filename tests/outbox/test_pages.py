@@ -94,7 +94,7 @@ def test_reused_sqlite_row_number_is_found(request: pytest.FixtureRequest, tmp_p
         assert [each.key for each in poll(pages) or poll(pages)] == ["bob"]
 
 
-def test_exhausted_read_is_repeated_after_delay(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+def test_scan_that_found_only_held_keys_is_repeated_after_delay(request: pytest.FixtureRequest, tmp_path: Path) -> None:
     url = made(request, "sqlite", tmp_path)
     with speaking(url) as session:
         pages = filled(session)

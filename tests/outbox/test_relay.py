@@ -182,7 +182,7 @@ def test_reused_message_number_keeps_order(url: str, monkeypatch: pytest.MonkeyP
 
 
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)
-def test_page_is_sent_after_slow_read(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relay_sends_messages_even_if_reading_them_is_slow(url: str, monkeypatch: pytest.MonkeyPatch) -> None:
     adapter, reads, oldest = Batches(), list[None](), MessagePager.read_oldest
 
     def slowly(*arguments: Any) -> list[OutboxMessage]:
@@ -238,7 +238,7 @@ def test_standby_takes_over_and_old_relay_stops(url: str, fault: Any, caplog: py
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("url", ["postgresql"], indirect=True)
-def test_lost_session_cancels_queued_sends(url: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_database_disconnect_cancels_queued_kafka_sends(url: str, caplog: pytest.LogCaptureFixture) -> None:
     write(url, "ab")
     proxy, adapter = (
         Proxy(urlsplit(url).port or 0),

@@ -146,7 +146,7 @@ def test_every_obligation_has_failing_example() -> None:
 # -- the command
 
 
-def test_check_without_run_skips_kills(tmp_path: Path) -> None:
+def test_check_without_run_option_does_not_kill_service(tmp_path: Path) -> None:
     (port,) = find_free_ports(1)
     url = f"http://127.0.0.1:{port}/tcc"
     command = [sys.executable, str(EXAMPLES / "shop.py"), "stock", str(port), f"{tmp_path}/state"]

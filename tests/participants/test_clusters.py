@@ -323,7 +323,7 @@ def test_unserved_cluster_branches_are_reported(kind: Kind, tmp_path: Path, capl
     whole.close()
 
 
-def test_single_cluster_participant_refuses_several(tmp_path: Path) -> None:
+def test_single_cluster_participant_refuses_several_clusters(tmp_path: Path) -> None:
     toy = Toy(tmp_path)
     assert split_by_cluster(toy, ["east"]) == [toy]
     with pytest.raises(ConfigError, match=r"Toy supports only one cluster\. Start one process for each cluster"):

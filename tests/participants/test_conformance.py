@@ -128,7 +128,7 @@ def test_every_scenario_catches_a_broken_participant() -> None:
     assert set(TESTS) - by_kill_9 == set(MEANT.values()) - by_kill_9
 
 
-def test_missing_identity_skips_with_advice(tmp_path: Path) -> None:
+def test_identity_test_is_skipped_for_participant_without_identity(tmp_path: Path) -> None:
     """Participants that were written for 4e3fdea have no identity."""
     suite = TestToy()
     suite.kind = toy_participants.WithoutIdentity

@@ -492,7 +492,7 @@ def test_prepare_abort_race_leaves_nothing_prepared(kind: str, tmp_path: Path) -
 
 
 @every_kind
-def test_external_lock_only_delays_branch(kind: str, tmp_path: Path) -> None:
+def test_commit_blocked_by_external_lock_succeeds_on_retry(kind: str, tmp_path: Path) -> None:
     url, txid = seat_participant.url_in(tmp_path), TxId.new()
     filled(url).close()
     till, other = Till("till", url), drivers.connect(url)

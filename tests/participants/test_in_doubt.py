@@ -65,7 +65,7 @@ def test_finished_branches_are_not_queried(doubts: InDoubtBranches) -> None:
     assert T[0] not in doubts
 
 
-def test_add_is_idempotent(doubts: InDoubtBranches) -> None:
+def test_adding_branch_again_keeps_its_query_schedule(doubts: InDoubtBranches) -> None:
     doubts.add(T[0], 5.0, 1.0, "n1")
     doubts.add(T[0], 50.0, 50.0)
     assert doubts.take_due_queries(5.0) == [OutcomeQuery(T[0], resolve=True, number=1)]
@@ -108,7 +108,7 @@ def test_schedule_does_not_grow_with_finished_branches(doubts: InDoubtBranches) 
     assert len(doubts) == 0
 
 
-def test_disconnect_resolves_only_that_nodes_branches(doubts: InDoubtBranches) -> None:
+def test_coordinator_disconnect_resolves_only_its_own_branches(doubts: InDoubtBranches) -> None:
     lost, other = object(), object()
     doubts.add(T[0], 100.0, 100.0, lost)
     doubts.add(T[1], 100.0, 100.0, other)
@@ -163,7 +163,7 @@ def test_branch_stops_waiting_for_hung_coordinator(
     assert answers_s + COORDINATOR_TIMEOUT_S - BACKOFF_S_MAX <= now <= answers_s + COORDINATOR_TIMEOUT_S + BACKOFF_S_MAX
 
 
-def test_running_transaction_polls_five_nodes_in_5_s() -> None:
+def test_running_transaction_is_queried_five_times_within_5_seconds() -> None:
     doubts, txid, now, times = InDoubtBranches(random.Random(1)), TxId.new(), 0.0, []
     doubts.add(txid, 5.0, now)
     doubts.on_coordinator_found(txid, "n2", now)

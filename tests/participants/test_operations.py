@@ -47,7 +47,7 @@ def test_add_without_minimum_allows_overdraft() -> None:
     assert run(add("alice", -101)) == {"alice": -1}
 
 
-def test_only_set_creates_account() -> None:
+def test_only_set_operation_creates_account() -> None:
     assert run(put("carol", 5)) == {"carol": 5}
     assert (
         refusal_of(add("carol", 5))
@@ -75,7 +75,7 @@ def test_failed_expect_reports_both_amounts() -> None:
     assert refusal_of(expect("alice", None)) == "account 'alice' has 100, should not exist"
 
 
-def test_expect_writes_nothing() -> None:
+def test_expect_operation_writes_nothing() -> None:
     assert run(expect("alice", 100), expect("carol", None)) == {}
 
 

@@ -125,7 +125,7 @@ def test_factory_is_retried_until_store_is_up(
     assert "is not running" not in caplog.text
 
 
-def test_outage_raised_by_run_replaces_instance(
+def test_participant_is_recreated_if_run_raises_connection_error(
     client: Client, start: Start, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     failing = iter(["run", ""])
@@ -135,7 +135,7 @@ def test_outage_raised_by_run_replaces_instance(
 
 
 @pytest.mark.parametrize("method", ["identity", "join", "prepared"])
-def test_bug_at_start_is_raised(method: str, tmp_path: Path) -> None:
+def test_participant_bug_at_startup_is_raised_to_caller(method: str, tmp_path: Path) -> None:
     with testing.cluster() as cluster, pytest.raises(NameError):
         serve.run_until(threading.Event(), Flaky(tmp_path, NameError, method), "toy", cluster.config)
 

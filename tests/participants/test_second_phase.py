@@ -69,7 +69,7 @@ def both_phases(base: Any, directory: Path, sent: Any, returns: Any = None, **me
 
 
 @every_base
-def test_keys_keep_their_order(base: Any, tmp_path: Path) -> None:
+def test_payload_and_result_keep_dict_key_order(base: Any, tmp_path: Path) -> None:
     amounts = {"tea-shop": 900, "bakery": {"z": 1, "a": 2}}
     assert list(map(repr, both_phases(base, tmp_path, amounts, amounts))) == [repr(amounts)] * 3
 
@@ -166,7 +166,7 @@ def test_undo_receives_unserializable_result(tmp_path: Path) -> None:
     assert seen[2] is charge
 
 
-def test_result_of_local_class_votes_no(tmp_path: Path) -> None:
+def test_participant_votes_no_if_result_class_is_not_top_level(tmp_path: Path) -> None:
     @dataclass
     class Local:
         number: int
@@ -260,7 +260,7 @@ def adding_a_cursor(function: Callable[..., None]) -> Callable[..., None]:
         (adding_a_cursor(lambda self, connection, order, cursor: GOT.append(cursor)), "cursor"),
     ],
 )
-def test_result_is_passed_as_signature_requires(confirm: Any, expected: Any, tmp_path: Path) -> None:
+def test_confirm_receives_result_according_to_its_signature(confirm: Any, expected: Any, tmp_path: Path) -> None:
     txid = TxId.new()
     GOT.clear()
     with closing(make(DatabaseParticipant, tmp_path, [], {"id": 1}, confirm=confirm)) as shop:
@@ -298,7 +298,9 @@ def test_no_vote_has_cause_and_code(base: Any, tmp_path: Path) -> None:
 
 
 @every_base
-def test_locked_database_is_unavailable(base: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_prepare_on_locked_database_votes_no_with_cause_unavailable(
+    base: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("raftcoord.participants.records._LOCK_WAIT_MS", 1)
     with closing(make(base, tmp_path, [])) as shop, closing(sqlite3.connect(tmp_path / "shop.db")) as other:
         other.execute("BEGIN IMMEDIATE")

@@ -80,7 +80,7 @@ def test_slow_call_delays_only_its_own_txid(flights: Flights) -> None:
     asyncio.run(test())
 
 
-def test_duplicate_prepare_calls_do_once(flights: Flights) -> None:
+def test_concurrent_duplicate_prepares_run_step_once(flights: Flights) -> None:
     async def test() -> None:
         nodes, txid = (FakeNode("n1"), FakeNode("n2")), TxId.new()
         async with serving(flights, *nodes) as worker:
@@ -199,7 +199,7 @@ def test_reply_does_not_wait_for_later_slow_calls(tmp_path: Path) -> None:
         assert sleeper.run([]) == [(second, Vote.yes())]
 
 
-def test_failed_outcome_is_not_rerun_within_batch(tmp_path: Path) -> None:
+def test_failed_abort_is_not_retried_within_same_batch(tmp_path: Path) -> None:
     with closing(Sleeper("sleeper", seat_participant.url_in(tmp_path))) as sleeper:
         txid = TxId.new()
         sleeper.prepare(txid, [0, 0])

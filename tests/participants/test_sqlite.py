@@ -327,7 +327,7 @@ def test_lock_wait_ends_before_deadline(bank: SqliteParticipant, clock: Clock) -
     assert bank.due_ms() == START_MS + 100 - limits.LOCK_REFUSAL_MS
 
 
-def test_wait_for_younger_transaction_ends_earlier(bank: SqliteParticipant) -> None:
+def test_lock_wait_is_shorter_if_holder_is_younger_transaction(bank: SqliteParticipant) -> None:
     answers(bank, prepare(txid(1), add("alice", -60)))
     assert answers(bank, prepare(txid(0), add("alice", -60))) == []
     assert bank.due_ms() == START_MS + limits.LOCK_WAIT_OLDER_MS

@@ -389,7 +389,7 @@ def test_abort_undoes_concurrently_started_step(is_begun: bool, tmp_path: Path) 
         each.close()
 
 
-def test_no_vote_keeps_other_instances_work(tmp_path: Path) -> None:
+def test_voting_no_keeps_step_completed_by_another_instance(tmp_path: Path) -> None:
     txid = TxId.new()
 
     class Refused(BoughtSeats):
@@ -409,7 +409,7 @@ def test_no_vote_keeps_other_instances_work(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fails", ["undo", "do"])
-def test_premature_undo_is_repeated(fails: str, tmp_path: Path) -> None:
+def test_undo_is_repeated_if_it_ran_before_step_finished(fails: str, tmp_path: Path) -> None:
     """The other instance called undo before the seat was sold, and recorded the branch as aborted."""
     txid = TxId.new()
 

@@ -117,7 +117,7 @@ def test_worker_refuses_participant_class() -> None:
         Worker(Gate, "bank", [], Env.real())  # type: ignore[arg-type]
 
 
-def test_join_precedes_other_calls() -> None:
+def test_worker_calls_join_before_other_participant_methods() -> None:
     async def test() -> None:
         gate, node = Gate(), FakeNode()
         async with serving(gate, node):
@@ -181,7 +181,9 @@ def test_blocked_prepare_gets_deferred_reply(
     run(test)
 
 
-def test_unprepared_commit_returns_error_and_logs(bank: SqliteParticipant, caplog: pytest.LogCaptureFixture) -> None:
+def test_commit_of_unprepared_branch_returns_and_logs_error(
+    bank: SqliteParticipant, caplog: pytest.LogCaptureFixture
+) -> None:
     async def test() -> None:
         node = FakeNode()
         async with serving(bank, node):
@@ -631,7 +633,7 @@ def test_branch_is_resolved_if_coordinator_gives_up(
 @pytest.mark.parametrize(
     "nonsense", [Unavailable("no majority"), State.UNDECIDED, State.FORGOTTEN, None, "COMMITTED", [9]]
 )
-def test_queries_continue_until_outcome(bank: SqliteParticipant, nonsense: object) -> None:
+def test_worker_queries_node_until_it_returns_valid_outcome(bank: SqliteParticipant, nonsense: object) -> None:
     t = TxId.new()
     bank.prepare(t, ADD)
 

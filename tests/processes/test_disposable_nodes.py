@@ -56,7 +56,7 @@ def doctor_warns(url: str) -> bool:
     return any("ledgers" in row for row in doctor.check_database(ResourceConfig.from_url("a", url), wall_ms).rows)
 
 
-def test_shared_single_database_warns_only_for_locks(
+def test_local_nodes_sharing_one_database_warn_only_if_locks_are_used(
     tmp_path: Path, postgresql: DatabaseServer, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = with_marks(postgresql.create_database(f"d{secrets.token_hex(6)}"))
@@ -80,7 +80,7 @@ def test_shared_single_database_warns_only_for_locks(
 
 
 @pytest.mark.parametrize("kind", ["postgresql", "mariadb", "sqlite"])
-def test_competing_ledgers_warn_until_one_expires(
+def test_local_nodes_sharing_databases_warn_until_one_is_inactive(
     tmp_path: Path, kind: str, request: pytest.FixtureRequest, caplog: pytest.LogCaptureFixture
 ) -> None:
     for name in "ab":

@@ -69,7 +69,7 @@ class Deployment:
     ["psycopg", "pymysql", "sqlite3", pytest.param("pymysql-on-mysql", marks=pytest.mark.nightly)],
     indirect=True,
 )
-def test_upgrade_under_load_keeps_exact_books(
+def test_upgrade_under_load_keeps_orders_and_payments_consistent(
     config: Config, driver: object, bank: Bank, tmp_path: Path, count: int, release: str, tables_version: int
 ) -> None:
     (tmp_path / "release").mkdir()

@@ -46,7 +46,7 @@ def test_summary_lists_failures_and_skipped_parts(
     assert last[2].endswith(f" -c '{FAILS}'")
 
 
-def test_checks_past_time_limit_are_counted(
+def test_summary_counts_checks_skipped_by_time_limit(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     assert run(monkeypatch, tmp_path, "drills", minutes=0.0) == 0

@@ -261,7 +261,7 @@ def test_bad_tickets_are_refused(caller: Caller) -> None:
 
 
 @pytest.mark.nightly
-def test_documented_sql_blocks_duplicate_and_commits(caller: Caller) -> None:
+def test_documented_sql_rejects_duplicate_call_and_commits_once(caller: Caller) -> None:
     gid = f"rc1.{caller.cluster}.{caller.txid}.{caller.name}"
     lock = int.from_bytes(hashlib.sha256(gid.encode()).digest()[:7])
     values = {"CLUSTER": caller.cluster, "RESOURCE": caller.name, "GID": gid, "LOCK": lock, "LEFT_MS": 60_000}

@@ -92,7 +92,7 @@ def test_cluster_outage_does_not_block_other_clusters(sites: list[Site], pg: Pos
 
 
 @pytest.mark.nightly
-def test_once_labels_resources_by_cluster(sites: list[Site], pg: PostgreSqlBank) -> None:
+def test_run_once_prefixes_resources_with_cluster_name(sites: list[Site], pg: PostgreSqlBank) -> None:
     sites[0].leave(pg)
     ended = process("resolver", "run", "--once", *options(sites))
     assert ended.code == 5, ended

@@ -83,7 +83,7 @@ def test_resolver_leaves_hung_primary_and_tries_it_last(
         assert time.monotonic() - started < 20
 
 
-def test_resolver_checks_for_failover_before_damage(
+def test_resolver_checks_for_failover_before_recording_damage(
     split: SplitBrain, nodes: Nodes, looking: Look, unwatched: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     gid = split.decided(nodes)

@@ -106,7 +106,9 @@ def test_missing_branch_is_not_acknowledged(pg: PostgreSqlBank, nodes: Nodes, na
     assert not resolver.resource.carry_out([BranchOutcome(TxId.new(), COMMIT)])
 
 
-def test_finish_works_without_polling_resolver(pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look) -> None:
+def test_finish_request_is_completed_by_sweep_if_no_resolver_polls(
+    pg: PostgreSqlBank, nodes: Nodes, name: str, looking: Look
+) -> None:
     gid = committed(nodes, leave(pg, nodes.gid(name)))
     for unfinished in (gid, nodes.gid(name)):
         with pytest.raises(Unavailable, match=f"{name} has not carried out"):
@@ -121,7 +123,7 @@ def test_finish_works_without_polling_resolver(pg: PostgreSqlBank, nodes: Nodes,
     assert state(pg, gid) is BranchStatus.COMMITTED
 
 
-def test_outcome_is_offered_again_and_queues_are_bounded(
+def test_poll_repeats_unconfirmed_outcome_and_queues_are_bounded(
     nodes: Nodes, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(handoff, "WAITING_MAX", 1)
@@ -159,7 +161,7 @@ def test_resolver_polls_only_after_join_and_not_while_paused(
     until(lambda: not pollers(name))
 
 
-def test_first_sweep_and_new_table_trigger_report(
+def test_resolver_reports_after_first_sweep_and_new_marker_table(
     tmp_path: Path, nodes: Nodes, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def reporters() -> list[str]:

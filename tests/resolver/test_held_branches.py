@@ -150,7 +150,9 @@ def test_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, nodes:
     assert my.balance() == 90
 
 
-def test_lockless_branch_is_retried_after_session_ends(my: MariaDbBank, nodes: Nodes, looking: Look) -> None:
+def test_branch_without_named_lock_is_retried_after_its_session_ends(
+    my: MariaDbBank, nodes: Nodes, looking: Look
+) -> None:
     """Release 0.2.0 takes no lock.
 
     The resolver has its own user here, because root also sees the sessions of other tests.
@@ -194,7 +196,7 @@ def test_named_lock_is_released_with_branch(my: MariaDbBank, client: Client, end
     connection.close()
 
 
-def test_unlock_copy_skips_held_branch(my: MariaDbBank) -> None:
+def test_unlock_copy_command_skips_branch_held_by_open_session(my: MariaDbBank) -> None:
     session = prepare(my, gid := gids.make(OTHER_CLUSTER, TxId.new(), new_name()))
     resource, branches = ResourceConfig(Branch("copy"), my.url), [PreparedBranchInfo(gid, None, "", True)]
     assert listing.roll_back(resource, branches) == 0
@@ -231,7 +233,7 @@ def own_server(mariadb: DatabaseServer) -> Iterator[DatabaseServer]:
 
 
 @pytest.mark.nightly
-def test_doctor_finds_unlisted_transaction(own_server: DatabaseServer) -> None:
+def test_doctor_finds_transaction_missing_from_xa_recover(own_server: DatabaseServer) -> None:
     bank = MariaDbBank(own_server)
 
     def hidden() -> list[str]:

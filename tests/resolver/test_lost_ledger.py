@@ -104,7 +104,7 @@ def test_old_foreign_branch_is_reported(order: Order, looking: Look, monkeypatch
 
 
 @EACH_KIND
-def test_sibling_marker_commits_branch_after_confirmation(order: Order) -> None:
+def test_branch_with_committed_sibling_commits_once_operator_confirms(order: Order) -> None:
     order.commit_half()
     unconfirmed = order.finish()
     assert "orders: committed\n  stock: prepared\n  -> commit" in unconfirmed.stdout
@@ -135,7 +135,7 @@ def test_operator_chooses_outcome_without_marker(order: Order, option: str, bala
 
 
 @with_drivers("sqlite3")
-def test_choice_is_refused_while_ledger_may_be_alive(order: Order, monkeypatch: Any) -> None:
+def test_manual_rollback_is_refused_while_old_cluster_may_be_running(order: Order, monkeypatch: Any) -> None:
     order.prepare()
     for name, value, text in (
         ("lost.QUIET_S", 600, "may still be running"),
@@ -213,7 +213,9 @@ def test_recent_marker_indicates_live_cluster(order: Order, monkeypatch: Any) ->
 
 @with_drivers("psycopg")
 @pytest.mark.parametrize(("option", "balance"), [("--commit", 90), ("--roll-back", 100)])
-def test_joined_branch_needs_its_own_choice(order: Order, option: str, balance: int, monkeypatch: Any) -> None:
+def test_operator_must_decide_joined_branch_separately(
+    order: Order, option: str, balance: int, monkeypatch: Any
+) -> None:
     set_join_flag(order.stock, "stock", order.cluster)
     order.prepare()
     txid, branch = str(order.txid), f"{order.txid}:stock"
@@ -243,7 +245,7 @@ def test_unlock_copy_does_not_guess_for_joined_branch(order: Order, client: Clie
 
 
 @with_drivers("sqlite3")
-def test_recorded_commit_must_mention_each_joined_branch(order: Order, client: Client) -> None:
+def test_txn_record_commit_must_include_or_exclude_each_joined_branch(order: Order, client: Client) -> None:
     def record(*options: str) -> str:
         return order.run("txn", "record", str(order.txid), "committed", "--as", "ann", "--why", "log", *options).stderr
 

@@ -145,7 +145,7 @@ def shop(tmp_path: Path) -> Iterator[TroubledShop]:
 
 
 @pytest.mark.nightly
-def test_views_show_failing_jobs_and_killed_request(shop: TroubledShop) -> None:
+def test_cli_and_http_api_show_failing_jobs_and_killed_request(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     assert shop.shell.run("doctor", "--strict").code == 2
     metrics = httpx.get(f"{shop.url}/metrics", trust_env=False).text
@@ -166,7 +166,7 @@ def test_views_show_failing_jobs_and_killed_request(shop: TroubledShop) -> None:
 
 
 @pytest.mark.nightly
-def test_views_show_overdue_work_until_done(shop: TroubledShop) -> None:
+def test_cli_and_http_api_show_overdue_work_until_done(shop: TroubledShop) -> None:
     shop.check_views(BROKEN)
     shop.kill("worker", "relay", "points")
     (txid,) = (each["work"]["txid"] for each in shop.get("cluster")["problems"] if BROKEN[4].what in each["what"])

@@ -107,7 +107,7 @@ def test_resolver_pauses_only_for_healthy_peers(url: str, changes: dict[str, Any
         assert pause.is_on == (pauses and is_allowed)
 
 
-def test_paused_resolver_has_no_connection_and_takes_over(
+def test_paused_resolver_disconnects_and_resumes_when_others_stop(
     pg: PostgreSqlBank, config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def connections() -> int:

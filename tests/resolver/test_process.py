@@ -138,7 +138,7 @@ def test_resolver_hides_credentials_in_argv_and_log(shop: Shop) -> None:
     assert "://" not in shop.cluster.resolver.log_path.read_text()
 
 
-def test_resource_init_and_ls(shop: Shop) -> None:
+def test_resource_init_sets_up_marker_table_and_ls_lists_branches(shop: Shop) -> None:
     assert [each["name"] for each in shop.json("resource", "init")["resources"]] == ["ledger", "orders"]
     assert "the marker table is ready\n" in shop.run("resource", "init", "ledger")[1]
     refused = shop.json("resource", "init", "stock", code=2)["error"]["message"]
@@ -196,7 +196,7 @@ def scrape_metrics(port: int) -> str:
     return text
 
 
-def test_metrics_and_once_exclude_each_other(shop: Shop) -> None:
+def test_metrics_and_once_options_are_mutually_exclusive(shop: Shop) -> None:
     message = shop.json("resolver", "run", "--once", "--metrics", "127.0.0.1:9464", code=2)
     assert "omit --once" in message["error"]["message"]
 
@@ -309,7 +309,7 @@ def _has_open_work(shop: Shop, client: Client, txids: list[TxId]) -> bool:
     return bool(shop.left()) or bool({row["txid"] for row in rows} & set(txids))
 
 
-def test_once_finishes_or_reports_every_branch(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_once_finishes_or_reports_every_branch(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(serve, "Resource", functools.partial(Resource, bounds=QUICK))
     shop.cluster.resolver.kill()
     try:

@@ -134,7 +134,7 @@ def test_branch_age_comes_from_database(pg: Bank, nodes: Nodes, looking: Look) -
     assert looking(pg, gid.branch, safety_s=0.3).look().rolled_back == 1
 
 
-def test_forgotten_branch_rolls_back_unless_damaged(bank: Bank, nodes: Nodes, looking: Look) -> None:
+def test_branch_older_than_horizon_is_rolled_back_unless_damaged(bank: Bank, nodes: Nodes, looking: Look) -> None:
     """The ledger forgets a COMMIT only after each of its branches has acknowledged it, and a damaged branch did not do
     that itself.
     """
@@ -811,7 +811,7 @@ def test_lagging_node_does_not_cause_marker_deletion(bank: Bank, looking: Look) 
         resolver.resource.close()
 
 
-def test_stale_open_decision_is_not_damage(bank: Bank, looking: Look) -> None:
+def test_completed_decision_still_listed_as_open_is_not_damage(bank: Bank, looking: Look) -> None:
     """It was complete before its marker was deleted."""
     name = new_name()
     with running() as nodes:

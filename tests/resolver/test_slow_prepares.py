@@ -43,7 +43,9 @@ def cluster(pg: PostgreSqlBank, other: SqliteBank) -> Iterator[OneNodeCluster]:
 
 
 @pytest.mark.slow("the prepare takes longer than the resolver waits")
-def test_slow_deferred_check_commits(cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank) -> None:
+def test_transaction_with_slow_deferred_constraint_commits(
+    cluster: OneNodeCluster, pg: PostgreSqlBank, other: SqliteBank
+) -> None:
     with psycopg.connect(pg.url, autocommit=True) as connection:
         connection.execute(SLOW_CHECK)
     with cluster.client().transaction(timeout=120) as tx:

@@ -165,7 +165,9 @@ def start_waiter(conn: SharedConnection, pool: ThreadPoolExecutor, peer: Peer) -
     return second, request
 
 
-def test_reading_thread_wakes_next_when_it_leaves(pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_waiting_thread_takes_over_reading_when_reader_returns(
+    pool: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(blocking, "_POLL_INTERVAL_S", FAR_S)
     with connected() as (conn, peer):
         first, its_request = start_reader(conn, pool, peer)
@@ -241,7 +243,7 @@ def test_notifications_arrive_when_idle_and_before_replies(pool: ThreadPoolExecu
         assert heard == [("news", [1]), ("news", [2]), ("news", [3])]
 
 
-def test_unsent_request_is_unavailable() -> None:
+def test_unsent_request_fails_with_unavailable() -> None:
     with connected() as (conn, peer):
         peer.reset()
         assert ask(conn).code == codes.UNAVAILABLE
@@ -272,7 +274,7 @@ def test_long_wait_sends_pings(pool: ThreadPoolExecutor) -> None:
         assert first.result(FAR_S) == ["first"]
 
 
-def test_request_over_limit_is_overloaded() -> None:
+def test_request_over_in_flight_limit_fails_with_overloaded() -> None:
     with connected(ConnectionBounds(requests_max=2)) as (conn, _):
         made = [conn.queue_request("echo", ()) for _ in range(3)]
         assert [each.is_answered for each in made] == [False, False, True]
@@ -290,7 +292,7 @@ def test_large_request_and_reply_do_not_deadlock(pool: ThreadPoolExecutor) -> No
         served.result(FAR_S)
 
 
-def test_concurrent_send_and_receive(pool: ThreadPoolExecutor) -> None:
+def test_threads_can_send_and_receive_concurrently(pool: ThreadPoolExecutor) -> None:
     """One thread writes while another reads. With TLS they share one session under a lock."""
     with connected() as (conn, peer):
         served = pool.submit(peer.serve)

@@ -52,7 +52,7 @@ def test_out_of_order_replies_match_their_calls() -> None:
     asyncio.run(main())
 
 
-def test_batched_requests_keep_their_own_cost() -> None:
+def test_cost_of_batched_request_excludes_adjacent_large_request() -> None:
     async def main() -> None:
         recorder, costs = Recorder(), list[tuple[str, int]]()
 
@@ -126,7 +126,7 @@ def test_disconnect_fails_pending_and_later_calls() -> None:
     asyncio.run(main())
 
 
-def test_incoming_request_over_limit_is_overloaded() -> None:
+def test_incoming_request_over_in_flight_limit_fails_with_overloaded() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder, requests_max=3) as port:
@@ -147,7 +147,7 @@ def test_incoming_request_over_limit_is_overloaded() -> None:
     asyncio.run(main())
 
 
-def test_outgoing_call_over_limit_is_overloaded() -> None:
+def test_outgoing_call_over_in_flight_limit_fails_with_overloaded() -> None:
     async def main() -> None:
         recorder = Recorder()
         async with listening(recorder) as port:

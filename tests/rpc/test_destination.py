@@ -194,7 +194,7 @@ def test_hello_timeout_includes_three_round_trips() -> None:
     assert destinations.OpenConnection(None, address, 0.5).handshake_timeout_s(1.0) == 2.5
 
 
-def test_data_received_before_handover_is_kept() -> None:
+def test_data_received_before_protocol_is_attached_is_delivered() -> None:
     """Another kind of server, at the wrong port: its greeting may arrive before the connection is handed over."""
 
     async def main() -> None:

@@ -116,7 +116,7 @@ def test_temporary_refusal_is_not_logged_as_warning(
     assert bool(warnings(caplog)) is loud
 
 
-def test_messages_from_on_hello_follow_reply() -> None:
+def test_notification_sent_in_on_hello_reaches_dialer() -> None:
     async def main() -> None:
         recorder, mine = Recorder(), Recorder()
         recorder.in_hello = lambda conn: conn.notify("welcome", [])
@@ -179,7 +179,7 @@ def test_dialer_rejects_invalid_hello_response(answer: bytes, kind: type[Excepti
     asyncio.run(main())
 
 
-def test_refused_connection_is_unavailable() -> None:
+def test_refused_connection_raises_unavailable() -> None:
     async def main() -> None:
         with socket.socket() as free:
             free.bind(("127.0.0.1", 0))
@@ -305,7 +305,7 @@ def test_dialer_retries_and_logs_failure_once(caplog: pytest.LogCaptureFixture) 
     asyncio.run(main())
 
 
-def test_rejection_is_logged_after_identical_disconnect(
+def test_rejection_is_logged_after_disconnect_with_same_message(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     """A node that detects a wiped peer closes its outbound connection with the same message as the later rejection."""

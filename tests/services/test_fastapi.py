@@ -154,7 +154,7 @@ def test_work_commits_once_and_only_with_the_caller(services: Services, stock: S
 
 
 @pytest.mark.parametrize("services", ["postgresql", "mysql", "sqlite"], indirect=True)
-def test_view_without_statements_runs_once(services: Services, stock: Stock) -> None:
+def test_replayed_ticket_does_not_rerun_view_without_statements(services: Services, stock: Stock) -> None:
     stock.view = lambda _: None
     with services.order() as order:
         order.http("stock", stock.post, "/take")
@@ -190,7 +190,7 @@ def test_receipt_matches_the_final_status(services: Services, stock: Stock) -> N
 
 
 @SYNC_AND_ASYNC
-def test_refusal_before_the_endpoint_aborts(services: Services, stock: Stock) -> None:
+def test_request_rejected_before_endpoint_runs_aborts_caller(services: Services, stock: Stock) -> None:
     for name, path, error, result in [
         ("stock", "/take?count=many", None, (422, "invalid")),
         ("stock", "/take", HTTPException(401), (401, "invalid")),
@@ -260,7 +260,7 @@ def test_session_refuses_statements_after_the_prepare(services: Services, stock:
 
 
 @SYNC_AND_ASYNC
-def test_key_commits_with_the_caller(services: Services, stock: Stock) -> None:
+def test_service_stores_request_key_only_if_caller_commits(services: Services, stock: Stock) -> None:
     for commits in False, True, True:
         with services.orders() as order:
             assert order.http("stock", stock.post, "/key", headers={"Key": f"{stock.is_async}"}).json() == 99
@@ -328,7 +328,7 @@ def test_view_ignoring_deadlock_does_not_prepare(services: Services, stock: Stoc
     assert (stock.post.result, services.spent()) == ((503, "failed"), {})
 
 
-def test_response_task_outlives_test_client_loop(services: Services, stock: Stock) -> None:
+def test_background_task_runs_after_test_client_loop_ends(services: Services, stock: Stock) -> None:
     seen = []
 
     async def task() -> None:

@@ -170,7 +170,7 @@ def test_request_to_silent_service_times_out(client: Client) -> None:
             assert f"{TICKET_HEADER}: 1.".encode() in connection.recv(4096)
 
 
-def test_cancelled_call_aborts(config: Config, start: Start, pg: Bank) -> None:
+def test_cancelled_http_call_aborts_transaction(config: Config, start: Start, pg: Bank) -> None:
     async def hang(**_: Any) -> None:
         asyncio.current_task().cancel()
         await asyncio.Event().wait()
@@ -217,7 +217,7 @@ def test_http_call_fails_early_on_old_node(tmp_path: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_unknown_ticket_key_is_replaced_from_other_node(tmp_path: Path) -> None:
+def test_retry_after_unknown_ticket_key_uses_key_of_another_node(tmp_path: Path) -> None:
     def send(headers: dict[str, str]) -> Any:
         ids.append(Ticket.parse(headers[TICKET_HEADER]).key_id)
         return mock("unknown-key" if ids[-1] == ids[0] else "prepared", headers=headers)

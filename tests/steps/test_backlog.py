@@ -99,7 +99,7 @@ def test_resolver_counts_a_long_backlog_less_often(shop: Shop) -> None:
 
 @SQLITE
 @pytest.mark.parametrize("step_ms", [0, 1])
-def test_task_is_found_inside_other_function_backlog(shop: Shop, provider: Provider, step_ms: int) -> None:
+def test_worker_finds_task_among_backlog_of_other_functions(shop: Shop, provider: Provider, step_ms: int) -> None:
     fill(shop.store.tasks, "-before", JobState.WAITING, [10_000 - step_ms * each for each in range(2_500)])
     fill(shop.store.tasks, "later", JobState.WAITING, [10_000 + step_ms * each for each in range(600)])
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))

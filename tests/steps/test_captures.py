@@ -123,7 +123,7 @@ def test_changed_float_or_time_does_not_block_jobs(before: Any, after: Any, runs
 
 
 @pytest.mark.parametrize("name", [None, "bill"])
-def test_float_distinguishes_several_definitions(name: str | None) -> None:
+def test_captured_float_distinguishes_definitions_of_same_step(name: str | None) -> None:
     reduced, _ = define(0.07), define(0.19)
     job = schedule(reduced)
     assert STEPS.find(*job) is reduced
@@ -156,7 +156,7 @@ def test_flask_secret_key_change_does_not_block_jobs(calls: int, difference: Any
     assert TASKS.find(*job) is (None if difference else tasks[-1])
 
 
-def test_ambiguous_job_runs_via_former_name() -> None:
+def test_former_names_option_selects_definition_for_ambiguous_job() -> None:
     job = schedule([define(secrets.token_hex(), name="bill") for _ in range(2)][-1])
     restart()
     define("ann", name="bill"), define("bob", name="bill")

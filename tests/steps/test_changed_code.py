@@ -47,7 +47,7 @@ if __name__ == "__main__":
 """
 
 
-def test_jobs_of_a_factory_use_their_own_account(shop: Shop) -> None:
+def test_jobs_run_with_account_captured_by_their_own_closure(shop: Shop) -> None:
     books = []
 
     def define(account: str) -> tuple[Any, Any]:
@@ -94,7 +94,7 @@ def test_sdk_result_works_in_the_view_and_in_the_undo(shop: Shop, kind: type, er
     assert (shop.run_worker(), refunded) == ([], ["ch_1"])
 
 
-def test_extra_fields_reach_task_and_fingerprint(shop: Shop) -> None:
+def test_extra_model_fields_are_passed_to_task_and_fingerprinted(shop: Shop) -> None:
     paid = []
 
     @raftcoord.task

@@ -164,7 +164,7 @@ async def test_step_cancelled_before_start_allows_commit(shop: Shop, provider: P
 
 
 @SERVER
-async def test_task_without_await_survives_a_later_savepoint(shop: Shop, provider: Provider) -> None:
+async def test_unawaited_after_commit_survives_later_savepoint_rollback(shop: Shop, provider: Provider) -> None:
     async with shop.async_client() as client, client.transaction(timeout=60) as tx:
         await tx.step(charge, "visa", 1)
         tx.after_commit(confirm, "kept")

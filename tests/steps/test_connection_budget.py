@@ -170,7 +170,7 @@ def overlap(pool: SessionPool, first: Callable[[], object], second: Callable[[],
         (int, mark_background_thread, 0.01, 2),
     ],
 )
-def test_background_thread_waits_before_connecting(
+def test_background_thread_waits_for_shared_session_before_connecting(
     postgresql: DatabaseServer, monkeypatch: pytest.MonkeyPatch, first: Any, second: Any, turn_s: float, sessions: int
 ) -> None:
     monkeypatch.setattr(pools, "_SHARED_SESSION_WAIT_S", turn_s)

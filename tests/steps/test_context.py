@@ -34,7 +34,7 @@ def hook() -> Iterator[None]:
 
 
 @EACH
-def test_retried_step_undo_and_task_get_tenant(shop: Shop, provider: Provider) -> None:
+def test_worker_restores_job_context_for_step_retry_undo_and_task(shop: Shop, provider: Provider) -> None:
     seen: list[str | None] = []
     fail_once(provider.after, "charge", Crash())
     with as_tenant("a"), pytest.raises(Crash):
@@ -65,7 +65,7 @@ def test_worker_without_a_required_hook_keeps_the_job(shop: Shop, provider: Prov
 
 
 @SQLITE
-def test_hook_cannot_hide_a_failure(shop: Shop, provider: Provider) -> None:
+def test_job_context_hook_cannot_suppress_task_exception(shop: Shop, provider: Provider) -> None:
     raftcoord.job_context("tenant", lambda: "a", lambda value: suppress(OSError))
     fail_once(provider.hooks, "mail", OSError("down"))
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
@@ -73,7 +73,7 @@ def test_hook_cannot_hide_a_failure(shop: Shop, provider: Provider) -> None:
 
 
 @SQLITE
-def test_required_context_is_refused_without_its_column(shop: Shop, provider: Provider) -> None:
+def test_step_with_required_context_is_refused_if_column_is_missing(shop: Shop, provider: Provider) -> None:
     with mock.patch.object(shop.store.steps.table, "has_column", lambda name: name != "context"):
         shop.client.run(lambda tx: tx.step(charge, "visa", 1))
         with as_tenant("a"), pytest.raises(raftcoord.ConfigError, match="raftcoord doctor"):

@@ -124,7 +124,7 @@ def test_worker_holds_restored_jobs_before_they_are_due(shop: Shop, provider: Pr
 
 
 @EACH
-def test_v1_jobs_are_held_after_dump_but_not_rewrite(
+def test_migrated_jobs_are_held_after_restore_but_not_table_rewrite(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     leave_jobs(shop)
@@ -378,7 +378,9 @@ def test_worker_command_checks_ledger_before_undo(shop: Shop, tmp_path: Path) ->
 
 
 @SQLITE
-def test_labelled_copy_holds_migrated_jobs(shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raftcoord_copy_variable_holds_jobs_from_old_schema(
+    shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
+) -> None:
     leave_jobs(shop)
     make_old_tables(shop)
     monkeypatch.setenv("RAFTCOORD_COPY", "staging")

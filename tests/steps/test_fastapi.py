@@ -174,7 +174,7 @@ async def test_replay_is_per_caller_and_has_current_cookie(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_keys_are_shared_with_release_0_3(shop: Shop) -> None:
+async def test_stored_keys_are_compatible_with_release_0_3(shop: Shop) -> None:
     app, released = FastAPI(), ("POST", "/", "b=2&a=1", '{"price": {"": "9.50"}}', None)
     app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "new"))
     for scope in ("1", ""):
@@ -192,7 +192,7 @@ async def test_keys_are_shared_with_release_0_3(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_rollback_statuses_render_error_and_fingerprint(
+async def test_atomic_applies_rollback_error_and_fingerprint_options(
     shop: Shop, provider: Provider, caplog: pytest.LogCaptureFixture
 ) -> None:
     app = FastAPI()
@@ -233,7 +233,7 @@ def test_endpoint_requires_session_and_scope() -> None:
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_hosts_do_not_share_responses_before_the_migration(shop: Shop) -> None:
+async def test_response_is_not_replayed_to_other_host_with_old_schema(shop: Shop) -> None:
     app, store = FastAPI(), shop.store
     app.post("/")(atomic(sessions_of(shop), key=KEY, scope=lambda: 1)(lambda session: "secret"))
     shop.orders.sql(f"ALTER TABLE {store.prefix}rc_keys DROP COLUMN operation")
@@ -248,7 +248,7 @@ async def test_hosts_do_not_share_responses_before_the_migration(shop: Shop) -> 
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_0_3_key_without_api_key_replays_only_if_random(shop: Shop) -> None:
+async def test_release_0_3_key_is_replayed_to_api_key_caller_only_if_random(shop: Shop) -> None:
     app = FastAPI()
     app.post("/")(atomic(sessions_of(shop), key=KEY, scope=None)(lambda session: None))
     async with web_client(app) as web:

@@ -82,7 +82,7 @@ async def test_retried_endpoint_updates_user_once(site: Site, provider: Provider
 
 
 @on_all
-async def test_asynchronous_objects_stay_readable(site: Site, provider: Provider) -> None:
+async def test_async_session_objects_stay_readable_after_retry_and_commit(site: Site, provider: Provider) -> None:
     errors, seen = [Unavailable("try again")], []
     sqlmodel, kind = importlib.import_module("sqlmodel"), program("sqlmodel")["AsyncSession"]
 
@@ -162,7 +162,9 @@ async def test_dependency_writes_after_yield_are_committed(site: Site, monkeypat
 
 
 @on_postgresql
-async def test_helper_commit_rolls_back_with_endpoint(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+async def test_explicit_session_commit_is_rolled_back_when_endpoint_fails(
+    site: Site, caplog: pytest.LogCaptureFixture
+) -> None:
     @site.app.post("/")
     @atomic()
     def top_up(session: Session = site.session, user: Account = site.user) -> None:
@@ -227,7 +229,9 @@ async def test_unshareable_session_raises(site: Site) -> None:
 
 @on_postgresql
 @pytest.mark.parametrize("how", ["attribute", "flush", "statement", "text"])
-async def test_uncommitted_second_session_undoes_step(site: Site, provider: Provider, how: str) -> None:
+async def test_step_is_undone_when_second_session_has_uncommitted_changes(
+    site: Site, provider: Provider, how: str
+) -> None:
     site.open, commits = orm.sessionmaker(engine_of(site.shop.orders, "orders")), False
 
     @site.app.post("/")
@@ -254,7 +258,7 @@ async def test_uncommitted_second_session_undoes_step(site: Site, provider: Prov
 
 @on_postgresql
 @pytest.mark.parametrize("has_block", [False, True])
-async def test_second_session_discards_failed_attempt(site: Site, has_block: bool) -> None:
+async def test_second_session_changes_are_discarded_when_attempt_fails(site: Site, has_block: bool) -> None:
     plain, errors = orm.sessionmaker(engine_of(site.shop.orders, "orders")), [Unavailable("try again"), Refused()]
 
     @contextmanager
@@ -315,7 +319,7 @@ async def test_session_factory_sets_engines_and_timeout(site: Site) -> None:
 
 
 @on_postgresql
-async def test_scope_needs_no_second_connection(site: Site) -> None:
+async def test_scope_dependency_needs_no_second_database_connection(site: Site) -> None:
     engine = create_engine(site.sessions.kw["bind"].url, pool_size=1, max_overflow=0, pool_timeout=1)
     site.shop.callback(engine.dispose)
     site.sessions.configure(bind=attach(engine, "orders"))

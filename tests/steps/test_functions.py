@@ -208,7 +208,9 @@ def test_renamed_function_and_damaged_source_are_reported(deploy: Deploy) -> Non
         ("card, amount=0", None),
     ],
 )
-def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: object) -> None:
+def test_stored_arguments_are_matched_by_name_after_signature_change(
+    deploy: Deploy, parameters: str, expected: object
+) -> None:
     old = deploy(billing=NOTIFY.replace("order", "card, cents=0")).notify
     stored = dump_task_arguments(old, ("secret", 950), {})
     new = deploy(billing=NOTIFY.replace("order", parameters)).notify
@@ -223,7 +225,7 @@ def test_arguments_keep_their_names(deploy: Deploy, parameters: str, expected: o
     "function",
     [lambda key, a, b, *, c: (a, b, c), lambda key, a, /, b, **c: (a, b, c), lambda key, a, *b, c: (a, b, c)],
 )
-def test_calls_are_compatible_with_the_positional_form(function: Any) -> None:
+def test_stored_arguments_are_compatible_with_old_positional_format(function: Any) -> None:
     step = Step[..., Any](function, "pay", 1)
     step.undo(lambda key, result: None)
     old, new = values.dump(([1, 2], {"c": 3}), "", 100), dump_step_arguments(step, (1, 2), {"c": 3})
@@ -273,7 +275,7 @@ def test_step_options_are_stored() -> None:
     assert list(map(functions.is_strict, (step._source, by_closure("")._source, None))) == [True, False, False]
 
 
-def test_importable_name_contains_no_address() -> None:
+def test_importable_name_contains_no_memory_address() -> None:
     assert values.importable_name(partial(Gateway("").pay, "key")) == f"{__name__}.Gateway.pay"
     assert values.importable_name(Gateway("")) == f"{__name__}.Gateway"
 
@@ -283,7 +285,7 @@ def test_definitions_differ_by_a_captured_frozenset() -> None:
     assert (found(europe), found(america)) == (europe, america)
 
 
-def test_deeply_nested_values_do_not_change_the_source() -> None:
+def test_deeply_nested_captured_values_do_not_distinguish_definitions() -> None:
     assert by_closure([[[[[[1]]]]]])._source == by_closure([[[[[[2]]]]]])._source
 
 
@@ -308,7 +310,7 @@ def test_job_survives_parameter_rename_with_alias(deploy: Deploy) -> None:
     assert (explain_unrunnable(old, stored), new._load_arguments(stored)) == ("", ((), {"order": 7}))
 
 
-def test_replaced_definition_works_with_unique_name() -> None:
+def test_older_task_definition_is_refused_unless_uniquely_named() -> None:
     first, newest = by_closure(object()), by_closure(object())
     with pytest.raises(LocalProtocolError, match="Use the newest definition, or pass a different `name`"):
         dump_task_arguments(first, (), {})
@@ -324,7 +326,7 @@ def test_replaced_definition_works_with_unique_name() -> None:
         ("httpx:HTTPStatusError httpx:ConnectTimeout urllib.error:HTTPError stripe:CardError", 0),
     ],
 )
-def test_refusal_that_includes_timeouts_logs_one_warning(
+def test_refused_option_covering_timeout_errors_warns_once(
     names: str, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
     functions._warn_of_timeouts.cache_clear()

@@ -19,7 +19,7 @@ SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
 
 
 @pytest.mark.parametrize("driver", sync_drivers(), indirect=True)
-def test_home_stays_when_the_resources_are_reordered(shop: Shop) -> None:
+def test_home_database_is_unchanged_when_resources_are_reordered(shop: Shop) -> None:
     assert shop.client.run(lambda tx: 1, key="k") == 1
     reordered = shop.new_client(resources=dict(reversed(shop.resources.items())))
     assert reordered.run(lambda tx: 2, key="k") == 1

@@ -65,7 +65,7 @@ def test_concurrent_duplicates_commit_once(shop: Shop) -> None:
 
 
 @EACH
-def test_refused_duplicate_gets_original_result(shop: Shop) -> None:
+def test_duplicate_request_that_raises_refusal_returns_original_result(shop: Shop) -> None:
     def duplicate(tx: Attempt) -> str:
         shop.new_client().run(lambda tx: "the original", key="k")
         raise CardDeclined("sold out")
@@ -125,7 +125,7 @@ def test_keys_differ_by_case_and_scope(shop: Shop) -> None:
 
 
 @SQLITE
-def test_other_fingerprint_is_refused(shop: Shop) -> None:
+def test_same_key_with_different_fingerprint_raises_key_reused(shop: Shop) -> None:
     assert shop.client.run(lambda tx: 1, key="k", fingerprint={"a": 1, "b": {2, 3}}) == 1
     assert shop.client.run(lambda tx: 2, key="k", fingerprint={"b": {3, 2}, "a": 1}) == 1
     with pytest.raises(KeyReused):

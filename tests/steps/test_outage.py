@@ -93,7 +93,7 @@ def test_release_does_not_retry_undo_with_expired_key(shop: Shop, provider: Prov
 
 
 @SQLITE
-def test_release_keeps_recheck_and_skips_in_doubt_step(shop: Shop, cli: Cli) -> None:
+def test_job_release_restores_recheck_state_and_skips_in_doubt_step(shop: Shop, cli: Cli) -> None:
     for state in (JobState.RECHECK, JobState.HELD):
         buy(shop, Crash, key=str(state))
         shop.store.steps.update("state = 'open'", state=state, owner="")
@@ -141,7 +141,7 @@ def test_stored_values_are_shown_without_their_classes() -> None:
 
 
 @SQLITE
-def test_held_undo_blocks_new_call(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_held_undo_blocks_request_retry_until_released(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_refunds(shop, provider, "a")
     cli("job", "hold", "--all")
     with pytest.raises(Unavailable, match="must be undone"):
@@ -152,7 +152,7 @@ def test_held_undo_blocks_new_call(shop: Shop, provider: Provider, cli: Cli) -> 
 
 
 @EACH
-def test_late_result_keeps_operator_hold(shop: Shop, provider: Provider, cli: Cli) -> None:
+def test_late_step_result_does_not_release_job_held_by_operator(shop: Shop, provider: Provider, cli: Cli) -> None:
     fail_refunds(shop, provider, "a", "b")
     steps = shop.store.steps
     steps.update("1 = 1", result=None)

@@ -33,7 +33,7 @@ SETTINGS = (
 
 
 @pytest.mark.parametrize("name", ["psycopg", "psycopg2", "pg8000"])
-def test_settings_last_for_one_transaction(
+def test_connection_settings_are_local_to_each_transaction(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     """Otherwise a pooler could pass the settings on to other clients."""

@@ -41,7 +41,7 @@ def crash_after(shop: Shop, work: Any) -> None:
 
 
 @EACH
-def test_retry_reuses_only_a_matching_prefix(shop: Shop) -> None:
+def test_retry_reuses_steps_only_up_to_first_difference(shop: Shop) -> None:
     expected = {"abc": "", "ab": "-c", "abcd": "+d", "axc": "-c -b +x +c", "bc": "-c -b -a +b +c", "ac": "-c -b +c"}
     for retry, calls in expected.items():
         shop.store.delete_all()
@@ -104,7 +104,7 @@ def test_held_undo_blocks_strict_step(shop: Shop) -> None:
 
 
 @SQLITE
-def test_blocked_undo_runs_between_attempts(shop: Shop, provider: Provider) -> None:
+def test_undo_failing_in_background_runs_in_caller_between_attempts(shop: Shop, provider: Provider) -> None:
     crash_after(shop, lambda tx: tx.step(charge, "visa", 1))
     caller = threading.current_thread()
     provider.hooks["refund"] = lambda: threading.current_thread() is caller or throw(OSError("wrong thread"))
@@ -169,7 +169,7 @@ def test_rolled_back_step_is_undone_before_next_call(shop: Shop) -> None:
 
 
 @SQLITE
-def test_rolled_back_step_reuse_requires_predecessor(shop: Shop) -> None:
+def test_rolled_back_step_is_not_reused_without_its_preceding_step(shop: Shop) -> None:
     with shop.client.transaction(timeout=60) as tx:
         with suppress(KeyError), tx.savepoint():
             tx.step(grant_access, "a"), tx.step(grant_access, "b"), throw(KeyError)

@@ -21,7 +21,7 @@ from tests.support.until import until
 
 @SQLITE
 @pytest.mark.parametrize("retry", [("k", "amex"), ("new", "visa"), None])
-def test_lookup_ignoring_key_does_not_refund_retry(shop: Shop, provider: Provider, retry: Any) -> None:
+def test_charge_of_retry_is_not_refunded_when_lookup_ignores_key(shop: Shop, provider: Provider, retry: Any) -> None:
     debit = raftcoord.step(name=f"by-order-{retry and retry[0]}")(charge.function)
     debit.undo(refund)
     debit.lookup(lambda key, card, cents: "charge-1" if provider.paid else None)
@@ -102,7 +102,9 @@ def test_manual_rollback_discards_key_step_and_task(shop: Shop, provider: Provid
 
 
 @pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
-async def test_later_savepoint_keeps_a_task_that_was_not_awaited(shop: Shop, provider: Provider, driver: Made) -> None:
+async def test_unawaited_after_commit_survives_later_driver_savepoint_rollback(
+    shop: Shop, provider: Provider, driver: Made
+) -> None:
     async with (
         shop.async_client() as client,
         connected(driver, shop.orders) as orders,

@@ -120,7 +120,7 @@ def test_job_keeps_its_account_and_survives_a_new_api_key(factory: Factory) -> N
     assert functions.STEPS.find(*job) is restarted
 
 
-def test_incomplete_definition_does_not_replace_another() -> None:
+def test_step_without_lookup_is_not_replaced_by_step_with_lookup() -> None:
     job = schedule(without_lookup := by_undo(""))
     by_lookup("bob")
     assert functions.STEPS.find(*job) is without_lookup
@@ -237,7 +237,9 @@ def test_functions_from_one_def_do_not_share_a_key(shop: Shop) -> None:
 
 
 @SQLITE
-def test_closure_with_new_values_gets_stored_result(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_repeated_key_returns_stored_result_despite_new_captured_values(
+    shop: Shop, caplog: pytest.LogCaptureFixture
+) -> None:
     assert [transition(trace)(shop.client, 1) for trace in ("a", "b")] == ["a", "a"]
     assert "did not run" in caplog.text
 
@@ -250,6 +252,6 @@ def test_scope_can_be_an_int_or_a_uuid(shop: Shop) -> None:
         assert shop.client.run(lambda tx: 2, key="k", scope=str(scope)) == 1
 
 
-def test_long_key_is_shown_with_both_quotes() -> None:
+def test_error_truncates_long_key_and_keeps_closing_quote() -> None:
     with pytest.raises(LocalProtocolError, match=r"the key 'k+\.\.\.' is invalid"):
         validate_request_id("k" * 1000, "")

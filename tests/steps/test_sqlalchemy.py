@@ -36,7 +36,7 @@ def test_session_run_commits_once_and_reuses_charge(shop: Shop, provider: Provid
 
 
 @KINDS
-def test_step_survives_home_enlisted_in_savepoint(shop: Shop, provider: Provider) -> None:
+def test_step_survives_rollback_of_savepoint_that_enlisted_home_database(shop: Shop, provider: Provider) -> None:
     with sessions_of(shop).begin() as session:
         session.step(charge, "visa", 1)
         with suppress(KeyError), session.begin_nested():

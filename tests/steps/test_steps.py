@@ -219,7 +219,7 @@ def test_worker_undoes_only_after_grace_period(shop: Shop, provider: Provider) -
 
 
 @SQLITE
-def test_result_that_cannot_be_stored_is_undone(shop: Shop) -> None:
+def test_step_is_undone_if_its_result_cannot_be_stored(shop: Shop) -> None:
     result, undone = object(), []
 
     @raftcoord.step
@@ -295,7 +295,7 @@ def test_retry_after_in_doubt_returns_stored_result(shop: Shop, provider: Provid
 
 
 @SQLITE
-def test_failed_request_keeps_duplicate_grace_period(
+def test_failed_request_keeps_grace_period_of_step_reused_by_duplicate(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def buy(tx: Attempt) -> None:
@@ -311,7 +311,7 @@ def test_failed_request_keeps_duplicate_grace_period(
 
 
 @pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
-def test_lookup_decides_after_a_repeated_call_was_refused(shop: Shop, provider: Provider) -> None:
+def test_lookup_finds_charge_to_refund_after_step_retry_is_refused(shop: Shop, provider: Provider) -> None:
     for hooks, error in ((provider.after, Crash()), (provider.hooks, CardDeclined())):
         fail_once(hooks, "charge", error)
         with pytest.raises(type(error)):

@@ -90,7 +90,7 @@ async def test_abandoned_charge_is_refunded_despite_search_lag(site: Site, fault
 
 
 @pytest.mark.parametrize(("fault", "paid", "refunded"), [("500 before", "pi_1", []), ("500 after", "pi_2", ["pi_1"])])
-async def test_stored_server_error_does_not_block_the_order(
+async def test_order_succeeds_on_retry_despite_server_error_stored_by_stripe(
     site: Site, fault: str, paid: str, refunded: list[str]
 ) -> None:
     site.stripe.faults = [fault]

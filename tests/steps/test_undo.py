@@ -40,7 +40,7 @@ def fail_after_charge(shop: Shop, step: Any = charge) -> None:
 
 
 @EACH
-def test_failing_step_delays_refund_briefly(shop: Shop, provider: Provider) -> None:
+def test_failing_step_delays_undo_of_earlier_step_only_briefly(shop: Shop, provider: Provider) -> None:
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(ship)), timeout=600)
     assert (provider.paid, shop.problems()) == ([500], [("test-charge", "open"), ("undo-ship", "undoing")])
@@ -50,7 +50,7 @@ def test_failing_step_delays_refund_briefly(shop: Shop, provider: Provider) -> N
 
 
 @SQLITE
-def test_strict_order_waits_for_the_operator(shop: Shop, provider: Provider) -> None:
+def test_held_strict_step_blocks_earlier_undo_until_operator_gives_up(shop: Shop, provider: Provider) -> None:
     with pytest.raises(KeyError):
         shop.client.run(lambda tx: (tx.step(charge, "visa", 500), tx.step(ship_strictly)))
     for seconds in (5, 5, 5, 25 * HOUR_S, 60):
@@ -132,7 +132,7 @@ def test_undo_key_lifetime_starts_at_first_use(shop: Shop, provider: Provider) -
 
 
 @SQLITE
-def test_refused_step_replay_is_reported_and_retried(shop: Shop, provider: Provider) -> None:
+def test_repeat_of_timed_out_step_is_reported_and_retried_if_refused(shop: Shop, provider: Provider) -> None:
     def lose_response() -> None:
         provider.after.clear()
         fail_once(provider.hooks, "charge", CardDeclined("429"))
@@ -246,7 +246,7 @@ def test_refund_waits_for_the_grace_period_of_a_later_step(shop: Shop, provider:
 
 
 @SQLITE
-def test_result_that_cannot_be_stored_or_compared_is_undone(shop: Shop) -> None:
+def test_step_is_undone_if_its_result_cannot_be_stored_or_compared(shop: Shop) -> None:
     class Booking:
         __hash__ = object.__hash__
 

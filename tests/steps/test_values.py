@@ -128,7 +128,9 @@ def test_value_keeps_its_type_and_fields(value: object, caplog: pytest.LogCaptur
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_lost_type_is_logged_once_and_kept_for_the_caller(value: object, caplog: pytest.LogCaptureFixture) -> None:
+def test_unstorable_type_is_logged_once_and_preserved_by_copy_value(
+    value: object, caplog: pytest.LogCaptureFixture
+) -> None:
     assert values.load(dump(value)) == value
     assert described(values.copy_value([value], dump([value]))[0]) == described(value)
     assert [type(value).__name__ in each for each in caplog.messages] == [True]
@@ -177,7 +179,7 @@ def test_fingerprint_is_unchanged_if_only_a_type_was_lost() -> None:
 
 
 @pytest.mark.parametrize(("width", "depth"), [(2, 26), (8192, 2)])
-def test_encoding_stops_at_the_limit(width: int, depth: int) -> None:
+def test_encoding_rejects_oversized_nested_value(width: int, depth: int) -> None:
     value: Any = 0
     for _ in range(depth):
         value = [value] * width
@@ -199,7 +201,7 @@ def test_stored_value_cannot_create_arbitrary_objects(snapshot: object) -> None:
         values.load(msgpack.packb(snapshot).hex())
 
 
-def test_payloads_and_messages_stop_at_their_limits() -> None:
+def test_payloads_and_messages_with_too_many_items_are_rejected() -> None:
     huge = [[[[0] * 1000] * 1000] * 1000] * 1000
     for payload in (huge, [Decimal(1), huge]):
         with pytest.raises(LocalProtocolError, match="more than 1048576 items"):

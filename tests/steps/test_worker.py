@@ -164,7 +164,7 @@ def test_hold_during_lookup_releases_lease(shop: Shop, found: str | None) -> Non
 
 
 @SQLITE
-def test_step_added_during_claim_wait_is_undone_first(
+def test_step_added_while_worker_waits_for_claim_is_undone_first(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def attempt(*amounts: int) -> None:

@@ -389,7 +389,7 @@ def test_lost_acknowledged_entry_is_detected(tmp_path: Path, place: Path) -> Non
     assert "were acknowledged" in str(error)
 
 
-def test_lost_unsynced_changes_remain_in_log(tmp_path: Path, place: Path) -> None:
+def test_log_entries_survive_loss_of_unsynced_ledger_changes(tmp_path: Path, place: Path) -> None:
     db = opened(tmp_path / "running")
     db.write(write(append=rows(2, 9), hard_state=(1, 1)))
     before = files_of(tmp_path / "running")

@@ -274,7 +274,7 @@ def test_partially_extended_file_counts_as_torn_batch(tmp_path: Path, left: int)
     assert journaled.found() == (journaled.hard_state, journaled.log)
 
 
-def test_resurrected_segments_are_harmless(tmp_path: Path) -> None:
+def test_deleted_segments_reappearing_after_power_loss_are_harmless(tmp_path: Path) -> None:
     """Deletions are not synced, so a power failure can bring any deleted segment back."""
     journaled = JournalModel(tmp_path / "n1", 2048)
     removed: dict[str, bytes] = {}

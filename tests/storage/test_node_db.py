@@ -48,7 +48,7 @@ from tests.storage.sample_data import (
 from tests.support.paths import program_environment
 
 
-def test_new_node_starts_from_anchor(tmp_path: Path) -> None:
+def test_new_node_has_one_initial_log_entry_and_empty_ledger(tmp_path: Path) -> None:
     db = opened(tmp_path / "deep" / "n1")
     stored = db.load()
     assert stored.log == [Entry(b"\x01", 1, 0)]
@@ -129,7 +129,7 @@ def test_missing_vote_differs_from_vote_for_node_0(tmp_path: Path, vote: int | N
     db.close()
 
 
-def test_tail_is_replaced_in_one_commit(tmp_path: Path) -> None:
+def test_log_is_truncated_and_appended_in_one_write(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(append=rows(2, 9)))
     db.write(write(truncate_from=5, append=rows(5, 6, term=2)))
@@ -385,7 +385,7 @@ def test_final_decisions_are_grouped_by_time_span(tmp_path: Path) -> None:
     db.close()
 
 
-def test_causes_are_stored_in_rows_and_in_groups(tmp_path: Path) -> None:
+def test_abort_causes_are_stored_for_grouped_and_ungrouped_decisions(tmp_path: Path) -> None:
     db = opened(tmp_path)
     db.write(write(changes={"version": TableChange(fields={"version": CAUSES})}))
     why = [(None, None), ("voted-no", "sold-out"), ("timeout", None)]

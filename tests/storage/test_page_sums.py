@@ -235,7 +235,9 @@ OLDER = [("node.db", SUMS_FILE), ("node.db", SUMS_FILE, "node.mark"), ("node.db-
 
 @pytest.mark.parametrize("every", [14, pytest.param(3, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize("names", OLDER, ids="-".join)
-def test_mixed_age_files_are_refused_or_consistent(tmp_path: Path, names: tuple[str, ...], every: int) -> None:
+def test_files_copied_at_different_times_are_refused_or_consistent(
+    tmp_path: Path, names: tuple[str, ...], every: int
+) -> None:
     """Copying a running node's directory, or restoring one file, mixes files from before and after a checkpoint."""
     seen = set()
     for first in range(5, 41, every):

@@ -266,7 +266,7 @@ def test_snapshot_without_cluster_id_is_refused(tmp_path: Path, follower: NodeDb
     follower.close()
 
 
-def test_snapshot_older_than_ledger_halts(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
+def test_installing_snapshot_older_than_ledger_raises_halt(tmp_path: Path, leader: NodeDb, follower: NodeDb) -> None:
     info = leader.snapshot_to(tmp_path / "copy-1.tmp")
     follower.write(write(append=rows(10, 13), applied=(12, 1)))
     follower.install(tmp_path / "copy-1.tmp", info)  # as old as the ledger here: the same ledger

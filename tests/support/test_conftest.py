@@ -19,7 +19,7 @@ pytest_plugins = ["pytester"]
 PYPROJECT = ROOT / "pyproject.toml"
 
 
-def test_started_processes_keep_what_they_compile(tmp_path: Path) -> None:
+def test_subprocesses_write_bytecode_cache(tmp_path: Path) -> None:
     """Also where the environment forbids it: each of them would compile raftcoord again."""
     (tmp_path / "compiled.py").write_text("import compiled")
     subprocess.run([sys.executable, "-c", "import compiled"], cwd=tmp_path, check=True)
@@ -27,7 +27,7 @@ def test_started_processes_keep_what_they_compile(tmp_path: Path) -> None:
     assert "PYTHONDONTWRITEBYTECODE" not in os.environ
 
 
-def test_python_is_parsed_although_a_finalizer_formats_a_traceback() -> None:
+def test_ast_parse_succeeds_while_finalizer_formats_traceback() -> None:
     """Python 3.11 fails at that if the garbage collector runs the finalizer in the middle of the parsing."""
 
     class Garbage:
@@ -52,7 +52,7 @@ def test_python_is_parsed_although_a_finalizer_formats_a_traceback() -> None:
 
 
 @pytest.mark.nightly
-def test_a_test_that_hangs_prints_its_stack_and_ends_the_run(pytester: pytest.Pytester) -> None:
+def test_hung_test_prints_stack_and_ends_run(pytester: pytest.Pytester) -> None:
     """Also one that catches every exception, as the simulator does in its greenlets."""
     pytester.makepyfile(
         """
@@ -71,7 +71,7 @@ def test_a_test_that_hangs_prints_its_stack_and_ends_the_run(pytester: pytest.Py
 
 
 @pytest.mark.nightly
-def test_the_nightly_tests_that_did_not_run_are_counted(
+def test_summary_counts_nightly_tests_that_did_not_run(
     pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))

@@ -35,7 +35,7 @@ def run(
 
 
 @pytest.mark.parametrize("marker", ["", '@pytest.mark.slow("a real timeout")', "@pytest.mark.nightly"])
-def test_a_slow_test_passes_and_is_reported_unless_it_is_marked(pytester: pytest.Pytester, marker: str) -> None:
+def test_slow_test_passes_and_is_reported_unless_marked(pytester: pytest.Pytester, marker: str) -> None:
     pytester.makepyfile(SLOW.format(marker=marker))
     result = run(pytester)
     result.assert_outcomes(passed=1)
@@ -44,12 +44,12 @@ def test_a_slow_test_passes_and_is_reported_unless_it_is_marked(pytester: pytest
         result.stdout.fnmatch_lines(["SLOW: *::test_it took * s", "The limit is 0.1 s.*"])
 
 
-def test_every_test_may_take_long_in_a_nightly_run(pytester: pytest.Pytester) -> None:
+def test_slow_tests_are_not_reported_in_nightly_run(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SLOW.format(marker=""))
     run(pytester, nightly={"RAFTCOORD_FUZZ": "nightly"}).stdout.no_fnmatch_line("SLOW: *")
 
 
-def test_no_test_is_reported_where_the_system_does_not_measure_pressure(pytester: pytest.Pytester) -> None:
+def test_slow_tests_are_not_reported_without_pressure_stall_data(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SLOW.format(marker=""))
     run(pytester, stalled_s=lambda: 0.0).stdout.no_fnmatch_line("SLOW: *")
 
@@ -58,7 +58,7 @@ def test_no_test_is_reported_where_the_system_does_not_measure_pressure(pytester
     ("real_s", "undisturbed_s", "worked_s", "slowness", "expected"),
     [(4, 4, 1, 1, 4), (4, 4, 1, 2, 2), (9, 1, 5, 1, 2.5), (9, 1, 8, 1, 4), (9, 1, 8, 2, 2), (4, 4, 1, 0.5, 4)],
 )
-def test_a_busy_or_slow_machine_is_allowed_for(
+def test_duration_is_adjusted_for_busy_or_slow_machine(
     real_s: float,
     undisturbed_s: float,
     worked_s: float,
@@ -71,19 +71,19 @@ def test_a_busy_or_slow_machine_is_allowed_for(
         assert markers.idle_s(real_s, undisturbed_s, worked_s) == expected
 
 
-def test_no_test_starts_after_the_time_of_a_nightly_run(pytester: pytest.Pytester) -> None:
+def test_remaining_tests_are_skipped_after_nightly_deadline(pytester: pytest.Pytester) -> None:
     pytester.makepyfile("def test_it(): raise AssertionError")
     run(pytester, nightly={"RAFTCOORD_TESTS_END": "1000"}).assert_outcomes(skipped=1)
 
 
-def test_a_marker_without_a_reason_is_refused(pytester: pytest.Pytester) -> None:
+def test_slow_marker_requires_reason(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(SLOW.format(marker="@pytest.mark.slow"))
     result = run(pytester)
     assert result.ret == pytest.ExitCode.USAGE_ERROR
     result.stderr.fnmatch_lines(["*::test_it: say why it is slow*"])
 
 
-def test_clusters_share_a_worker_and_come_first_and_then_the_slowest_files(pytester: pytest.Pytester) -> None:
+def test_cluster_tests_share_one_worker_and_precede_slowest_files(pytester: pytest.Pytester) -> None:
     pytester.makepyfile(
         test_a="import pytest\ndef test_1(): pass\n@pytest.mark.cluster\ndef test_2(): pass",
         test_b='import pytest\ndef test_3(): pass\n@pytest.mark.slow("x")\ndef test_4(): pass',

@@ -32,7 +32,7 @@ def running(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> list[str]:
     return running
 
 
-def test_a_server_is_started_once_and_stopped_when_no_worker_uses_it(running: list[str], tmp_path: Path) -> None:
+def test_shared_server_starts_once_and_stops_after_last_release(running: list[str], tmp_path: Path) -> None:
     first, second = SharedServers(tmp_path), SharedServers(tmp_path)
     for _ in range(2):
         assert first.use("mariadb").port == second.use("mariadb").port
@@ -45,7 +45,7 @@ def test_a_server_is_started_once_and_stopped_when_no_worker_uses_it(running: li
         assert running == []
 
 
-def test_workers_that_started_a_server_each_do_not_wait_for_each_other(running: list[str], tmp_path: Path) -> None:
+def test_workers_using_each_others_servers_release_without_deadlock(running: list[str], tmp_path: Path) -> None:
     workers = [SharedServers(tmp_path), SharedServers(tmp_path)]
     for kind, order in (("postgresql", workers), ("mariadb", workers[::-1])):
         for worker in order:

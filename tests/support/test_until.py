@@ -28,11 +28,11 @@ def looks(*values: Any) -> Callable[[], Any]:
     return look
 
 
-def test_it_returns_the_first_true_value() -> None:
+def test_until_returns_first_truthy_value() -> None:
     assert until(looks(0, "", OSError("refused"), "n1", "n2")) == "n1"
 
 
-def test_a_failure_names_the_condition_and_the_last_exception() -> None:
+def test_timeout_error_names_condition_and_last_exception() -> None:
     def refused() -> bool:
         raise OSError("connection refused")
 
@@ -43,7 +43,7 @@ def test_a_failure_names_the_condition_and_the_last_exception() -> None:
         until(lambda: False, "n1 leads", seconds=0.01)
 
 
-def test_it_ends_although_the_test_has_replaced_the_clock(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_until_times_out_even_if_clock_is_patched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(time, "monotonic", lambda: 0.0)
     monkeypatch.setattr(time, "sleep", lambda _: pytest.fail("the sleep of the test was called"))
     with pytest.raises(AssertionError, match="not within"):
@@ -51,7 +51,7 @@ def test_it_ends_although_the_test_has_replaced_the_clock(monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(("stalled_s", "counted_s"), [(0.0, 10.0), (7.0, 3.0), (10.0, 1.0)])
-def test_time_without_a_processor_does_not_count(
+def test_stopwatch_excludes_time_waiting_for_cpu(
     stalled_s: float, counted_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as replaced:
@@ -59,13 +59,13 @@ def test_time_without_a_processor_does_not_count(
         assert Stopwatch(looks(50.0, 60.0, 60.0)).seconds() == counted_s
 
 
-def test_real_time_counts_where_the_system_does_not_measure_pressure(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_stopwatch_uses_wall_time_without_pressure_stall_data(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as replaced:
         replaced.setattr(module, "PRESSURE", module.PRESSURE / "missing")
         assert Stopwatch(looks(50.0, 60.0, 60.0)).seconds() == 10.0
 
 
-def test_an_awaitable_and_a_plain_condition_are_looked_at_in_an_event_loop() -> None:
+def test_async_until_accepts_sync_and_async_conditions() -> None:
     async def main() -> list[object]:
         answers = looks(None, OSError("refused"), "n1")
 
@@ -77,7 +77,7 @@ def test_an_awaitable_and_a_plain_condition_are_looked_at_in_an_event_loop() -> 
     assert asyncio.run(main()) == ["n1", "n2"]
 
 
-def test_ten_minutes_on_a_virtual_clock_pass_at_once() -> None:
+def test_async_until_uses_virtual_clock_of_event_loop() -> None:
     loop = SimLoop(random.Random(1), lambda process, error, message: pytest.fail(f"{message}: {error}"))
     held = loop.world.spawn(async_until(lambda: loop.time() > 600, seconds=1200), "the condition")
     failed = loop.world.spawn(async_until(lambda: False, "n1 leads", seconds=600), "another")

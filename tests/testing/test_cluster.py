@@ -179,7 +179,9 @@ def test_serve_replaces_participant_with_fresh_state(tmp_path: Path) -> None:
                 assert client.submit({"bank": [{"op": "expect", "key": "alice", "amount": amount}]}), "it still serves"
 
 
-def test_unreachable_makes_requests_fail(cluster: OneNodeCluster, client: Client, files: dict[str, Path]) -> None:
+def test_requests_raise_unavailable_while_cluster_is_unreachable(
+    cluster: OneNodeCluster, client: Client, files: dict[str, Path]
+) -> None:
     assert client.submit(PAY).committed
     before = balances(files)
     with cluster.unreachable():

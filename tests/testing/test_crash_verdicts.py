@@ -134,7 +134,7 @@ def test_cancellation_waits_for_current_run(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("run", ["death after step pay", "death before undo pay_back"])
-def test_dead_program_timeout_runs_no_cleanup(shop: Shop, run: str) -> None:
+def test_cancelling_crashed_program_does_not_run_its_finally_block(shop: Shop, run: str) -> None:
     tasks: list[Any] = []
 
     async def action(key: str) -> None:
@@ -161,7 +161,7 @@ def test_task_can_die_in_its_own_transaction(shop: Shop) -> None:
     shop.crash(lambda key: shop.client.run(lambda tx: tx.after_commit(buy_later)), run)
 
 
-def test_reused_connection_failure_has_advice(shop: Shop) -> None:
+def test_error_for_reused_connection_suggests_connecting_inside_action(shop: Shop) -> None:
     with closing(sqlite3.connect(shop.banks["orders"].url.removeprefix("sqlite:///"), check_same_thread=False)) as db:
 
         def work(tx: Any) -> None:
@@ -193,7 +193,7 @@ def test_undo_error_is_attributed_to_undo(shop: Shop, monkeypatch: pytest.Monkey
         shop.crash(shop.buy, "death after step pay")
 
 
-def test_rejected_step_retry_suggests_lookup(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_crash_test_suggests_lookup_when_step_retry_is_refused(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
     def decline(*_: object) -> None:
         raise Refused("the card was declined")
 
@@ -208,7 +208,7 @@ def test_rejected_step_retry_suggests_lookup(shop: Shop, monkeypatch: pytest.Mon
     shop.crash(shop.buy, "death before step pay")
 
 
-def test_unrecoverable_program_is_not_crashed(shop: Shop) -> None:
+def test_crash_test_refuses_program_that_its_cluster_cannot_recover(shop: Shop) -> None:
     with raftcoord.testing.cluster() as other, pytest.raises(raftcoord.ConfigError):
         other.crash_test(shop.buy, shop.check, only="death after prepare stock")
     assert not any(bank.prepared() for bank in shop.banks.values())

@@ -58,7 +58,7 @@ def test_correct_shop_passes_without_leaks(shop: Shop) -> None:
 
 
 @pytest.mark.parametrize("run", ["death after step pay", "death after prepare orders", "death after commit stock"])
-def test_finally_runs_only_after_check(shop: Shop, run: str) -> None:
+def test_finally_block_of_crashed_program_runs_only_after_check(shop: Shop, run: str) -> None:
     order = []
 
     def action(key: str) -> None:
@@ -82,7 +82,7 @@ def test_failed_crash_run_reports_scenario_and_original_error(shop: Shop, monkey
     assert isinstance(failure.value.__cause__, AssertionError)
 
 
-def test_vacuous_crash_test_raises(shop: Shop) -> None:
+def test_crash_test_raises_if_misused_or_check_returns_false(shop: Shop) -> None:
     with pytest.raises(LocalProtocolError, match="no failure point"):
         shop.crash(lambda key: None)
     with pytest.raises(LocalProtocolError, match="the key that it receives"):
@@ -173,7 +173,7 @@ def test_async_client_crash_keeps_loop_running(shop: Shop, driver: str, runs: An
 
 @pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("only", ["death before step pay", "death after step pay", *nightly(None)])
-def test_concurrent_steps_die_together(shop: Shop, only: str | None) -> None:
+def test_simulated_crash_stops_all_concurrent_steps(shop: Shop, only: str | None) -> None:
     ended = []
 
     async def action(key: str) -> None:

@@ -116,7 +116,7 @@ def test_correct_code_passes_every_provider_fault(crash_test: CrashTest) -> None
         ("task", "no fault; worker timeout before provider mail"),
     ],
 )
-def test_swallowed_timeout_is_found(crash_test: CrashTest, mistake: str, run: str) -> None:
+def test_crash_test_detects_swallowed_provider_timeout(crash_test: CrashTest, mistake: str, run: str) -> None:
     with pytest.raises(AssertionError, match=r"got a timeout .* took effect.*\nThen the check failed"):
         crash_test(mistake, run)
 
@@ -126,7 +126,7 @@ def test_crash_test_warns_if_nothing_commits(crash_test: CrashTest) -> None:
         crash_test("setup")
 
 
-def test_wrapper_forwards_to_mock() -> None:
+def test_with_faults_wrapper_forwards_calls_to_mock() -> None:
     wrapped = testing.with_faults(stripe := mock.Mock())
     wrapped.Charge.create.return_value = "ch_1"
     assert wrapped.Charge.create(amount=950) == "ch_1"

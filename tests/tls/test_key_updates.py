@@ -68,7 +68,7 @@ def test_endless_key_updates_end_connection(keys: Keys, tmp_path: Path) -> None:
         accepted.receive(updates[few:])
 
 
-def test_short_and_long_records_do_not_count_as_empty(keys: Keys, tmp_path: Path) -> None:
+def test_data_records_do_not_count_toward_empty_tls_record_limit(keys: Keys, tmp_path: Path) -> None:
     accepted = Keyring(keys.of("node:n1")).accept()
     client, message, _ = anonymous(accepted, tmp_path / "keys")
     for size in (1, 16_384):

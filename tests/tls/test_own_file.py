@@ -35,7 +35,7 @@ def test_revoke_reports_node_that_may_lack_update(tmp_path: Path) -> None:
 
 @pytest.mark.slow("it restarts a node")
 @pytest.mark.parametrize("option", ["--address", "--http-port"])
-def test_invite_keeps_addresses_of_serving_node(tmp_path: Path, option: str) -> None:
+def test_node_invite_does_not_change_addresses_of_running_node(tmp_path: Path, option: str) -> None:
     config = with_certificates(tmp_path, 1)
     port, http = map(str, find_free_ports(2))
     shell = Shell(config)

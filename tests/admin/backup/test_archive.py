@@ -142,7 +142,9 @@ def test_backup_copies_most_recent_ledger(config: Config, tmp_path: Path) -> Non
         assert (json.loads(done.stdout)["node"], "left out" in done.stderr) == ("n2", True)
 
 
-def test_backup_time_excludes_later_decisions(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backup_newest_decision_time_ignores_decisions_after_copy(
+    config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Copying a large ledger takes minutes. A later time in the backup would make a recovery miss lost decisions."""
     made(config, "n1", entries=1)
     make = archive.write
@@ -499,7 +501,7 @@ def test_second_recovery_starts_at_higher_index(config: Config, backup: Path) ->
     assert lasts[1].index > lasts[0].index + 60_000 * 30
 
 
-def test_future_horizon_extends_lost_range_to_zero(config: Config, tmp_path: Path) -> None:
+def test_lost_range_starts_at_zero_if_backup_horizon_is_in_future(config: Config, tmp_path: Path) -> None:
     """The horizon may have been lowered after the backup.
 
     Transactions committed after that must not be reported as aborted.
@@ -596,7 +598,7 @@ def test_unapplied_entries_are_reported_not_applied(config: Config) -> None:
         assert (ledger.state(applied), ledger.state(proposed)) == (State.COMMITTED, State.FORGOTTEN)
 
 
-def test_recovery_after_power_loss_in_new_cluster(config: Config) -> None:
+def test_recover_reads_cluster_id_from_log_if_node_db_lacks_it(config: Config) -> None:
     """All nodes lost power, and two disks are destroyed. The log is complete, and node.db is from before the creation
     of the cluster.
     """

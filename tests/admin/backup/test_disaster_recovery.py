@@ -168,7 +168,7 @@ def test_lost_commit_is_not_treated_as_abort(town: Town) -> None:
 
 
 @pytest.mark.nightly
-def test_partitioned_leader_proposal_is_not_decision(town: Town) -> None:
+def test_recovery_does_not_apply_old_leaders_uncommitted_proposal(town: Town) -> None:
     """The other nodes have aborted the transaction, and bank-a has the outcome. Then they are lost, and only the disk
     of the old leader remains.
     """
@@ -238,7 +238,7 @@ def recovered(config: Config, name: str, survivor: survivors.Survivor) -> recove
 
 
 @pytest.mark.slow("a cluster loses all nodes, and is recovered from a backup")
-def test_restore_keeps_decisions_and_guesses_none(town: Town, tmp_path: Path) -> None:
+def test_restore_keeps_backed_up_decisions_and_forgets_later_ones(town: Town, tmp_path: Path) -> None:
     before, after = TxId.new(), TxId.new()
     town.prepare(after)
     town.cluster.start_all()

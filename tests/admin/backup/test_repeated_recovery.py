@@ -120,7 +120,9 @@ def old_before_the_recovery(name: str, of: Ledger) -> NodeRelease:
     return make_own_release(name, of) if of.recovery_number else NodeRelease("0.0", 3, 3, 3)
 
 
-def test_superseded_node_halts_despite_old_release(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_node_from_before_recovery_halts_even_if_it_runs_old_release(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     """A refusal because of the release alone would not stop it."""
 
     async def test(cluster: Cluster) -> None:

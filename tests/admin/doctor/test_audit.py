@@ -157,7 +157,7 @@ def test_deleted_record_does_not_imply_abort() -> None:
     assert found[0].shown.endswith("no branch shows that it was committed, and bank-a may have deleted its record")
 
 
-def test_advice_does_not_commit_joined_branch(bank: Bank) -> None:
+def test_suggested_txn_record_command_omits_joined_branch(bank: Bank) -> None:
     caller, service = new_name(), new_name()
     with running(LostRange(1, 0, int(time.time() * 1000) + 60_000)) as nodes:
         committed(bank, paid := nodes.gid(caller))
@@ -170,7 +170,7 @@ def test_advice_does_not_commit_joined_branch(bank: Bank) -> None:
     assert f"--branch {service}" not in found.fix
 
 
-def test_lost_decision_lists_other_branch_states(bank: Bank, tmp_path: Path) -> None:
+def test_advice_for_lost_decision_depends_on_other_branch_states(bank: Bank, tmp_path: Path) -> None:
     name, now_ms = new_name(), int(time.time() * 1000)
     with running(LostRange(1, 0, now_ms + 60_000)) as nodes:
         paid, nobody = nodes.gid(name), nodes.gid(name)
@@ -218,7 +218,7 @@ def test_reader_separates_clusters_in_shared_file(tmp_path: Path) -> None:
     till.close()
 
 
-def test_advice_omits_txn_record_below_horizon(tmp_path: Path) -> None:
+def test_audit_suggests_manual_repair_for_txid_below_horizon(tmp_path: Path) -> None:
     """Transactions that are older than the horizon cannot be recorded."""
     now_ms = int(time.time() * 1000)
     with running(LostRange(1, 0, now_ms)) as nodes:

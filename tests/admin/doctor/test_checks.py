@@ -108,7 +108,7 @@ def test_skewed_node_clock_is_reported(apart_ms: int, verdict: Severity, sign: i
         (-HOUR_MS - 11, Severity.ERROR),
     ],
 )
-def test_local_clock_is_reported_if_nodes_agree(ahead_ms: int, verdict: Severity) -> None:
+def test_local_clock_is_reported_as_skewed_if_node_clocks_agree(ahead_ms: int, verdict: Severity) -> None:
     rows = judged(n1=-ahead_ms, n2=-ahead_ms, n3=-ahead_ms)
     assert of(rows, clocks.THIS_MACHINE).verdict is verdict
     assert all(row.verdict is Severity.OK for row in rows if row.subject != clocks.THIS_MACHINE)
@@ -158,7 +158,7 @@ def test_future_horizon_is_detected_despite_skew() -> None:
     assert "raftcoord horizon lower" in of_horizon(24 * HOUR_MS)[-1].fix
 
 
-def test_recently_lowered_horizon_advises_waiting() -> None:
+def test_doctor_advises_waiting_if_horizon_was_recently_lowered() -> None:
     lowest_ms = limits.ClockBounds.future_ms_max + limits.ClockBounds.spread_ms_max
     assert of_horizon(lowest_ms)[-1].fix.startswith("wait until")
     assert "raftcoord horizon lower" in of_horizon(lowest_ms + 60_000)[-1].fix
@@ -342,7 +342,7 @@ def test_severity_depends_on_file_system_type(kind: str, verdict: Severity) -> N
         (disks.FREE_BYTES_ERROR - 1, Severity.ERROR),
     ],
 )
-def test_free_space_thresholds(free: int, verdict: Severity) -> None:
+def test_severity_depends_on_free_disk_space(free: int, verdict: Severity) -> None:
     assert disks.check_free_space("node n1", free).verdict is verdict
 
 
@@ -551,7 +551,7 @@ def test_unsafe_postgresql_settings_are_reported(changed: dict[str, Any], part: 
 
 
 @pytest.mark.parametrize("allowed", [0, 99])
-def test_advice_covers_standbys_and_patroni(allowed: int) -> None:
+def test_max_prepared_transactions_advice_covers_standbys_and_patroni(allowed: int) -> None:
     """A standby that allows fewer prepared transactions than its primary stops, and shuts down at the next failover."""
     (finding,) = postgresql(allowed=allowed)
     assert finding.fix.index("every standby") < finding.fix.index("then on the primary")
@@ -685,7 +685,7 @@ def test_report_groups_by_subject_worst_first() -> None:
     assert not report.has_errors(DAMAGE)
 
 
-def test_open_file_permissions_suggest_chmod(tmp_path: Path) -> None:
+def test_files_readable_by_other_users_are_error_with_chmod_advice(tmp_path: Path) -> None:
     directory, log = tmp_path / "n1", tmp_path / "n1.log"
     directory.mkdir(mode=0o700)
     for path in (log, directory / "node.db"):

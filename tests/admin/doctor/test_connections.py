@@ -87,7 +87,9 @@ def row(session: DriverSession, *parts: str) -> Row:
 
 @pytest.mark.parametrize("user", ["postgres", "app"])
 @pytest.mark.parametrize("driver", ["psycopg", "psycopg2", "pg8000"])
-def test_postgresql_warns_at_80_percent(pg: DatabaseServer, stack: ExitStack, user: str, driver: str) -> None:
+def test_doctor_warns_at_80_percent_of_postgresql_connection_limit(
+    pg: DatabaseServer, stack: ExitStack, user: str, driver: str
+) -> None:
     session = own(stack, url_of(pg, user), driver)
     foreign(stack, pg, 6)
     assert row(session, "7 of 10", "opened 1 of").verdict is Severity.OK
@@ -140,7 +142,9 @@ def test_two_resources_on_one_server_get_one_warning(
 
 
 @pytest.mark.parametrize("driver", ["pymysql", "mysql-connector"])
-def test_mariadb_warns_at_80_percent(maria: DatabaseServer, stack: ExitStack, driver: str) -> None:
+def test_doctor_warns_at_80_percent_of_mariadb_connection_limit(
+    maria: DatabaseServer, stack: ExitStack, driver: str
+) -> None:
     session = own(stack, maria.url(), driver)
     foreign(stack, maria, 6)
     assert row(session, "7 of 10", "opened 1 of").verdict is Severity.OK
@@ -152,7 +156,7 @@ def test_mariadb_warns_at_80_percent(maria: DatabaseServer, stack: ExitStack, dr
     assert "ALTER USER" in row(limited, "2 of 2").fix
 
 
-def test_share_is_unknown_without_performance_schema(mariadb: DatabaseServer, stack: ExitStack) -> None:
+def test_own_connection_count_is_unknown_without_performance_schema(mariadb: DatabaseServer, stack: ExitStack) -> None:
     row(own(stack, mariadb.url()), "unknown", "performance_schema is off")
 
 

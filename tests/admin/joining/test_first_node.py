@@ -22,7 +22,7 @@ from tests.support.until import until
 pytestmark = [pytest.mark.cluster, pytest.mark.slow("it restarts a node")]
 
 
-def test_prepared_branches_are_finished_after_move(postgresql: DatabaseServer, tmp_path: Path) -> None:
+def test_prepared_branches_are_finished_after_invite_restarts_node(postgresql: DatabaseServer, tmp_path: Path) -> None:
     url = postgresql.create_database("first_node")
     with running(tmp_path) as site, psycopg.connect(url, autocommit=True) as database:
         database.execute("CREATE TABLE orders (name text)")

@@ -51,7 +51,7 @@ IN_EVERY_RUN = ("invite: configuration rewritten", "invite: token used", "join: 
         *(pytest.param([stage], id=stage, marks=pytest.mark.nightly) for stage in STAGES),
     ],
 )
-def test_repeated_commands_complete_killed_join(stages: list[str], tmp_path: Path) -> None:
+def test_join_completes_when_killed_invite_or_join_is_run_again(stages: list[str], tmp_path: Path) -> None:
     of_inviter, of_joiner = ((STAGES[s] for s in stages if s[0] == "i"), (STAGES[s] for s in stages if s[0] == "j"))
     with running(tmp_path) as site:
         while not (token := token_of(inviter := site.start(site.invite(), next(of_inviter, None)))):

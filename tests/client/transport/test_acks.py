@@ -110,7 +110,7 @@ def test_failed_ack_does_not_block_later_acks() -> None:
     run(scene())
 
 
-def test_ack_added_after_a_batch_is_sent_too() -> None:
+def test_ack_added_after_previous_batch_finished_is_sent() -> None:
     async def scene() -> None:
         taken: asyncio.Queue[TxId] = asyncio.Queue()
 

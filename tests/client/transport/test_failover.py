@@ -191,7 +191,7 @@ def test_lost_submit_with_own_txid_is_not_resent(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_abort_reason_mentions_failover_resolve(client_of: ClientOf) -> None:
+def test_abort_reason_after_failover_names_lost_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, *others = nodes
         n1.answers["submit"] = HANG_UP
@@ -512,7 +512,7 @@ def test_silent_node_triggers_failover(client_of: ClientOf) -> None:
 # -- forgotten, and answers that cannot be read -----------------------------------------------------------------------
 
 
-def test_forgotten_is_never_returned_as_outcome(client_of: ClientOf) -> None:
+def test_decide_and_submit_raise_for_forgotten_txid(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         forgotten = [int(State.FORGOTTEN), "", "", 2, 5]
         for method in ("status", "resolve", "decide", "submit"):
@@ -580,7 +580,9 @@ def test_node_of_other_cluster_is_never_used(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_not_yet_is_raised_early_with_node_message(client_of: ClientOf, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_add_node_fails_before_timeout_if_new_node_is_not_connected(
+    client_of: ClientOf, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(failover, "STARTUP_RETRY_S", 0.05)
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
@@ -735,7 +737,7 @@ def test_nodes_returns_status_or_error_per_node() -> None:
     on_cluster(script)
 
 
-def test_transactions_and_show_return_rows() -> None:
+def test_transactions_and_show_methods_return_decoded_rows() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         txid = TxId.new()
         row = {"txid": raw(txid), "state": 1, "branches": ["a"], "outstanding": [], "term": 1, "index": 2}
@@ -755,7 +757,7 @@ def test_transactions_and_show_return_rows() -> None:
     on_cluster(script)
 
 
-def test_lost_raise_version_reports_unknown_result() -> None:
+def test_raise_version_reports_unknown_result_if_response_is_lost() -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         nodes[0].answers["node"] = {**nodes[0].info(), "role": "leader", "term": 1}
         nodes[0].answers["raise_version"] = HANG_UP

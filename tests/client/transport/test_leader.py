@@ -201,7 +201,7 @@ def test_malformed_leader_hint_is_ignored(client_of: ClientOf, said: object) -> 
     on_cluster(script)
 
 
-def test_uses_follower_when_leader_unreachable(client_of: ClientOf) -> None:
+def test_client_uses_follower_while_leader_is_unreachable(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1, n2, _ = nodes
         await n2.stop()

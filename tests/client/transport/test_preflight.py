@@ -254,7 +254,7 @@ def test_admit_waits_for_election(on_nodes: OnNodes) -> None:
 
 
 @pytest.mark.parametrize("method", ["submit", "decide", "resolve"])
-def test_future_txid_from_one_node_triggers_failover(on_nodes: OnNodes, method: str) -> None:
+def test_future_txid_error_from_one_node_triggers_failover(on_nodes: OnNodes, method: str) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         nodes[0].answers[method] = FUTURE
         for node in nodes[1:]:
@@ -269,7 +269,7 @@ def test_future_txid_from_one_node_triggers_failover(on_nodes: OnNodes, method: 
     on_nodes(script)
 
 
-def test_future_txid_from_majority_is_not_retried(on_nodes: OnNodes) -> None:
+def test_future_txid_error_from_majority_is_not_retried(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes[:2]:
             node.answers["decide"] = FUTURE
@@ -294,7 +294,7 @@ def test_clock_error_after_lost_response_is_in_doubt(on_nodes: OnNodes) -> None:
 # -- time -------------------------------------------------------------------------------------------------------------
 
 
-def test_grace_applies_only_to_in_doubt_requests(on_nodes: OnNodes) -> None:
+def test_grace_period_applies_only_to_in_doubt_requests(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         with took(0.3, 0.4), pytest.raises(Unavailable):
             await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.3)
@@ -306,7 +306,7 @@ def test_grace_applies_only_to_in_doubt_requests(on_nodes: OnNodes) -> None:
     on_nodes(script, grace=0.5)
 
 
-def test_outcome_within_grace_is_returned(on_nodes: OnNodes) -> None:
+def test_outcome_after_timeout_is_returned_within_grace_period(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         now = asyncio.get_running_loop().time
         began = now()
@@ -325,7 +325,9 @@ def test_outcome_within_grace_is_returned(on_nodes: OnNodes) -> None:
 
 
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
-def test_retry_error_describes_only_that_request(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
+def test_error_with_txid_states_only_that_this_request_changed_nothing(
+    on_nodes: OnNodes, code: str, error: type[Exception]
+) -> None:
     """These calls are made after InDoubt, when the first request may still commit."""
 
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
@@ -342,7 +344,9 @@ def test_retry_error_describes_only_that_request(on_nodes: OnNodes, code: str, e
 
 
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
-def test_error_without_txid_omits_nothing_changed(on_nodes: OnNodes, code: str, error: type[Exception]) -> None:
+def test_error_without_txid_does_not_claim_that_nothing_changed(
+    on_nodes: OnNodes, code: str, error: type[Exception]
+) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:
             node.answers["damages"] = RpcError(code, "not now")
@@ -410,7 +414,9 @@ def test_admit_reports_closed_client(on_nodes: OnNodes, monkeypatch: pytest.Monk
     on_nodes(script)
 
 
-def test_client_gets_recovery_cutoff_from_late_node(on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_client_gets_recovery_cutoff_from_node_that_joins_later(
+    on_nodes: OnNodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The client connected before the node joined the recovered cluster, so the hello had no cutoff."""
     monkeypatch.setattr(preflight, "PROBE_TIMEOUT_S", 1.5)
 

@@ -61,14 +61,14 @@ def test_reading_txid_forces_recorded_decision() -> None:
 
 
 @pytest.mark.parametrize(("names", "reading"), [("b", ""), ("ab", "a")])
-def test_unsafe_one_phase_database_always_prepares(names: str, reading: str) -> None:
+def test_branch_always_prepares_if_one_phase_commit_is_unsafe(names: str, reading: str) -> None:
     course = Asked(names, fresh(), reading=reading, in_two_phases="b")
     assert [said for said in course.said if said.endswith(" b")][-2:] == ["prepare b", "commit_prepared_here b"]
     assert course.coordinator.outcome is not None
     assert course.coordinator.txid == course.coordinator.outcome.txid
 
 
-def test_read_only_check_is_sampled_for_writers() -> None:
+def test_read_only_check_runs_only_periodically_if_all_branches_write() -> None:
     pool = fresh()
     assert [Asked("ab", pool).questions for _ in range(READ_ONLY_CHECK_INTERVAL + 1)] == [
         2,

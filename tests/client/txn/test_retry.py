@@ -137,7 +137,7 @@ class SlowProgram(Program):
         tx._coordinator._deadline = tx._io.time()
 
 
-def test_slow_function_is_not_retried(client_of: ClientOf, tmp_path: Path) -> None:
+def test_function_that_exceeds_timeout_is_not_retried(client_of: ClientOf, tmp_path: Path) -> None:
     program = SlowProgram(tmp_path)
     with pytest.raises(Aborted, match="pass a longer timeout") as raised:
         run(client_of, program, healthy)

@@ -211,7 +211,7 @@ def test_external_abort_releases_call(client: Client, seats: Seats, first: str, 
     until(lambda: not seats.held, "the seat is free", 10)
 
 
-def test_cancel_scope_releases_calls_and_locks(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
+def test_anyio_cancellation_releases_calls_and_locks(cluster: OneNodeCluster, client: Client, seats: Seats) -> None:
     async def main() -> TxId | None:
         async with cluster.async_client() as own:
             with anyio.CancelScope() as scope:

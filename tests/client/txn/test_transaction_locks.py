@@ -211,7 +211,7 @@ def test_json_request_validates_lock_names() -> None:
         build_request(operations.SUBMIT, {**given, "locks": ["a", "a"]})
 
 
-def test_older_holder_takes_the_lock_if_both_use_wound(client: Client) -> None:
+def test_wound_option_lets_older_holder_take_lock_from_younger(client: Client) -> None:
     with client.lock("first", wound=True):
         later = elsewhere(lambda: client.lock("second", ttl=1, wound=True).acquire())
         with client.lock("second", timeout=5, wound=True) as lock:

@@ -93,7 +93,9 @@ def test_clusters_have_separate_branches(scripted: Scripted) -> None:
     assert (scripted.count_prepared(), scripted.name_of("2" * 16)) == ({"2" * 16: 1}, "west")
 
 
-def test_deleted_branches_stay_refused(server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_pruned_branches_cannot_be_prepared_again(
+    server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
     kept, aborted, *committed = sorted(TxId.new() for _ in range(5))
     for txid in kept, *committed:
         scripted.prepare(txid, None)

@@ -120,7 +120,7 @@ def test_rejected_confirm_leaves_branch_prepared(server: Server, scripted: Scrip
     assert (server.db.get("sold"), server.db.hget("stock", "tea")) == (b"1", b"2")
 
 
-def test_commands_do_not_grow_with_collection(server: Server, scripted: Scripted) -> None:
+def test_command_count_is_independent_of_collection_size(server: Server, scripted: Scripted) -> None:
     def calls(size: int) -> dict[str, int]:
         server.db.hset("stock", mapping=dict.fromkeys(range(size), 1))
         server.db.config_resetstat()
@@ -187,12 +187,12 @@ def test_reads_match_redis_py(options: str, server: Server) -> None:
         assert found == read(plain)
 
 
-def test_unwritten_fields_stay_readable(scripted: Scripted) -> None:
+def test_writing_one_hash_field_keeps_other_fields_readable(scripted: Scripted) -> None:
     vote = scripted.vote(lambda db: [(db.hget("h", item), db.hincrby("h", item, 2)) for item in (1, 2)])
     assert vote == Vote.yes()
 
 
-def test_conflict_repeats_function(server: Server, scripted: Scripted) -> None:
+def test_function_is_retried_after_concurrent_write(server: Server, scripted: Scripted) -> None:
     def add_100(db: Any) -> None:
         if (found := int(db.get("n") or 0)) < 30:
             server.db.incr("n")
@@ -202,7 +202,7 @@ def test_conflict_repeats_function(server: Server, scripted: Scripted) -> None:
     assert server.db.get("n") == b"130"
 
 
-def test_no_vote_from_inconsistent_reads_is_repeated(server: Server, scripted: Scripted) -> None:
+def test_function_is_retried_if_it_votes_no_on_inconsistent_reads(server: Server, scripted: Scripted) -> None:
     def compare(db: Any) -> None:
         if (first := db.get("a")) is None:
             server.db.mset({"a": 1, "b": 1})

@@ -216,7 +216,7 @@ def fill_ledger(nodes: list[LossyNode], decisions: int) -> None:
     asyncio.run(fill())
 
 
-def test_fill_continues_after_leader_loss() -> None:
+def test_fill_ledger_continues_after_leader_loss() -> None:
     lost = RpcError(codes.CONNECTION_LOST, "killed")
     nodes = [LossyNode(700, lost), LossyNode(1, lost), LossyNode(10_000, lost)]
     fill_ledger(nodes, 3_000)
@@ -232,7 +232,7 @@ def test_fill_stops_on_non_retryable_error() -> None:
 # -- node recovery
 
 
-def test_pause_includes_failed_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_longest_stall_includes_time_spent_on_failed_decisions(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = [0.0]
     steps = iter([(0.5, True), (2.0, False), (3.0, False), (1.0, True), (0.5, True)])
 

@@ -46,7 +46,7 @@ def test_option_out_of_range_is_refused(line: str) -> None:
 
 
 @pytest.mark.nightly
-def test_round_trip_delays_both_kinds_of_orders() -> None:
+def test_round_trip_option_delays_plain_and_coordinated_orders() -> None:
     """Only lower bounds are checked, which hold on a machine of any speed."""
     result = run("orders", "--round-trip", "10", "--workers", "1", "--seconds", "0.1", "-ojson")
     assert result.exit_code == 0, result.output
@@ -56,7 +56,7 @@ def test_round_trip_delays_both_kinds_of_orders() -> None:
 
 
 @pytest.mark.parametrize("line", ["orders --database sqlite", "tasks --database sqlite", "decide", "outbox"])
-def test_round_trip_is_refused_where_it_has_no_effect(line: str) -> None:
+def test_round_trip_option_is_refused_where_it_has_no_effect(line: str) -> None:
     result = run(*line.split(), "--round-trip", "1")
     assert result.exit_code == 2
     assert "--round-trip" in result.output

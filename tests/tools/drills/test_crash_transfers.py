@@ -80,7 +80,7 @@ def test_order_file_repeats_to_fill_transfer_count(tmp_path: Path) -> None:
     assert [(order.order_id, order.cents) for order in orders] == [(1, 150), (2, 250), (3, 150), (4, 250), (5, 150)]
 
 
-def test_even_orders_are_reversed() -> None:
+def test_every_second_order_transfers_in_opposite_direction() -> None:
     first, second, third = alternate_directions(ORDERS.values())
     assert (first, third) == (ORDERS[1], ORDERS[3])
     assert second.postings == (("bank-aa", "12", -200), (HOME_BANK, "2", 200))

@@ -139,5 +139,5 @@ def test_fsync_delay_is_applied(
     assert slept == [0.1]
 
 
-def test_each_point_implies_an_outcome() -> None:
+def test_each_crash_point_has_expected_outcome() -> None:
     assert [point.expected_outcome for point in NodeCrashPoint] == [State.ABORTED] * 2 + [State.COMMITTED] * 3

@@ -102,7 +102,7 @@ async def _is_connected(link: NodeLink) -> bool:
     return link.connection is not None
 
 
-def test_rows_fall_back_to_status_for_unknown_txid() -> None:
+def test_fetch_ledger_rows_reports_unknown_txid_as_undecided() -> None:
     async def scene(link: NodeLink, node: FakeNode) -> dict[TxId, LedgerRow]:
         return await link.fetch_ledger_rows([KNOWN, UNKNOWN], asyncio.get_running_loop().time() + 5)
 

@@ -135,13 +135,13 @@ def test_commit_without_writer_is_detected() -> None:
         assert "no call in this history can have written that" in found.what
 
 
-def test_abort_without_writer_needs_unseen_resolves() -> None:
+def test_unrequested_abort_is_valid_only_with_unseen_resolves_option() -> None:
     commit = decide(Verdict.COMMIT, 0)
     assert violation(asked(2, 3, ABORTED), commit).kind == "outcome without a writer"
     assert judged(asked(2, 3, ABORTED), commit, unseen_resolves=True).is_valid
 
 
-def test_horizon_and_unseen_resolves_are_required() -> None:
+def test_verify_history_requires_horizon_and_unseen_resolves_arguments() -> None:
     parameters = inspect.signature(verify_history).parameters
     assert parameters["unseen_resolves"].default is inspect.Parameter.empty
     assert parameters["horizon_ms"].default is inspect.Parameter.empty

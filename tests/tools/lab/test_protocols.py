@@ -83,7 +83,7 @@ def test_unforced_commit_record_causes_contradiction() -> None:
     assert evaluate_run(run_scenario(UNFORCED_COMMIT, scenario, steady=True)).worst_transaction.has_conflicting_outcomes
 
 
-def test_unforced_vote_is_lost_and_never_committed() -> None:
+def test_participant_with_unforced_vote_misses_commit_after_power_loss() -> None:
     scenario = with_faults(Fault(0.015, 1.0, "power", ("p1",)))
     assert (
         evaluate_run(run_scenario(PROTOCOLS["d2cp"], scenario, steady=True)).worst_transaction.outcomes["p1"]

@@ -24,7 +24,7 @@ PAYLOAD = [{"op": "add", "key": "a1", "amount": 1}]
 
 
 @pytest.mark.parametrize("told", [True, False])
-def test_failed_abort_write_may_have_released_accounts(told: bool) -> None:
+def test_checker_allows_new_yes_vote_on_account_after_failed_abort_write(told: bool) -> None:
     found: list[Violation] = []
     branches = BranchChecker(["n1"], ["bank"], found.append)
     branches.locking = frozenset({"bank"})
@@ -83,7 +83,7 @@ def test_duplicate_run_is_a_violation_unless_txid_reused() -> None:
 
 
 @pytest.mark.parametrize("stored", [True, False])
-def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
+def test_checker_lets_wiped_node_vote_only_if_readmission_is_on_disk(stored: bool) -> None:
     found: list[Violation] = []
     identities = {NodeName(f"n{number}"): str(number) * 32 for number in (1, 2, 3)}
     members = make_initial_members(
@@ -102,7 +102,7 @@ def test_failed_write_may_have_readmitted_wiped_node(stored: bool) -> None:
 
 @pytest.mark.parametrize("request_", [Commit(OLD), Abort(OLD)])
 @pytest.mark.parametrize("stored", [True, False])
-def test_failed_commit_write_counts_if_stored(request_: Commit | Abort, stored: bool) -> None:
+def test_checker_counts_failed_commit_write_as_committed_if_stored(request_: Commit | Abort, stored: bool) -> None:
     found: list[Violation] = []
     branches = BranchChecker(["n1"], ["bank"], found.append)
     branches.on_replies("bank", [(Prepare(OLD, PAYLOAD, 0), Vote.yes())], [OLD])
@@ -113,7 +113,7 @@ def test_failed_commit_write_counts_if_stored(request_: Commit | Abort, stored: 
 
 
 @pytest.mark.parametrize("wound", [True, False])
-def test_preemption_is_assumed_while_all_nodes_are_down(wound: bool) -> None:
+def test_preemptible_lock_counts_as_preempted_while_all_nodes_are_down(wound: bool) -> None:
     world: Any = SimpleNamespace(machines={})
     lock: Any = SimpleNamespace(names=["a"])
     lockers = LockPrograms(world, SimpleNamespace(), 1)

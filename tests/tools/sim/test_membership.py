@@ -34,7 +34,7 @@ def test_node_rejects_wrong_config_then_recovers() -> None:
     raise AssertionError("n2 never refused to start")
 
 
-def test_wrong_config_lists_different_nodes() -> None:
+def test_generated_wrong_config_keeps_own_node_but_changes_members() -> None:
     rng = random.Random(1)
     nodes = ["n1", "n2", "n3"]
     drawn = {draw_wrong_node_names(nodes, "n2", rng) for _ in range(100)}

@@ -191,7 +191,7 @@ def test_worker_count_out_of_range_is_rejected(workers: int) -> None:
         simulate_seeds(SHORT, range(4), workers=workers)
 
 
-def test_failing_around_context_raises_config_error() -> None:
+def test_exception_in_around_hook_raises_config_error() -> None:
     with pytest.raises(ConfigError, match=r"seed_runner_hooks:failing failed: RuntimeError: no such place"):
         list(simulate_seeds(replace(SHORT, around="tests.tools.sim.seed_runner_hooks:failing"), range(4), workers=1))
     assert multiprocessing.active_children() == []

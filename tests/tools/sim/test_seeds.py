@@ -33,7 +33,7 @@ def mixed(seed: int) -> Settings:
 
 @pytest.mark.slow("the seeds take 10 s together, so they must not start last")
 @pytest.mark.parametrize("seed", [*SEEDS, *NIGHTLY_SEEDS])
-def test_mixed_seed_passes(seed: int) -> None:
+def test_invariants_hold_in_simulation_with_mixed_settings(seed: int) -> None:
     report = Simulation(seed, mixed(seed)).run()
     assert report.held, report.violation
     assert report.states["entries committed"] > 0
