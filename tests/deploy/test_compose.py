@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -87,14 +89,15 @@ def test_revoked_certificate_is_rejected(compose: Compose, site: Site) -> None:
     until(lambda: http_status(site.address("n1"), "/metrics", certificate) == 401, "the certificate is refused")
 
 
-def test_health_check_probes_port_only_for_nodes(compose: Compose, site: Site) -> None:
-    def is_healthy(service: str, host: str) -> bool:
-        check = [word.replace("127.0.0.1", site.address(host)) for word in HEALTH_CHECK]
-        return compose.running[service].exit_code_of(*check) == 0
-
-    assert is_healthy("n1", "n1")
-    assert not is_healthy("n1", "resolver")
-    assert is_healthy("resolver", "resolver")
+def test_health_check_probes_port_only_for_nodes(compose: Compose) -> None:
+    node = compose.running["n1"]
+    assert node.exit_code_of(*HEALTH_CHECK) == 0
+    os.kill(node.pid, signal.SIGSTOP)
+    try:
+        assert node.exit_code_of(*HEALTH_CHECK) != 0
+        assert compose.running["resolver"].exit_code_of(*HEALTH_CHECK) == 0
+    finally:
+        os.kill(node.pid, signal.SIGCONT)
 
 
 def test_prometheus_scrapes_the_nodes_and_the_resolver(compose: Compose, site: Site) -> None:

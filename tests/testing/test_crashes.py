@@ -251,7 +251,7 @@ def test_simulated_crash_matches_real_kill(shop: Shop, tmp_path: Path) -> None:
 
     runs = cluster.crash_test(shop.buy, lambda: books.append(shop.books()), setup=shop.reset)
     for run, simulated in zip(runs, books, strict=True):
-        if "death" not in run:
+        if "death" not in run or "timeout" in run:  # the killed program cannot inject provider timeouts
             continue
         cluster.reset()
         shop.reset()

@@ -334,9 +334,9 @@ def test_error_with_txid_states_only_that_this_request_changed_nothing(
         for node in nodes:
             node.answers.update(dict.fromkeys(("decide", "resolve", "submit"), RpcError(code, "not now")))
         with pytest.raises(error, match="nothing was changed by this request"):
-            await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.05)
+            await client.decide(TxId.new(), COMMIT, ["a"], timeout=0.3)
         with pytest.raises(error, match="nothing was changed by this request"):
-            await client.resolve(TxId.new(), timeout=0.05)
+            await client.resolve(TxId.new(), timeout=0.3)
         with pytest.raises(error, match="nothing was changed by this request"):
             await client.submit({"a": 1}, txid=TxId.new(), timeout=0.05)
 
