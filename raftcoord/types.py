@@ -183,8 +183,8 @@ _Made = TypeVar("_Made", bound=tuple[Any, ...])
 def fast_constructor(kind: Callable[[*_Fields], _Made]) -> Callable[[tuple[*_Fields]], _Made]:
     """Return a fast constructor that builds the NamedTuple ``kind`` from a tuple of all its fields.
 
-    Calling the class takes nearly twice as long, which matters for objects created per decision. Type checkers still
-    verify the fields.
+    Calling ``kind(...)`` directly takes nearly twice as long. The difference matters for objects that are created for
+    every decision. Type checkers still verify the types of the fields.
     """
     return partial(tuple.__new__, cast("type[_Made]", kind))
 
@@ -419,10 +419,10 @@ _READ_ONLY: Final = Vote(VoteKind.READ_ONLY)
 
 
 class TxnStatus(NamedTuple):
-    """A transaction's status as of (term, index).
+    """A transaction's status at the log position (``term``, ``index``).
 
-    After an abort, ``branch`` and ``cause`` identify its origin; otherwise they are "" and None. See Answer for
-    ``code``.
+    If the transaction aborted, ``branch`` is the branch that caused the abort, if any, and ``cause`` is the kind of
+    abort. Otherwise, ``branch`` is "" and ``cause`` is None. ``code`` has the same meaning as in Answer.
     """
 
     state: State
@@ -450,7 +450,10 @@ class TicketState(enum.IntEnum):
 
 
 class Cause(enum.Enum):
-    """The label values that a node initializes for the raftcoord_aborts_total metric. Programs use AbortCause."""
+    """The abort causes that a node initializes as label values of the raftcoord_aborts_total metric.
+
+    Application code should use AbortCause instead.
+    """
 
     VOTED_NO = "voted_no"
     NO_VOTE = VOTED_NO

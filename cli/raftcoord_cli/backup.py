@@ -90,9 +90,10 @@ def _local_data_dirs(config: Config) -> list[Path]:
 
 
 def _surviving_data_dirs(config: Config) -> list[Path]:
-    """Return the local data directories, including any that an interrupted recovery moved aside.
+    """Return the local data directories, including any that an interrupted recovery has renamed.
 
-    After such an interruption, a supervisor may have restarted the node in an empty directory.
+    A node's renamed directories are included if its current directory holds no cluster data. The current directory may
+    exist but be empty, because a supervisor may have restarted the node after the interruption.
     """
     from raftcoord.storage.files import find_founded_cluster
 
@@ -270,7 +271,11 @@ def _warn(text: str) -> None:
 
 
 def _choose_target_node(config: Config, given: str | None) -> str:
-    """Return the name of the node that receives the data, after checking that it can run from this directory."""
+    """Return the name of the node that receives the data: ``given``, or by default the first local node.
+
+    A configuration that belongs to a joined node can run only that node. In that case, ConfigError is raised if
+    ``given`` names any other node.
+    """
     from raftcoord.errors import ConfigError
     from raftcoord.storage.known_members import local_nodes, read_joined_node_name
 

@@ -204,8 +204,9 @@ def revoke(who: tuple[str, ...], older: bool, resend: bool, config: Config, outp
 async def _send_revocations(config: Config, authority: Authority) -> dict[str, str]:
     """Exchange certificate revocations with the nodes.
 
-    Return an error for each node that did not confirm, keyed by node name. Nodes whose data is stored next to the
-    certificate directory are omitted, because they read the revocations from that directory.
+    Return an error message for each node that did not confirm the revocations, keyed by node name. The result omits
+    nodes whose data is stored next to the certificate directory, because they read the revocations directly from the
+    certificate directory.
     """
     from raftcoord.admin import revocations
     from raftcoord.errors import ConfigError

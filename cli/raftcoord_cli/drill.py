@@ -155,7 +155,10 @@ class _DrillRunCommand(click.Command):
     """A command whose --help describes only the drills named on the command line, and their options."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Record the named drills first, because --help exits before click parses the arguments."""
+        """Record which drills are named in ``args``, and then parse the arguments.
+
+        The help text needs the drill names, and --help exits before click has processed the other arguments.
+        """
         from raftcoord.tools.drills.catalog import DRILLS
 
         ctx.meta[_DRILLS_META_KEY] = [DRILLS[each] for each in args if each in DRILLS]

@@ -194,7 +194,8 @@ def _run_command_under_lock(command: tuple[str, ...], held: Lock, output: Output
 def _is_in_foreground() -> bool:
     """Return whether this process is in its terminal's foreground process group.
 
-    ssh, sudo and psql prompt for passwords on that terminal even if stdin and stdout are redirected.
+    The function checks the controlling terminal instead of stdin and stdout. Commands such as ssh, sudo and psql prompt
+    for passwords on that terminal even if both streams are redirected.
     """
     try:
         terminal = os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY)

@@ -109,7 +109,11 @@ def connect(config: Config, name: str, prefer: str = "leader") -> Client:
 
 
 def connect_async(config: Config, name: str) -> AsyncClient:
-    """Create an async client. Without client credentials, it uses any local node's certificate for read access."""
+    """Create an async client named ``name``.
+
+    If no client credentials are available, the client uses the certificate of a local node. That certificate is enough
+    to read the cluster's state.
+    """
     from raftcoord.client.asynchronous import AsyncClient
     from raftcoord.tls.keyring import node_credentials
 
@@ -385,7 +389,10 @@ class CommandGroup(click.Group):
             formatter.write_dl(rows)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Show the help if no command is given, and exit with a usage error so that scripts fail."""
+        """Parse the arguments. If there are none, show the help and exit.
+
+        The exit code is that of a usage error, so that a script that omits the command fails.
+        """
         if not args and not ctx.resilient_parsing:
             click.echo(ctx.get_help())
             ctx.exit(USAGE)
@@ -437,10 +444,11 @@ class CommandGroup(click.Group):
 
 
 def _check_repeated_options(command: click.Command, name: str, args: list[str], parent: click.Context) -> None:
-    """Warn if a single-value option was given different values, since click would silently use the last.
+    """Warn if an option that takes one value is repeated with conflicting values.
 
-    This is only a warning because scripts repeat options to override them. Conflicting ``-c`` values raise UsageError,
-    because the command could change the wrong cluster.
+    click would silently use the last value. The repetition is allowed, because scripts repeat an option to override its
+    earlier value. The exception is ``-c``: conflicting values raise UsageError, because the command could change the
+    wrong cluster.
     """
     single = [each for each in command.params if isinstance(each, click.Option) and not (each.multiple or each.is_flag)]
     collecting = copy.copy(command)

@@ -188,8 +188,11 @@ class _InputLine(NamedTuple):
 class _TransactionReader:
     """Lazily reads transactions from a JSON Lines file.
 
-    A seekable file is validated and counted before anything is sent. For other input, ``count`` is None and reading
-    stops at the first invalid line. ``open`` holds the lines that have been read but have no result yet.
+    If the file is seekable, all lines are validated before any transaction is sent, and ``count`` is the number of
+    transactions. Other input, such as a pipe, can be read only once. ``count`` is then None, and reading stops at the
+    first invalid line.
+
+    ``open`` holds the lines that have been read but whose transactions have no result yet.
     """
 
     def __init__(self, file: IO[str]) -> None:
@@ -212,8 +215,8 @@ class _TransactionReader:
     def _parse_lines(self, given: dict[TxId, int] | None = None) -> Iterator[_InputLine]:
         """Yield the transaction on each non-blank line. Raises ConfigError for an invalid line.
 
-        If ``given`` is passed, the line number of each explicit txid is recorded in it. A repeated txid is then
-        rejected, because its second transaction would never run.
+        Pass a dict as ``given`` to detect repeated txids. The method fills the dict with the line number of each txid
+        in the file. It rejects a repeated txid, because the second transaction with that txid would never run.
         """
         from raftcoord.errors import LocalProtocolError
         from raftcoord.types import TxId

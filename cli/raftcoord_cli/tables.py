@@ -69,7 +69,10 @@ class PrintedTable:
             )
 
     def _fit_columns(self, width: int) -> tuple[list[int], list[int]]:
-        """Return the indexes and widths of the columns to show. Required columns alone may exceed ``width``."""
+        """Choose the columns that fit into ``width``, and return their indexes and widths.
+
+        Columns with ``drop=0`` are always included, so the table may still be wider than ``width``.
+        """
         shown = list(range(len(self.columns)))
         while True:
             widths = [self._column_width(number) for number in shown]

@@ -226,9 +226,10 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
 
 
 def _check_resolvable(client: Client, given: str, timeout: float) -> None:
-    """Raise LocalProtocolError if ``given`` is a job ID, or a transaction committed directly in a single database.
+    """Raise LocalProtocolError if resolving the ID ``given`` would report a misleading abort.
 
-    The ledger has no decision for either, so resolving the ID would report a misleading abort.
+    This applies to the ID of a job, and to the txid of a transaction that committed directly in a single database. The
+    ledger has no decision for either kind of ID.
     """
     from raftcoord.api import lookups, operations
     from raftcoord.errors import LocalProtocolError
@@ -414,8 +415,9 @@ def _check_joined_branches(
 ) -> None:
     """Validate --branch and --without against the databases before a commit is recorded.
 
-    Each prepared branch of a joined service must appear in one of the two options, because it would otherwise be rolled
-    back silently. No other branch may appear in --without. Databases that cannot be checked cause a warning.
+    Each prepared branch of a joined service must appear in one of the two options, because an unlisted branch would be
+    rolled back silently. --without accepts only prepared branches of joined services. If a database cannot be checked,
+    a warning is printed.
     """
     from raftcoord.errors import LocalProtocolError
     from raftcoord.resolver.lost import EvidenceCollector
@@ -442,9 +444,10 @@ def _check_joined_branches(
 
 
 def _check_no_marker(config: Config, cluster: str, given: str) -> None:
-    """Raise an error if any database has a commit marker for transaction ``given``, which rules out an abort.
+    """Raise an error if any database has a commit marker for the transaction ``given``.
 
-    An unreadable database causes only a warning, because the operator may not have access to it.
+    A marker proves that a branch has committed, so the transaction must not be recorded as aborted. An unreadable
+    database causes only a warning, because the operator may not have access to that database.
     """
     from raftcoord.resolver.lost import EvidenceCollector, check_can_roll_back
     from raftcoord.types import TxId

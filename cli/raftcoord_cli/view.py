@@ -220,8 +220,8 @@ class ClusterView:
     def _describe_non_members(self) -> Iterator[tuple[str, str]]:
         """Yield (name, advice) for each node that is in cluster.yaml but is not a member.
 
-        If the cluster has no leader, the advice is to keep the node running. Its removal may be unfinished, and it may
-        be the only node that can be elected.
+        If the cluster has no leader, the advice is to keep the node running. The reason is that the node's removal may
+        be unfinished, and the node may be the only one that can win an election.
         """
         for name in self.answers:
             if self._is_member(name) is False:

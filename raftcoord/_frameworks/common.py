@@ -23,8 +23,9 @@ _JITTER: Final = random.SystemRandom()
 class CallLog:
     """Records a transaction's calls, so that a framework's savepoints can roll them back.
 
-    Such a savepoint can be older than the Transaction, and the savepoints of different connections can end in any
-    order. So a savepoint is a position in this log, which only grows.
+    Each savepoint is represented by a position in this log, and entries are never removed. Positions are needed because
+    the framework can create a savepoint before the Transaction exists. Savepoints on different connections can also end
+    in any order.
     """
 
     def __init__(self) -> None:
@@ -40,7 +41,10 @@ class CallLog:
         self._marks.append(tx.mark_calls())
 
     def roll_back_to(self, position: int) -> None:
-        """Undo the calls from ``position`` on. Their participants are released in the background."""
+        """Roll back the call at ``position`` and all later calls.
+
+        The participants that these calls prepared are released in the background.
+        """
         for take_back in self._marks[position:]:
             take_back()
 

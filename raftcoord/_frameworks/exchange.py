@@ -59,11 +59,13 @@ class ResponseRules:
 class Exchange(ABC):
     """Handles one HTTP request. Each framework subclasses it, and calls ``respond`` after authentication.
 
-    ``request`` is the framework's request object. By default, statuses of 400 and above roll back, and errors become
-    JSON responses. With ``is_plain``, every status commits and errors are raised, as with Django's own ``atomic``.
+    ``request`` is the framework's request object. By default, the transaction rolls back if the response status is 400
+    or above, and raftcoord's errors become JSON responses. If ``is_plain`` is true, the transaction commits regardless
+    of the status and errors are raised, as with Django's own ``atomic``.
 
-    ``join`` is set for a joined view or a request with a ticket. ``run`` must verify it and pass it to the Request. The
-    framework must add its headers to the final response, even if ``respond`` raises an exception.
+    ``join`` is set if the view joins its caller's transaction, or if the request carries a ticket. The ``run`` method
+    must verify ``join`` and pass it to the Request. The framework must add the headers from ``join`` to the final
+    response, even if ``respond`` raises an exception.
     """
 
     def __init__(self, request: Any, rules: ResponseRules, *, is_plain: bool = False, join: Join | None = None) -> None:
@@ -116,8 +118,9 @@ class Exchange(ABC):
     def respond(self, *, form_timeout_s: float | None = None) -> Any:
         """Return the view's response, the response stored for the key, or an error response.
 
-        Pass the transaction timeout as ``form_timeout_s`` if the key comes from a form. Browsers do not retry after
-        409, so a duplicate form waits for as long as the first request can take.
+        If the key comes from a form, pass the transaction timeout as ``form_timeout_s``. A duplicate submission then
+        waits for the first request to finish or time out. It has to wait because browsers do not retry after status
+        409.
         """
         try:
             with nullcontext() if self.join is None else self.join.track_request():

@@ -32,7 +32,10 @@ _BODY_HEADERS: Final = ("content-disposition", "content-encoding", "content-rang
 
 
 class Upload(NamedTuple):
-    """A file in a form. ``file`` must be seekable, and keeps its position."""
+    """A file uploaded with a form.
+
+    ``file`` must be seekable. Its read position is restored after it is hashed.
+    """
 
     filename: str
     file: IO[bytes]

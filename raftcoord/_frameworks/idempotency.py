@@ -83,7 +83,10 @@ def validate_key(key: object) -> str:
 
 
 def is_random_uuid(key: str) -> bool:
-    """Return whether the key is a random UUID, which two callers do not choose by accident."""
+    """Return whether the key is a random UUID (version 4 or 7).
+
+    Two callers are extremely unlikely to choose the same random UUID by accident.
+    """
     try:
         return UUID(key).version in (4, 7)
     except ValueError:
@@ -93,9 +96,11 @@ def is_random_uuid(key: str) -> bool:
 class Caller(NamedTuple):
     """The identity of a request's sender, after the framework's authentication.
 
-    Keys are namespaced by ``scope``, or by ``user_id`` if there is no scope. The other fields go into the fingerprint,
-    so reusing a key with different values gives status 422. Such a request could be a retry or come from another
-    caller, so it is neither replayed nor run.
+    Keys are namespaced by ``scope``, or by ``user_id`` if there is no scope. The other fields are part of the
+    fingerprint.
+
+    A request that reuses a key with different values in those fields gets status 422. Running the request is unsafe
+    because it may be a retry. Replaying the stored response is unsafe because the request may come from another caller.
     """
 
     host: str
@@ -124,11 +129,15 @@ def get_auth_headers(headers: Mapping[str, str]) -> list[str | None]:
 def build_key_options(
     key: str, caller: Caller, method: str, path: str, content: object, released: object
 ) -> KeyOptions:
-    """Build a request's KeyOptions. Raises LocalProtocolError if an authenticated caller cannot be identified.
+    """Build the KeyOptions for an HTTP request.
 
-    ``content`` is the hashes of the query and body, or the result of the application's ``fingerprint`` function.
-    ``released`` is the exact fingerprint that release 0.3.0 computes, so that the releases can replay each other's
-    keys. Pass None to prevent such replays.
+    ``content`` holds either the hashes of the query and body, or the result of the application's ``fingerprint``
+    function.
+
+    ``released`` must be exactly the fingerprint that release 0.3.0 computes for this request. It lets that release and
+    this one replay each other's stored responses. Pass None to prevent such replays.
+
+    Raises LocalProtocolError if an authenticated caller cannot be identified.
     """
     owner = caller.user_id if caller.scope is None else caller.scope
     if owner is None and caller.user_class and not any(caller.credentials):
@@ -180,7 +189,11 @@ def _short_fingerprint(options: KeyOptions) -> str:
 
 
 def error_response(error: Exception, *, has_key: bool) -> tuple[dict[str, str], int, dict[str, str]]:
-    """Convert an error to a response like ``http.answer``. With a key, an unknown outcome is reported as retryable."""
+    """Return the response body, status and headers for ``error``, based on ``http.answer``.
+
+    If the request has an idempotency key and its outcome is unknown, the response asks the client to retry with the
+    same key.
+    """
     if has_key and isinstance(error, InDoubt | ConnectionLost):
         _log.warning("%s: %s", type(error).__name__, error)
         text = "the outcome is not known yet; repeat the request with the same idempotency key"

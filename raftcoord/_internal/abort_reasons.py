@@ -27,7 +27,10 @@ LOST_CODE: Final = "lost"
 
 
 def presumed_abort_reason(who: str = "") -> str:
-    """Return the reason for a presumed abort. ``who`` requested the outcome ("" for an application)."""
+    """Return the abort reason for a transaction that was still undecided when its outcome was requested.
+
+    ``who`` names the requester. It is "" if the requester was an application.
+    """
     return f"it was undecided when {who} asked for its outcome {PRESUMED_SUFFIX}" if who else PRESUMED_ABORT
 
 

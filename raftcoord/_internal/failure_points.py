@@ -46,7 +46,10 @@ class Hook:
         """Called for each new transaction."""
 
     async def on_transaction_point(self, point: Point, coordinator: Any) -> None:
-        """Handle a point inside a transaction. This method may suspend only where the coordinator's own I/O does."""
+        """Handle a failure point inside a transaction.
+
+        This coroutine may suspend only if the coordinator uses asynchronous I/O.
+        """
 
     async def await_call(self, call: Coroutine[Any, Any, Any]) -> Any:
         """Await a call that may reach failure points in another thread."""

@@ -18,7 +18,10 @@ _HEADER_PATTERN: Final = re.compile(rf"(cluster: '.*'\ndata_dir: )'((?:/.*)?/{DA
 
 
 def parse_data_dir(text: str) -> Path | None:
-    """Return the ``data_dir`` in the YAML ``text``, or None if it uses variables or the file was not generated."""
+    """Return the ``data_dir`` setting from the text of a generated configuration file.
+
+    Returns None if raftcoord did not generate the file, or if the setting refers to environment variables.
+    """
     found = _HEADER_PATTERN.match(text)
     if found is None or strict_yaml.find_variables(found[2]):
         return None

@@ -152,8 +152,8 @@ class LogFile:
     def rotate_if_needed(self) -> None:
         """Switch to a new file if the current one is full. Call this before writing a line.
 
-        Another process may be suspended while it holds the rotation lock. After one timeout, later calls therefore try
-        the lock without waiting, until they get it.
+        Rotation requires a lock, which a suspended process can hold indefinitely. If the wait for that lock times out,
+        later calls try the lock only once and do not wait. Normal waiting resumes after a successful rotation.
         """
         try:
             if os.fstat(_STDERR).st_size >= self._bytes_max:

@@ -64,9 +64,10 @@ async def wait_until(condition: Callable[[], Any], seconds: float) -> Any:
 
 
 def handle_stop_signals(stop: Callable[[], object], reload: Callable[[], object] | None = None) -> None:
-    """Make SIGTERM and SIGINT call ``stop`` in the running event loop, which must be that of the main thread.
+    """Install signal handlers in the running event loop, which must be in the main thread.
 
-    SIGHUP reopens the log file, or calls ``stop`` if stderr is a terminal. Then it calls ``reload``.
+    SIGTERM and SIGINT call ``stop``. SIGHUP calls ``stop`` if stderr is a terminal, and otherwise reopens the log file.
+    In both cases, SIGHUP also calls ``reload`` if it is given.
     """
 
     def on_hangup() -> None:

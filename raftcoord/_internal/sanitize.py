@@ -34,10 +34,11 @@ _VIRAMA: Final = 9
 
 
 def is_printable(text: str) -> bool:
-    """Like ``str.isprintable``, but also accept the joiners U+200C and U+200D where they shape adjacent letters.
+    """Return whether ``text`` is printable, allowing the zero-width joiners that some scripts need.
 
-    That is next to a virama and between Arabic letters. Elsewhere they are invisible, and could make two names
-    look the same.
+    Unlike ``str.isprintable``, this function accepts U+200C and U+200D next to a virama or between Arabic letters,
+    where they change the shape of the letters. Elsewhere these characters are rejected, because they are invisible and
+    could make two names look the same.
     """
     if text.isprintable():
         return True
@@ -84,7 +85,10 @@ def _escape_character(one: str) -> str:
 
 
 class OneLineFormatter(logging.Formatter):
-    """Formats a log record on one line of bounded length. A traceback follows, with each line marked."""
+    """Formats a log record on one line of bounded length.
+
+    If the record has a traceback, the traceback follows on separate lines that each start with a vertical bar.
+    """
 
     def format(self, record: logging.LogRecord) -> str:
         return sanitize_lines(super().format(record))

@@ -54,7 +54,11 @@ class _BoundedLoader(yaml.SafeLoader):
 
 
 class Document(NamedTuple):
-    """The context shared by a document's values: the file name, an example for each key, and the environment."""
+    """The context that all values in a YAML document share.
+
+    Error messages use the file name ``source`` and the sample line for each key in ``examples``. Variables are expanded
+    from ``environ``.
+    """
 
     source: str
     examples: Mapping[str, str]
@@ -142,7 +146,10 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
 
 
 def _reject_invisible_characters(text: str, source: str, line: int) -> None:
-    """Raise ConfigError if an invisible character up to ``line`` could explain a syntax error."""
+    """Raise ConfigError if ``text`` contains an invisible character on or before line number ``line``.
+
+    This check runs after a syntax error, which such a character may have caused.
+    """
     for number, written in enumerate(text.splitlines()[:line], 1):
         for character in written:
             if (

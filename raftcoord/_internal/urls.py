@@ -69,8 +69,8 @@ class Url:
     def scrub(self, text: str) -> str:
         """Replace this URL's passwords in ``text`` with ``***``.
 
-        Both the encoded and the decoded forms are masked. So are fragments, because a driver may split a password at a
-        URL delimiter.
+        Both the encoded and the decoded forms are masked. A driver may split a password at a URL delimiter, so the
+        pieces between delimiters are masked too, unless they are very short.
         """
         options = [value for name, value in parse_qsl(self.query) if "pass" in name.lower()]
         whole = {
@@ -85,9 +85,10 @@ class Url:
 
 
 def parse_host(text: str) -> tuple[str, int | None]:
-    """Split one HOST:PORT. Raises ValueError if it is invalid.
+    """Split HOST:PORT into a host and a port. Raises ValueError if either is invalid.
 
-    The host has no brackets, and is "" if it is missing. It keeps its case, which matters to a password file.
+    A missing host is returned as "", and an IPv6 address is returned without brackets. The host is not converted to
+    lower case, because lookups in a password file are case-sensitive.
     """
     if (found := _HOST.fullmatch(text)) is None:
         raise ValueError("invalid host or port")
@@ -95,13 +96,19 @@ def parse_host(text: str) -> tuple[str, int | None]:
 
 
 def lower_host(host: str) -> str:
-    """Return ``host`` in lower case, except for an IPv6 zone or an encoded socket path, which follow a '%'."""
+    """Convert ``host`` to lower case, up to the first '%'.
+
+    The text after a '%' is left unchanged, because it is an IPv6 zone or an encoded socket path.
+    """
     name, percent, rest = host.partition("%")
     return name.lower() + percent + rest
 
 
 def expand_url(written: str, environ: Mapping[str, str]) -> str:
-    """Substitute the variables in ``written``. Values in the user and password are encoded if necessary."""
+    """Expand the environment variables in the URL ``written``.
+
+    A value that is inserted into the user name or password is percent-encoded if necessary.
+    """
     login, at, rest = written.rpartition("@")
     used = {name: environ[name] for name in re.findall(r"\w+", login) if name in environ}
     encoded = {

@@ -127,8 +127,8 @@ def call_in_new_loop(function: Callable[..., Any], /, *arguments: Any, **keyword
 def call_with_runner(runner: Runner, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` and return its result. An awaitable result is awaited by ``runner``.
 
-    An asyncio.CancelledError comes from the function's own tasks. It is raised as RuntimeError, so that it does not
-    end the caller.
+    An asyncio.CancelledError is converted to RuntimeError. It means that one of the function's own tasks was cancelled,
+    so it must not cancel the caller too.
     """
     try:
         return _await_if_needed(runner, function, function(*arguments, **keywords))
@@ -142,9 +142,9 @@ async def await_result(function: Callable[..., Any], /, *arguments: Any, **keywo
 
 
 def call_blocking(function: Callable[..., _T], /, *arguments: Any, advice: str, **keywords: Any) -> _T:
-    """Call ``function`` and return its result.
+    """Call the synchronous ``function`` and return its result.
 
-    An awaitable result raises LocalProtocolError, which ends with ``advice``.
+    Raises LocalProtocolError if the function returns an awaitable. ``advice`` is appended to the error message.
     """
     result = function(*arguments, **keywords)
     if inspect.isawaitable(result):
@@ -202,7 +202,10 @@ async def _await_nested(function: Callable[..., Any], result: Awaitable[Any] | A
 
 
 def _refuse_generator(function: Callable[..., Any], result: _T) -> _T:
-    """Return ``result``, or raise LocalProtocolError if it came from a generator function, whose body has not run."""
+    """Return ``result``, or raise LocalProtocolError if it came from a generator function.
+
+    Calling a generator function does not run its body, so its work would be silently skipped.
+    """
     if inspect.isgenerator(result) or inspect.isasyncgen(result):
         inner = inspect.unwrap(function)
         if any(inspect.isgeneratorfunction(each) or inspect.isasyncgenfunction(each) for each in (function, inner)):

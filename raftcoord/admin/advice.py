@@ -34,7 +34,10 @@ def for_no_leader(answers: Mapping[str, Any]) -> str:
 
 
 def for_non_member(name: str, is_grown: bool) -> str:
-    """Return advice for a configured node that is not a member. ``name`` is an address if it comes from a URL."""
+    """Return advice for a node that is configured but is not a member of the cluster.
+
+    ``name`` is the node's name, or its address if the node is listed in a cluster URL.
+    """
     if ":" in name:
         return "remove it from RAFTCOORD_URL"
     if is_grown:

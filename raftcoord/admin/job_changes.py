@@ -104,8 +104,10 @@ def _is_in_grace_period(store: Store, job: Job) -> bool:
 def _can_hold(page: Page, job: Job, changes: Changes) -> bool:
     """Return whether ``job`` can be put on hold.
 
-    If its transaction can still commit, the job is added to ``changes.skipped``. The step is not claimed for undo,
-    because a claimed step is no longer checked against the ledger.
+    A step cannot be held while its transaction can still commit. Such a step is added to ``changes.skipped``.
+
+    This function deliberately does not claim the step for undo. Once a step is claimed, its transaction's outcome is no
+    longer checked in the ledger.
     """
     store = page.store
     if job.state is JobState.OPEN and (

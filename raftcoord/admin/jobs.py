@@ -92,8 +92,10 @@ class HomeDatabases:
     def select(self, selection: Selection, *, allows_finished: bool = False) -> list[Page]:
         """Return the ids of the matching jobs, grouped into pages.
 
-        A later change to these pages affects only the jobs that match now. Raises LocalProtocolError for an unknown id.
-        A finished job's id is also rejected, unless ``allows_finished`` is true.
+        The pages are fixed lists of ids, so an action on them does not affect jobs that start to match later.
+
+        Raises LocalProtocolError if ``selection`` names an unknown job. The same error is raised for a finished job,
+        unless ``allows_finished`` is true.
         """
         if selection.ids:
             found = [self._find_job(each, allows_finished=allows_finished) for each in selection.ids]
@@ -108,8 +110,10 @@ class HomeDatabases:
     def retry(self, ids: Collection[str] | None, *, by_name: bool = False) -> int:
         """Retry the given failed jobs now (default: all), and return how many were changed.
 
-        A held job gets one attempt, but only if it is listed in ``ids``. With ``by_name``, any function with the job's
-        name may run it.
+        A job that is on hold is retried only if it is listed in ``ids``, and then gets one attempt.
+
+        If ``by_name`` is true, the listed jobs are matched to their functions by name only. A worker may then run such
+        a job with any function of that name.
         """
 
         def retry_one(page: Page, changes: Changes) -> None:
@@ -190,7 +194,10 @@ def open_homes(config: Config) -> Iterator[HomeDatabases]:
 def apply_change(
     pages: Iterable[Page], action: Callable[[Page, Changes], None], changes: Changes | None = None
 ) -> Changes:
-    """Apply a ``job_changes`` function to each page. After an error, ``changes`` reflects the earlier pages."""
+    """Call ``action``, a function from ``job_changes``, on each page, and return the accumulated changes.
+
+    If an exception is raised, the caller's ``changes`` object still records the pages that were already processed.
+    """
     changes = changes or Changes()
     for page in pages:
         with page.store.convert_errors():
@@ -224,6 +231,10 @@ def iter_details(pages: Iterable[Page]) -> Iterator[tuple[JobRow, dict[str, Any]
 
 
 def _settle_claims(store: Store) -> None:
-    """Update the steps' states from their claims. Without a running worker, committed steps would look unfinished."""
+    """Update each step's state to match its claim.
+
+    A worker normally makes this update. If no worker is running, committed steps would otherwise be listed as
+    unfinished.
+    """
     while store.settle_claims():
         pass

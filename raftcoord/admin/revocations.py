@@ -40,7 +40,10 @@ async def compare(client: AsyncClient, directory: Path) -> Revocations:
 
 
 async def send(client: AsyncClient, found: Revocations) -> dict[str, str]:
-    """Send the revocations to all nodes. Returns the error of each node that may still lack some."""
+    """Send the revocations to all nodes.
+
+    Returns an error message for each node whose revocation list may still be incomplete, keyed by node name.
+    """
     answers = await client.ask_each(operations.REVOKE, [str(each) for each in found.revoked])
     failed = {name: str(each) for name, each in answers.items() if isinstance(each, RaftcoordError)}
     return found.silent | {name: why for name, why in failed.items() if name in found.lacking}

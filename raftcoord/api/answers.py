@@ -46,7 +46,11 @@ class DamageRow(NamedTuple):
 
 
 class DamagePage(NamedTuple):
-    """A page of damaged branches, unacknowledged first, with the unacknowledged and total counts."""
+    """One page of damaged branches.
+
+    ``shown`` holds the page's rows, with unacknowledged branches first. ``pending`` counts all unacknowledged branches,
+    and ``total`` counts all damaged branches.
+    """
 
     shown: list[DamageRow]
     pending: int
@@ -362,7 +366,8 @@ def _read_participant(result: Any) -> ParticipantRow:
 def make_page_codec(read: Callable[[Any], T], write: Callable[[T], Any]) -> Codec[Page[T]]:
     """Return a codec for pages of rows.
 
-    A truncated page is encoded as a map, so older clients reject it instead of treating it as complete.
+    A page is normally encoded as a list. If more rows follow, the page is encoded as a map. Older clients reject the
+    map, so they cannot mistake a partial listing for a complete one.
     """
 
     def read_page(result: Any) -> Page[T]:

@@ -447,7 +447,7 @@ def _find_decision(traces: Iterable[Trace]) -> Row | None:
 
 
 def _is_presumed_abort(row: Row) -> bool:
-    """Return whether the transaction was aborted by a request for its outcome."""
+    """Return whether the transaction was aborted because it was undecided when its outcome was requested."""
     return row.get("cause") == AbortCause.DECIDED_ELSEWHERE
 
 

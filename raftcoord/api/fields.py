@@ -63,9 +63,10 @@ def _enum_schema(values: Iterable[str]) -> Schema:
 
 
 def line_schema(length_max: int) -> Schema:
-    """Return the schema for a non-blank line of text.
+    """Return the JSON Schema for a non-blank line of text.
 
-    The validators accept all printable characters. JSON Schema cannot express that, so the pattern allows only ASCII.
+    The schema allows only printable ASCII, because its pattern cannot describe all printable Unicode characters. It is
+    therefore stricter than raftcoord's own validation, which accepts them all.
     """
     return {"type": "string", "pattern": "^[ -~]*[!-~][ -~]*$", "maxLength": length_max}
 

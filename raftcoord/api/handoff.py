@@ -22,9 +22,10 @@ OUTCOMES_MAX: Final = 32
 
 
 class PollOutcomesRequest(NamedTuple):
-    """Wait up to a second for outcomes that callers need applied in the database ``branch``. Resolvers send this.
+    """Wait up to one second for outcomes that the resolver must apply in the database ``branch``.
 
-    ``done`` lists the transactions from the previous response that the resolver has finished.
+    Resolvers send this request, and apply the outcomes on behalf of waiting callers. ``done`` lists the transactions
+    from the previous response that the resolver has finished.
     """
 
     branch: Annotated[str, fields.BRANCH]

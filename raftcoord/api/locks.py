@@ -145,9 +145,9 @@ class LockRequest(NamedTuple):
 
 
 class UnlockRequest(NamedTuple):
-    """Release locks.
+    """Release the locks of the tickets in ``numbers``.
 
-    The answer names tickets that had lost their locks before. The next renewal must not name these.
+    The response lists the tickets that had already lost their locks. Do not include those tickets in the next renewal.
     """
 
     lease: _Lease
@@ -155,7 +155,10 @@ class UnlockRequest(NamedTuple):
 
 
 class RenewRequest(NamedTuple):
-    """Renew a lease. Of its tickets with a number below ``below``, only those in ``numbers`` are kept."""
+    """Renew a lease, and discard the tickets that the caller no longer needs.
+
+    A ticket is discarded if its number is less than ``below`` and is not listed in ``numbers``.
+    """
 
     lease: _Lease
     below: Annotated[int, _TICKET_NUMBER_FIELD]
@@ -163,7 +166,7 @@ class RenewRequest(NamedTuple):
 
 
 class ListLocksRequest(NamedTuple):
-    """List up to ``limit`` tickets, optionally of one lock."""
+    """List up to ``limit`` lock holders and waiters. Pass ``name`` to list only one lock."""
 
     limit: Annotated[int, fields.make_limit_field(limits.ROWS_MAX)] = 100
     name: Annotated[str | None, fields.optional(_LOCK_NAME_FIELD)] = None

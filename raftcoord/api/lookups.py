@@ -67,7 +67,10 @@ class LookUpRequest(NamedTuple):
 
 
 class PollLookupsRequest(NamedTuple):
-    """Wait a second for texts to look up in the home database ``branch``. Resolvers send this."""
+    """Wait up to one second for keys or txids to look up in the home database ``branch``.
+
+    Resolvers send this request.
+    """
 
     branch: Annotated[str, fields.BRANCH]
 

@@ -112,8 +112,8 @@ class _CopiedValue:
 class SnapshotEncoder:
     """Encodes objects as snapshots.
 
-    If ``is_payload`` is true, unsupported values are replaced with a placeholder. Otherwise they are stored as their
-    base type or rejected.
+    If ``is_payload`` is true, a value of an unsupported type is replaced with a placeholder. If ``is_payload`` is
+    false, the value is stored as its base type where possible, and is otherwise rejected.
     """
 
     def __init__(
@@ -266,10 +266,10 @@ class SnapshotEncoder:
         return snapshot
 
     def _handle_lossy_value(self, value: object, snapshot: Payload, how: str) -> Payload:
-        """Return what to store for a ``value`` whose ``snapshot`` loses information.
+        """Return what to store for ``value`` when ``snapshot`` cannot represent it exactly.
 
-        Detail.COPY keeps the original value, unless it is a memoryview. Detail.TYPES logs a warning that includes
-        ``how``.
+        At DetailLevel.COPY, the original value is kept, unless it is a memoryview. In all other cases, ``snapshot`` is
+        returned. At DetailLevel.TYPES, a warning is also logged, in which ``how`` describes the stored form.
         """
         if self._detail is DetailLevel.COPY and not isinstance(value, memoryview):
             return _CopiedValue(value)
@@ -539,9 +539,10 @@ class Restorer:
 
 
 def _is_renamed_member(found: Enum, number: int, names: list[str]) -> bool:
-    """Return whether ``found`` is the stored enum value under a new member name.
+    """Return whether ``found`` is the enum member that was stored, but has since been renamed.
 
-    The result is False if ``auto()`` may have assigned ``number``, because it could then belong to a different member.
+    ``number`` and ``names`` are the stored value and member names. The result is False if ``auto()`` may have assigned
+    the number, because ``auto()`` gives a removed member's number to the next member.
     """
     known = type(found).__members__
     members: list[Enum] = list(found) if isinstance(found, Flag) else [found]
@@ -641,13 +642,13 @@ def _find_class(name: str) -> type | None:
 
 
 def _find_moved_class(name: str, near: str, is_compatible: Callable[[type], bool]) -> type | None:
-    """Search for a class that is no longer at its stored path ``name``. Return None if it is not found.
+    """Search for a class that was not found at its stored path ``name``. Return None if the search fails.
 
-    The original file may be loaded under another module name. If that file may still define the class, nothing else is
-    searched.
+    If the original module is not loaded but its file may still define the class, the search is limited to that file.
+    The file may be loaded under another module name.
 
-    Otherwise the module ``near`` is tried first. Then all loaded application modules are searched, and exactly one
-    class must match.
+    Otherwise the module ``near`` is searched first, followed by all loaded application modules. That last search
+    succeeds only if exactly one class matches.
     """
     module, _, path = name.partition(":")
     file = None if modules.is_loaded(module) else modules.find_module_path(module)

@@ -54,9 +54,10 @@ OVERDUE: Final = fields.make_rows_field(OverdueWork, NAMES_MAX * len(WorkKind))
 
 
 def limit_report_rows(found: Iterable[OverdueWork]) -> tuple[OverdueWork, ...]:
-    """Keep the oldest NAMES_MAX rows of each kind, and sum the rest under OTHERS.
+    """Keep the oldest NAMES_MAX rows of each kind, and merge the rest of that kind into a row named OTHERS.
 
-    The extra rows fit into a report because resolvers never report the BRANCHES kind.
+    A report's size limit allows for NAMES_MAX rows per kind. The OTHERS rows still fit, because resolvers never use the
+    share for the BRANCHES kind.
     """
     by_age = sorted(found, key=lambda work: -work.age_ms)
     rows = []

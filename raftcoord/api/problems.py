@@ -32,7 +32,11 @@ _NO_REPORTS_HINT: Final = (
 
 
 def database_prefix(owner_created_ms: int) -> str:
-    """Return the reporter id prefix for a database's resolvers, given ``Dialect.read_owner_created_ms``."""
+    """Return the prefix that all resolvers of one database use in their reporter ids.
+
+    ``owner_created_ms`` is the time at which the database's owner row was written; see
+    ``Dialect.read_owner_created_ms``.
+    """
     return f"{DATABASE_TAG}{owner_created_ms:012x}"
 
 

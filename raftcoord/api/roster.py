@@ -46,9 +46,10 @@ class NodeAddress(NamedTuple):
 
 
 class RosterCache:
-    """A thread-safe cache of the latest roster.
+    """A thread-safe cache of the latest roster, which lists the cluster's members and their addresses.
 
-    ``allow_remote`` permits addresses on other machines. ``stamp`` is replaced on every update.
+    Addresses on other machines are used only if ``allow_remote`` is true. Each update sets ``stamp`` to a new object,
+    so that callers can detect a change.
     """
 
     def __init__(self, allow_remote: bool = True) -> None:
@@ -61,7 +62,10 @@ class RosterCache:
         self._changing = threading.RLock()
 
     def seed(self, config: Config) -> None:
-        """Seed the cache with the locally recorded members until a node sends a roster."""
+        """Fill the cache with the members that are recorded on this machine.
+
+        The client uses these members until a node sends a roster.
+        """
         from raftcoord.storage.known_members import load_members, uses_invitations
         from raftcoord.storage.started import nodes_with_data
 

@@ -36,8 +36,9 @@ NO_VOTE: Final = "none: "
 class TraceStep(NamedTuple):
     """An event in a transaction's trace.
 
-    It occurred ``times`` times between ``first_ms`` and ``last_ms``, which are Unix times on the node's clock.
-    ``branch`` is empty for events of the whole transaction. ``detail`` describes the last occurrence.
+    ``times`` counts the event's occurrences. ``first_ms`` and ``last_ms`` are the Unix times of the first and last
+    occurrence, according to the node's clock. ``detail`` describes the last occurrence. ``branch`` is empty if the
+    event concerns the whole transaction.
     """
 
     kind: StepKind

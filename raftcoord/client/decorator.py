@@ -21,7 +21,11 @@ _P = ParamSpec("_P")
 
 
 class Transactional(Protocol):
-    """The decorator's type. It replaces a function's Attempt or AsyncAttempt parameter with the matching client."""
+    """The type of the decorator that runs a function in a transaction.
+
+    The original function takes an Attempt or AsyncAttempt as its first argument. The decorated function takes a Client
+    or AsyncClient instead.
+    """
 
     @overload
     def __call__(

@@ -167,7 +167,8 @@ class AsyncLock:
     def renewed(self, sent_at: float) -> None:
         """Extend the lock's expiry after the cluster confirms a request sent at ``sent_at``.
 
-        A lost lock stays lost: the lease may have ended, and the ticket may come from a repeated request.
+        A lock that already counts as lost is not extended. Its lease may have expired, and a repeated request may then
+        have created the ticket again. The confirmation therefore does not prove that the lock was held throughout.
         """
         if not self.lost:
             self._until = max(self._until, sent_at + self._lease.lasts_s)
@@ -301,9 +302,10 @@ class _Lease:
         return lost
 
     def abandon(self, number: int, flow: LockOwner) -> None:
-        """Drop a ticket that the cluster may still hold, and renew immediately to clear it.
+        """Discard a ticket that may still exist in the cluster.
 
-        ``flow`` gets a new number to avoid a false deadlock with its own stale ticket.
+        The lease is renewed immediately, which removes the ticket from the cluster. The lock owner ``flow`` gets a new
+        id. Otherwise its next request could wait for the stale ticket, and the nodes would report a false deadlock.
         """
         self._locks.pop(number, None)
         flow.number = self._locking.new_owner_id()
@@ -321,9 +323,10 @@ class _Lease:
             raise Unavailable("this client was closed while waiting for a lock; the lock was not acquired") from None
 
     async def close(self) -> None:
-        """Stop renewing the lease, after waiting up to ``_CLOSE_TIMEOUT_S`` to cancel the waiting tickets.
+        """Cancel the tickets that are still waiting for locks, and then stop renewing the lease.
 
-        Held locks are released when the lease expires.
+        This method waits up to ``_CLOSE_TIMEOUT_S`` for the cancellation. Locks that are still held are released when
+        the lease expires.
         """
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
@@ -362,10 +365,10 @@ class _Lease:
             self._renewing = None
 
     def _apply_renewal(self, sent_at: float, numbers: Iterable[int], held: set[int], lost: dict[int, str]) -> None:
-        """Extend the locks that a renewal confirmed, and mark those in ``lost`` as lost.
+        """Extend the locks that a renewal confirmed, and mark the locks that it reported as lost.
 
-        ``held`` lists the tickets that held their locks when the renewal was sent. Only these are marked as lost,
-        because the others may have been granted since.
+        ``held`` lists the tickets that held their locks when the renewal was sent. A ticket in ``lost`` is marked only
+        if it is also in ``held``. Any other ticket may have acquired its locks after the cluster processed the renewal.
         """
         for number in numbers:
             lock = self._locks.get(number)  # None if the lock was released
@@ -421,10 +424,11 @@ class ClientLocks:
         return TransactionLocks(names, self.program, flow or self.current_owner(), self.new_owner_id)
 
     def share_lock_owner(self, flow: LockOwner, names: Iterable[str]) -> None:
-        """Make ``flow`` the current task's lock owner if ``flow`` already holds any of ``names``.
+        """Make ``flow`` the current task's lock owner if ``flow`` already holds any lock in ``names``.
 
-        The task is about to acquire ``names`` while ``flow`` waits for the task. The nodes can detect this deadlock
-        only if both have the same owner.
+        The task is about to acquire these locks, and ``flow`` is waiting for the task. If ``flow`` holds one of the
+        locks, the two are deadlocked. The nodes can detect this deadlock only if the held lock and the new request have
+        the same owner.
         """
         held = {name for lease in tuple(self._leases.values()) for name in lease.iter_held_names(flow)}
         task = asyncio.current_task()
@@ -508,9 +512,10 @@ class Lock(ForkGuard):
         self._run_with_cleanup(lambda: self._lock.__aexit__(*raised), self._lock.release)
 
     def _run_with_cleanup(self, call: _CoroutineFactory, afterwards: _CoroutineFactory) -> None:
-        """Run ``call``. After Ctrl-C or any other non-raftcoord exception, run ``afterwards`` and re-raise.
+        """Run ``call``, and clean up with ``afterwards`` if the call is interrupted.
 
-        Otherwise the lock could stay held, and be renewed, for as long as the client lives.
+        Any exception other than RaftcoordError counts as an interruption, including Ctrl-C. The exception is re-raised
+        after the cleanup. Without the cleanup, the client could keep holding and renewing the lock until it is closed.
         """
         try:
             self._run(call)

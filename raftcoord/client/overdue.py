@@ -19,7 +19,11 @@ PAGE_SIZE: Final = 500
 
 
 class LateDecisions(NamedTuple):
-    """Late decisions, oldest first. If ``is_all`` is false, ``rows`` holds only the oldest and the newest page."""
+    """The decisions whose acknowledgements are overdue, oldest first.
+
+    If ``is_all`` is false, there were too many to list. ``rows`` then holds one page of the oldest decisions and one
+    page of the newest.
+    """
 
     rows: list[Row]
     is_all: bool

@@ -25,7 +25,7 @@ from raftcoord.consensus.peers import Peers
 from raftcoord.consensus.proposals import BarrierDone, BatchCallback, Done
 from raftcoord.consensus.pysyncobj.patches import PatchedRaft
 from raftcoord.consensus.snapshot_transfer import SnapshotInstaller, SnapshotSender
-from raftcoord.consensus.sync_thread import Runner, SyncThread
+from raftcoord.consensus.sync_thread import DiskExecutor, SyncThread
 from raftcoord.consensus.wire import size_of
 from raftcoord.core.commands import MIN_VERSION_BY_COMMAND, check_version, encode_decisions
 from raftcoord.core.ledger import Ledger
@@ -75,9 +75,11 @@ _POLL_INTERVAL_S: Final = 0.002
 class Consensus:
     """Runs Raft for one node.
 
-    ``on_halt(error)`` is called once if the node must stop, with an error meant for the operator. ``keyring`` holds the
-    node's certificates, or is None without TLS. ``known`` lists the members of an existing cluster: a node without data
-    then dials them instead of the nodes in cluster.yaml, and does not found a cluster.
+    ``on_halt(error)`` is called once if the node must stop. The error message is meant for the operator. ``keyring``
+    holds the node's certificates, or is None without TLS.
+
+    ``known`` lists the members of an existing cluster. If it is given, a node without data dials these members instead
+    of the nodes in cluster.yaml, and does not create a new cluster.
     """
 
     def __init__(
@@ -88,7 +90,7 @@ class Consensus:
         env: Env,
         *,
         on_halt: Callable[[Exception], None],
-        runner: Runner | None = None,
+        runner: DiskExecutor | None = None,
         bounds: NodeBounds = NodeBounds(),
         keyring: Keyring | None = None,
         known: Sequence[NodeConfig] = (),
@@ -183,7 +185,8 @@ class Consensus:
     async def start(self) -> None:
         """Open the peer port, dial the peers and start Raft.
 
-        Raises ConfigError if the port is not available, or if cluster.yaml does not name the members that are stored.
+        Raises ConfigError if the port is not available, or if the nodes in cluster.yaml conflict with the stored
+        membership.
         """
         if self._legacy_data_error:
             raise ConfigError(self._legacy_data_error)
@@ -218,7 +221,7 @@ class Consensus:
 
     @property
     def is_config_outdated(self) -> bool:
-        """Whether the members have changed and differ from cluster.yaml."""
+        """Whether a membership change has made the node list in cluster.yaml out of date."""
         return self._identities.is_config_outdated
 
     def addresses_of(self, member: Member) -> MemberAddresses:
@@ -261,11 +264,13 @@ class Consensus:
         return self._group.proposals.open
 
     def propose(self, command: Command, deadline: float, done: Done) -> None:
-        """Propose a command. ``done`` is called once.
+        """Propose a command, and call ``done`` once with the result.
 
-        ``done`` receives the result from the ledger, Unavailable (nothing was attempted) or NotKnown. ``deadline`` is
-        loop time (s). Raises Overloaded or Unavailable if nothing was attempted. This includes commands that some
-        member could not read.
+        ``done`` receives the ledger's result, Unavailable if nothing was attempted, or NotKnown if the result is
+        unknown. ``deadline`` is in seconds on the event loop's clock.
+
+        Raises Overloaded or Unavailable if the command is refused immediately, for example because a member's release
+        could not read it. Nothing was attempted in that case.
         """
         if not self._host.running:
             self._check_running()
@@ -300,19 +305,22 @@ class Consensus:
         self._host.wake()
 
     def change_members(self, step: str, name: NodeName, deadline: float, done: MembersDone) -> None:
-        """Add, remove or replace the node ``name``, as given by ``step``. Only the leader accepts this.
+        """Add, remove or replace the node ``name``. Only the leader accepts this request.
 
-        ``done`` is called once: with the new members when they are committed, with LocalProtocolError or Unavailable if
-        nothing was attempted, or with NotKnown. ``deadline`` is loop time (s).
+        ``step`` is "add", "remove" or "replace". ``deadline`` is in seconds on the event loop's clock.
+
+        ``done`` is called once. It receives the new membership when the change is committed. It receives
+        LocalProtocolError or Unavailable if nothing was attempted, and NotKnown if the result is unknown.
         """
         self._check_running()
         self._membership.enqueue(MembershipRequest(step, name, deadline, done))
         self._host.wake()
 
     def store_soon(self) -> Callable[[], bool]:
-        """Request an early write of the applied changes to node.db.
+        """Request that the applied ledger changes be written to node.db earlier than usual.
 
-        Returns a predicate that is true once they are stored, or this node has stopped.
+        Returns a function for the caller to poll. That function returns True once the changes are stored or this node
+        has stopped.
         """
         index = self._group.store_soon()
         if self._group.stored_index < index:
@@ -481,7 +489,10 @@ class Consensus:
         log.info("%s: has connected to every other node, and takes part", self._name)
 
     def _restart_group(self) -> None:
-        """Replace the placeholder group now that the membership, and therefore this node's id, is known."""
+        """Replace the placeholder Raft group with a group that has the stored membership.
+
+        A node uses the placeholder until it has a membership, because the membership determines the node's id.
+        """
         stored = self._db.load()
         waiting, self._group = self._group, self._create_group(stored)
         members = self._group.members
@@ -524,7 +535,10 @@ class Consensus:
 
     @property
     def group(self) -> Group:
-        """The group, to be read only. Do not keep a reference: it is replaced when this node becomes a member."""
+        """This node's Raft group, which callers must not modify.
+
+        Do not keep a reference to the group, because the object is replaced when this node becomes a member.
+        """
         return self._group
 
     @property

@@ -59,10 +59,12 @@ class StoredLog(NamedTuple):
 
 
 class CurrentMembers(NamedTuple):
-    """The latest membership in the log. As Raft requires, it takes effect as soon as it is appended.
+    """The latest membership in the log.
 
-    ``at`` is the index of its entry. ``members`` is None if the membership is unknown, and the node then does not
-    participate (hazard H16). ``from_peer`` means that a peer reported it and the local log has never contained one.
+    As Raft requires, a membership takes effect as soon as its entry is appended. ``at`` is the index of that entry.
+
+    ``members`` is None if the membership is unknown. The node does not take part in Raft in that case (hazard H16).
+    ``from_peer`` is true if a peer reported this membership and the local log has never contained a membership.
     """
 
     members: Members | None
@@ -163,7 +165,10 @@ class Engine(Protocol):
 
     @property
     def admitted(self) -> bool:
-        """Whether this node has a membership. Without one it ignores messages and starts no election (H16)."""
+        """Whether this node has the cluster's member list.
+
+        Until it has the list, the node ignores Raft messages and starts no election (hazard H16).
+        """
 
     @property
     def voters(self) -> frozenset[int]:
@@ -201,7 +206,8 @@ class Engine(Protocol):
     def due_at(self) -> float:
         """The monotonic time (s) of the next heartbeat, election or deferred send.
 
-        Periodic steps are enough if this time is infinite or precedes the last step.
+        The caller needs no extra timer if this time is infinite or earlier than the last call of ``step``. Its periodic
+        calls of ``step`` are enough in that case.
         """
 
     def responsive_peers(self, now: float) -> frozenset[int]:
@@ -229,9 +235,10 @@ class Engine(Protocol):
         """Delay the first election by a random time, because all nodes of a new cluster start at the same moment."""
 
     def resign(self, now: float, notified: Collection[int]) -> bool:
-        """Transfer leadership to an up-to-date voter among ``notified``. Only those peers are notified.
+        """Transfer leadership to an up-to-date voter.
 
-        Returns False if there is no such voter yet, or if this node is not the leader.
+        ``notified`` holds the ids of the peers that may receive the resignation message. The successor is chosen from
+        these peers. Returns False if none of them is an up-to-date voter yet, or if this node is not the leader.
         """
 
     def on_connected(self, node: int, now: float) -> None:
@@ -247,7 +254,11 @@ class Engine(Protocol):
         """
 
     def receive(self, sender: int, message: Message, now: float) -> None:
-        """Process a message. Raises RemoteProtocolError, and changes nothing, if its numbers are impossible."""
+        """Process a Raft message from the peer ``sender``.
+
+        Raises RemoteProtocolError if the message contains an impossible value, such as a term that is too far ahead.
+        The engine's state is unchanged in that case.
+        """
 
     def propose(self, data: bytes, forwarded_by: int | None = None) -> int:
         """Append an entry, on the leader only, and return its index.
@@ -267,8 +278,8 @@ class Engine(Protocol):
     def compact(self, applied_index: int, *, has_room: Callable[[], bool]) -> int | None:
         """Compact the log, and return its new first index, or None if no entries were dropped.
 
-        The most recent applied entries are kept. A peer that is receiving a snapshot needs older entries too.
-        ``has_room()`` returns whether the disk has space for those.
+        The most recent applied entries are always kept. Older entries may also be kept for a peer that is receiving a
+        snapshot. ``has_room()`` returns whether the disk has enough space to keep the older entries.
         """
 
     def on_snapshot_installed(self, index: int, term: int) -> None:

@@ -105,13 +105,13 @@ def load_ledger(stored: StoredState) -> Ledger:
 
 
 class Group:
-    """The replicated state of one node. The module's docstring describes how to drive it.
+    """The replicated state of one node. The module docstring describes how to drive it.
 
-    ``boot`` is a random number of 63 bits, different after each start. ``horizon_ms_max`` returns the latest time to
-    which a peer may move the horizon at the moment. ``has_room`` indicates whether the disk has room for more log than
-    this node itself needs.
+    ``boot`` is a random 63-bit number that changes each time the node starts. ``horizon_ms_max()`` returns the latest
+    time to which a peer may currently move the horizon. ``has_room()`` returns whether the disk has space to keep log
+    entries that only other nodes need.
 
-    A group whose log has no members does not participate (hazard H16).
+    The group does not take part in Raft until it has a membership (hazard H16).
     """
 
     def __init__(
@@ -189,11 +189,14 @@ class Group:
     # -- proposing ------------------------------------------------------------------------------------------------
 
     def propose(self, command: Command, deadline: float, done: Done) -> None:
-        """Queue a proposal (see ``Proposals.propose``). A LowerHorizon command is valid only in the current term.
+        """Queue a proposal. See ``Proposals.propose``.
 
-        The leader computes a lowered horizon from the txids that exist at that moment. A later txid must not be
-        reported as FORGOTTEN before the command is applied, so no later read barrier may overtake the command in the
-        log. The leader therefore appends it ahead of forwarded entries, and does not resend it in a later term.
+        A LowerHorizon command is valid only in the current term. The leader computes the new horizon from the txids
+        that exist at that moment. A txid created afterwards must not be reported as FORGOTTEN before the command is
+        applied.
+
+        The command must therefore precede every later read barrier in the log. To ensure this, the leader appends the
+        command ahead of forwarded entries, and does not resend it in a later term.
         """
         self.proposals.propose(command, deadline, done, self.raft.term if type(command) is LowerHorizon else None)
 
@@ -301,9 +304,10 @@ class Group:
             self.proposals.expire(now)
 
     def take_ledger_write(self, now: float) -> Write | None:
-        """Take the unstored ledger changes and compact the log, or return None if no write is due.
+        """Return a Write with the ledger changes that are not stored yet, or None if no write is due.
 
-        They need no sync, because the log on disk has them.
+        When a write is due, the log is also compacted. The write needs no sync, because the log on disk already
+        contains the same changes.
         """
         if not self._ledger_is_due(now):
             return None
@@ -336,7 +340,10 @@ class Group:
 
     @property
     def stored_index(self) -> int:
-        """The index up to which the ledger on disk is applied. A snapshot begins there."""
+        """The index of the last log entry whose changes are included in the ledger on disk.
+
+        A snapshot is taken at this index.
+        """
         return self._stored_index
 
     def needs_snapshot(self, index: int, term: int) -> bool:
@@ -350,8 +357,8 @@ class Group:
     def on_snapshot_installed(self, ledger: Ledger, index: int, term: int) -> None:
         """Switch to the ledger from a snapshot installed at (index, term).
 
-        Forwarded proposals are proposed again, because the snapshot may already include the entries that would have
-        answered them.
+        Proposals that were forwarded to the leader are sent again. The snapshot may already include their entries. This
+        node would then never apply those entries itself, so the proposals would get no result.
         """
         check(self.needs_snapshot(index, term), "a copy of the ledger replaced what was applied or acknowledged")
         self.ledger = ledger

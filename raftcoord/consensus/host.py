@@ -21,7 +21,7 @@ from typing import Any, Final, NamedTuple, Protocol
 
 from raftcoord.consensus.engine import Message, Ready
 from raftcoord.consensus.group import Group
-from raftcoord.consensus.sync_thread import Runner
+from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.storage.write import Write
 from raftcoord.telemetry.events import Applied, Applying, Observers, Sending, Synced, Syncing, Turned, Turning
 
@@ -54,7 +54,7 @@ class Transport(Protocol):
     """Sends messages to peers."""
 
     @property
-    def congested(self) -> Collection[int]:
+    def congested_peers(self) -> Collection[int]:
         """The peers with so much unsent data that they should get no more entries now."""
 
     def send(self, messages: list[tuple[int, Message]]) -> None:
@@ -99,7 +99,7 @@ class Host:
         write: Callable[[Write], None],
         transport: Transport,
         owner: HostOwner,
-        runner: Runner,
+        runner: DiskExecutor,
         beat_s: float,
         events: Observers,
     ) -> None:
@@ -231,7 +231,7 @@ class Host:
             event(now)
         self._owner.before_step(now)
         self._stepped_at = now
-        ready = self.group.step(now, self._transport.congested)
+        ready = self.group.step(now, self._transport.congested_peers)
         self._owner.after_step()
         self._send(ready.at_once)
         if ready.write is not None:

@@ -55,7 +55,10 @@ CONFIRMED_EPOCH: Final = 2
 
 
 class ConfiguredNode(NamedTuple):
-    """A node in cluster.yaml: its addresses, and the id that it gets if the cluster is founded from this file."""
+    """A node that is listed in cluster.yaml, with its addresses.
+
+    ``id`` is the id that the node gets if a new cluster is created from this file.
+    """
 
     id: int
     peer: str
@@ -124,10 +127,11 @@ def _is_string_list(value: object, most: int, length: int) -> bool:
 
 
 def find_legacy_data_conflict(stored: StoredState, own: NodeName, file: Iterable[NodeName]) -> str:
-    """Return an error message if cluster.yaml conflicts with legacy data, otherwise "".
+    """Return an error message if cluster.yaml conflicts with data from an earlier release, otherwise "".
 
-    Legacy data has no stored membership, so the members are inferred from the stored peers. ``file`` lists the nodes in
-    cluster.yaml and must match them. Otherwise a majority could form that lacks acknowledged entries.
+    Such data has no stored membership, so the members are inferred from the stored peers. ``file`` lists the nodes in
+    cluster.yaml, which must be exactly these members. With another set of nodes, a majority could form that lacks
+    acknowledged entries.
     """
     took_part = stored.term > 0 or stored.applied_term > 0 or stored.log[-1].term > 0
     then = {own, *stored.peers, *stored.enrolled}
@@ -233,16 +237,22 @@ class Identities:
 
     @property
     def is_config_outdated(self) -> bool:
-        """Whether the members have changed and differ from cluster.yaml, which then only supplies addresses."""
+        """Whether a membership change has made the node list in cluster.yaml out of date.
+
+        An outdated list is used only to look up the addresses of nodes.
+        """
         newest = self.reported or self.members
         names = tuple(sorted(self._file))
         return newest is not None and names != newest.names and bool(newest.past)
 
     def set_members(self, members: Members, applied: Members | None = None) -> None:
-        """Use ``members``, the latest membership in the log. It may be an older one while this node catches up.
+        """Record ``members`` as the latest membership in the local log.
 
-        ``applied`` is the latest membership that is applied here. A node that is being removed stays connected until
-        its removal is committed. It may be the leader, which needs the acknowledgements.
+        While this node is catching up, the cluster may already have a newer membership.
+
+        ``applied`` is the latest membership that this node has applied. It keeps a node that is being removed connected
+        until the removal is committed. That node may be the leader, which needs acknowledgements to commit its own
+        removal.
         """
         before, reported = self.members, self.reported
         self.members, self.reported, self.applied = members, None, applied
@@ -319,9 +329,10 @@ class Identities:
         return None if member is None or member.name != name else member.id
 
     def stored_identity(self, name: NodeName, identity: str = "") -> str:
-        """Return the peer's durably stored identity, or "". Only this may be reported to the peer.
+        """Return the durably stored identity of the peer ``name``, or "" if there is none.
 
-        ``identity`` is the one that the peer reports, if it has sent its hello.
+        This node must store an identity before it reports that identity back to the peer. ``identity`` is the identity
+        in the peer's hello, or "" if no hello has arrived.
         """
         if self.members is not None:
             if identity and self.id_of(name, identity) is not None:
@@ -331,9 +342,10 @@ class Identities:
         return "" if name in self._unsaved else self._known.get(name, "")
 
     def find_rejected(self, name: str) -> NonMember | None:
-        """Return the non-member that was rejected under ``name`` within NON_MEMBER_TTL_S, or None.
+        """Return the node ``name`` if it was recently rejected as a non-member, otherwise None.
 
-        A node that still runs retries every second.
+        A rejection counts for NON_MEMBER_TTL_S. A rejected node retries every second, so it is found for as long as it
+        is running.
         """
         non_member = self.non_members().get(NodeName(name))
         return None if non_member is None or self._find_member(non_member.identity) is not None else non_member
@@ -401,9 +413,10 @@ class Identities:
             )
 
     def _accept_reported_members(self, intro: Introduction) -> bool:
-        """Adopt the membership in a hello if it is newer and trustworthy, and return whether it was adopted.
+        """Adopt the membership in a peer's hello if it is newer than this node's. Return whether it was adopted.
 
-        It must include the sender. If the sender is not a known member, it must also include this node.
+        The reported membership is trusted only if it includes the sender. If the sender is not a known member, the
+        reported membership must also include this node.
         """
         newest = self.reported or self.members
         later = intro.members is not None and newest is not None and intro.members.epoch > newest.epoch

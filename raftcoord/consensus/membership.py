@@ -128,7 +128,11 @@ class LearnerProgress:
     """
 
     def __init__(self, patience: Callable[[int], float]) -> None:
-        """``patience(node)`` returns the time limit for a round; see ``Engine.response_timeout_s``."""
+        """Create a tracker with no round in progress.
+
+        ``patience(node)`` returns how many seconds the learner has to finish a round. See
+        ``Engine.response_timeout_s``.
+        """
         self._patience = patience
         self._round: tuple[int, int, float] | None = None  # (learner, goal, begin)
 
@@ -253,7 +257,10 @@ class MembershipChanges:
             asked.done(error)
 
     def _propose_own_change(self, now: float) -> None:
-        """On the leader, confirm the founding members or promote a learner that has caught up."""
+        """Propose a membership change that the leader makes without an operator's request, if one is due.
+
+        The change either confirms the initial members of a new cluster, or promotes a learner that has caught up.
+        """
         group = self._group()
         members, raft = group.members, group.raft
         if (

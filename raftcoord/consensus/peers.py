@@ -264,7 +264,7 @@ class Peers:
             conn.notify_now("raft", [group, self._env.wall_ms()])
 
     @property
-    def congested(self) -> set[int]:
+    def congested_peers(self) -> set[int]:
         """The connected peers with so much unsent data that they should get no more entries now."""
         full: set[int] = set()
         for node, name in self._up.items():
@@ -386,9 +386,10 @@ class Peers:
         return intro
 
     def _check_recovery(self, name: NodeName, details: dict[str, Any]) -> None:
-        """Raise Superseded if peer ``name`` missed the latest cluster recovery.
+        """Raise Superseded if the peer ``name`` missed the latest cluster recovery.
 
-        This precedes the release and identity checks, because only this error makes the peer halt.
+        Such a peer must halt, and Superseded is the only rejection that makes it halt. This check therefore runs before
+        the release and identity checks.
         """
         theirs, ours = details.get("recovery"), self._ledger().recovery_number
         if theirs is None:  # from an earlier release

@@ -79,7 +79,10 @@ class Batch:
         return late
 
     def detach_expired(self, now: float) -> list[Callable[[RaftcoordError], None]]:
-        """Detach and return the callbacks of timed-out proposals in a sent batch. The entry may still be applied."""
+        """Remove and return the callbacks of the timed-out proposals in a batch that was already sent.
+
+        The proposals stay in the batch, because the batch's log entry may still be applied.
+        """
         late: list[Callable[[RaftcoordError], None]] = [each.done for each in self.proposals if each.deadline <= now]
         late += [done for at, done in self.barriers if at <= now]
         self.proposals = [
@@ -118,13 +121,14 @@ class Proposals:
         """A lower bound on all pending deadlines."""
 
     def propose(self, command: Command, deadline: float, done: Done, only_term: int | None = None) -> None:
-        """Propose a command. ``done`` gets the result from the ledger, Unavailable, or NotKnown at ``deadline`` (s).
+        """Propose a command, and call ``done`` with the result.
 
-        With ``only_term``, the command is sent only to the leader of that term.
+        ``done`` receives the ledger's result or Unavailable. It receives NotKnown if the result is still unknown at
+        ``deadline`` (s). With ``only_term``, the command is sent only to the leader of that term.
 
-        Raises Overloaded if too many proposals are open. Raises LocalProtocolError for a command that the other nodes
-        would reject: if this node had it in its log, they could not replicate that log any more. In both cases nothing
-        was attempted.
+        Raises Overloaded if too many proposals are open. Raises LocalProtocolError if the other nodes would reject the
+        command, because appending such a command would stop them from replicating this node's log. Nothing was
+        attempted if either error is raised.
         """
         if wrong := command.bounds_error(limits.TIME_MS_MAX):
             raise LocalProtocolError(f"{wrong} would be proposed, and no node takes that; nothing was attempted")
@@ -212,7 +216,8 @@ class Proposals:
     def batch_of(self, entry: RawEntry) -> Batch | None:
         """Return the in-flight batch from which ``entry`` was made, or None.
 
-        The node's current id is not compared: a joining node proposes before its log has reached the entry with its id.
+        The entry's origin is compared with the node id stored in the batch, because this node's id may have changed
+        since. A joining node can propose commands before it receives the log entry that assigns its id.
         """
         batch = self.flying.get(entry.seq)
         return batch if batch is not None and batch.proposer == (entry.origin, entry.boot) else None

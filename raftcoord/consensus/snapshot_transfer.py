@@ -170,7 +170,8 @@ class SnapshotReceiver:
     def begin(self, sender: int, params: list[Any], check: Callable[[int, int, int], None]) -> None:
         """Handle ``copy_begin``: discard any unfinished snapshot and create an empty file for the new one.
 
-        ``check(term, index, index_term)`` may raise first; then nothing changes.
+        ``check(term, index, index_term)`` is called first. It can reject the snapshot by raising an exception, in which
+        case nothing is changed.
         """
         match params:
             case [int(term), int(index), int(index_term), int(size), int(crc)] if all(map(_is_uint63, params)):

@@ -17,7 +17,7 @@ Using the thread costs 0.1 to 0.2 ms of processor time, and two waits for a core
 """
 
 
-class Runner(ABC):
+class DiskExecutor(ABC):
     """Runs functions outside the event loop's thread, one at a time and in order."""
 
     @abstractmethod
@@ -40,8 +40,8 @@ class Runner(ABC):
         """Finish the queued work, and release the thread."""
 
 
-class SyncThread(Runner):
-    """A Runner with one thread."""
+class SyncThread(DiskExecutor):
+    """A DiskExecutor with one thread."""
 
     def __init__(self, name: str) -> None:
         self._loop = asyncio.get_running_loop()

@@ -389,10 +389,13 @@ def is_same_transaction(decision: Decision, digest: str, applied: AppliedState) 
 
 
 def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUsed:
-    """Build the error for an already used txid. ``digest`` belongs to the new transaction.
+    """Return the TxidUsed error for a new transaction whose txid already has a decision.
 
-    If either digest is missing, the two transactions may be the same. Retrying a committed transaction under a new txid
-    could then pay twice, so the message warns against it. Operators and earlier releases supply no digest.
+    ``digest`` is the new transaction's digest. Operators and earlier releases supply no digest.
+
+    If the new transaction or the decision has no digest, the new transaction may be a retry of the recorded one.
+    Running a committed transaction again under a new txid could make a payment twice, so the message warns against
+    doing that.
     """
     names = ", ".join(decision.branches) or "no branches"
     recorded = f"{decision.state.name}, with {names}, in entry {decision.index} of term {decision.term}"
@@ -409,6 +412,10 @@ def txid_used_error(txid: TxId, decision: Decision, digest: str = "") -> TxidUse
 
 
 def is_other_transaction(decision: Decision, branches: tuple[str, ...], applied: AppliedState) -> bool:
-    """Return whether ``decision`` commits a different transaction, judging by its branches."""
+    """Return whether ``decision`` is a COMMIT whose set of branches differs from ``branches``.
+
+    Such a decision belongs to another transaction that used the same txid. The result is False for a COMMIT that an
+    operator recorded, because the operator may not have listed every branch.
+    """
     is_same = decision.branches == branches or set(decision.branches) == set(branches)
     return bool(decision.verdict) and not is_same and not is_recorded_by_operator(decision, applied)

@@ -154,12 +154,18 @@ def state_without_record(txid: TxId, forgotten: bytes, now_ms: int, retention_ms
 
 
 def refusal(state: BranchState, txid: TxId) -> str:
-    """Return the reason for the no vote if the action is REFUSE."""
+    """Return the reason for voting no on a prepare request for a branch in ``state``.
+
+    Call this only when the participant's action is REFUSE.
+    """
     return f"transaction {txid} {_REFUSALS[state]}"
 
 
 def payload_mismatch_reason(txid: TxId) -> str:
-    """Return the reason for the no vote if the action is VOTE_AGAIN and the payload differs."""
+    """Return the reason for voting no when ``txid`` is already prepared with another payload.
+
+    This case arises only when the participant's action is VOTE_AGAIN.
+    """
     return f"transaction {txid} is already prepared here with another payload: use a new txid for another payload"
 
 

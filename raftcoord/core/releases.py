@@ -58,8 +58,9 @@ def parse_release(value: object) -> NodeRelease:
 def check_release_compatible(node: str, theirs: NodeRelease, own: NodeRelease) -> None:
     """Raise ConfigError if ``node`` and this node cannot run in the same cluster.
 
-    The higher of the two reported versions counts, because one node may not have applied the latest upgrade yet. Before
-    the cluster is founded, any version that both can read will do.
+    Both releases must support the cluster version. If the nodes report different cluster versions, the higher version
+    is used, because one node may not have applied the latest upgrade yet. If the cluster does not exist yet, the
+    releases only need to have one version in common.
     """
     version = max(theirs.version, own.version) or min(max(theirs.oldest, own.oldest), own.newest)
     for who, release in ((f"node {node}", theirs), ("this node", own)):

@@ -67,10 +67,12 @@ def damage_limit_message(unseen: int) -> str:
 def report_damage(
     applied: AppliedState, txid: TxId, branch: str, what: str, now_ms: int, unseen_max: int
 ) -> Query[None]:
-    """Record damage, unless the branch already has a record.
+    """Record damage, unless the branch already has a damage record.
 
-    Raises Overloaded if ``unseen_max`` records are unacknowledged. A read barrier comes first, because a lagging node
-    may still hold a decision that was completed and forgotten. Its branches are not damaged.
+    Raises Overloaded if the number of unacknowledged records has reached ``unseen_max``.
+
+    The report is checked after a read barrier. A lagging node may still hold a decision that the cluster has completed
+    and forgotten. Without the barrier, the node could wrongly record a branch of that decision as damaged.
     """
     if applied.ledger.damage(txid, branch) is None:
         yield from read_barrier(
@@ -134,10 +136,12 @@ def acknowledge(applied: AppliedState, txid: TxId, branch: str, who: str, now_ms
 def acknowledge_all(
     applied: AppliedState, branch: str | None, upto_ms: int, who: str, now_ms: int
 ) -> Query[tuple[int, int]]:
-    """Acknowledge up to BRANCHES_SETTLED_MAX damage records, optionally only those of ``branch``.
+    """Acknowledge up to BRANCHES_SETTLED_MAX damage records.
 
-    Only damage reported up to ``upto_ms`` counts, because the operator has not seen later reports. Returns how many
-    were acknowledged and how many are left.
+    If ``branch`` is given, only the records with that branch name are acknowledged. Damage reported after ``upto_ms``
+    is skipped, because the operator has not seen it.
+
+    Returns the number of records acknowledged and the number of matching records that remain.
     """
 
     def matching_damage() -> list[Damage]:

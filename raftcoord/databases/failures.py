@@ -30,7 +30,10 @@ def transient_cause(error: BaseException) -> AbortCause | None:
 
 
 def _candidate_error_codes(error: BaseException) -> Iterator[str]:
-    """Yield each value that may be the error code. Some MariaDB drivers have both an error number and a SQLSTATE."""
+    """Yield each value in ``error`` that may be the database's error code.
+
+    There can be several, because some MariaDB drivers report both an error number and a SQLSTATE.
+    """
     for name in _CODE_ATTRIBUTES:
         yield str(getattr(error, name, None))
     for first in error.args[:1]:
@@ -40,7 +43,8 @@ def _candidate_error_codes(error: BaseException) -> Iterator[str]:
 def is_connect_error(error: BaseException | None) -> bool:
     """Return whether ``error`` or one of its causes was raised while connecting, before any statement ran.
 
-    This needs the traceback: psycopg2 raises the same exception if the connection is lost later, even during COMMIT.
+    The function inspects the traceback, because the exception type is not enough. psycopg2 raises the same type if the
+    connection is lost later, even during COMMIT.
     """
     while error is not None:
         for frame, _ in walk_tb(error.__traceback__):

@@ -32,8 +32,10 @@ TABLE: Final = "rc_fences"
 def advance_fence(database: Database, name: str, token: int, mark: int, place: str = "") -> SqlProgram[int]:
     """Advance the fence ``name`` to at least ``token``, and return the token that the fence now stores.
 
-    A result above ``token`` means that the caller has lost the lock. ``mark`` is a number below 2**62 that is unique to
-    the transaction. ``place`` is the table's schema prefix. All holders of the lock must use the same row.
+    A result above ``token`` means that the caller has lost the lock.
+
+    ``mark`` is a number below 2**62 that is unique to the transaction. ``place`` is the fence table's schema prefix.
+    All holders of the lock must use the same table, so that they update the same row.
     """
     key, table = database.statements.outbox.text(name), f"{place or database.dialect.home}{TABLE}"
     move = (

@@ -43,10 +43,10 @@ def list_recent_clusters(session: DriverSession, now_ms: int) -> set[str]:
 
 
 def renew(session: DriverSession, cluster: str, now_ms: int) -> None:
-    """Refresh the timestamp row for ``cluster``, and delete expired rows.
+    """Refresh the timestamp row for ``cluster``, and delete the expired rows of other clusters.
 
-    Does nothing if the row is younger than ``_RENEW_MS``. Rejected writes are ignored, because the user may lack the
-    privileges.
+    Does nothing if the row for ``cluster`` is younger than ``_RENEW_MS``. Rejected writes are ignored, because the
+    database user may lack write privileges.
     """
     rows, dialect = _read_timestamps(session), session.dialect
     if now_ms - rows.get(cluster, 0) < _RENEW_MS:

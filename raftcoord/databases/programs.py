@@ -173,9 +173,10 @@ class CannotPrepare(RaftcoordError):
 
 
 class Unpreparable(CannotPrepare):
-    """The branch is READ ONLY, or used a feature that PREPARE TRANSACTION rejects, such as a temporary table.
+    """The branch cannot be prepared because it is READ ONLY or used an unsupported feature.
 
-    If the branch wrote nothing, a retry can succeed by not preparing it.
+    For example, PREPARE TRANSACTION rejects a transaction that used a temporary table. If the branch wrote nothing, a
+    retry can succeed by skipping the prepare for this branch.
     """
 
 
@@ -239,7 +240,10 @@ class PreparedBranchInfo(NamedTuple):
 
 
 class HoldingSessions(NamedTuple):
-    """Session ids on a server that binds each prepared branch to the session that prepared it."""
+    """The ids of the server sessions that may be holding prepared branches.
+
+    This applies only to servers on which a prepared branch stays attached to the session that prepared it.
+    """
 
     locking: Mapping[Gid, int]
     """The session that holds each branch's named lock. Branches prepared by older releases have no lock."""

@@ -78,9 +78,10 @@ class BaseSession(abc.ABC):
         return False
 
     def has_ended(self) -> bool:
-        """Return whether the branch's transaction has ended, so that the next statement might autocommit.
+        """Return whether the branch's transaction has already ended.
 
-        Not needed for MariaDB, which refuses COMMIT and ROLLBACK in a branch.
+        If it has, the next statement might run in autocommit mode. MariaDB sessions do not need this check, because the
+        server refuses COMMIT and ROLLBACK in a branch.
         """
         return False
 

@@ -142,8 +142,9 @@ class _WatchdogThread:
     def _shut_down_socket(self, wait: _StatementTimeout, now: float) -> None:
         """Shut down the socket, unless the statement has just completed.
 
-        The statement's thread sets ``until`` and then reads ``hung_up``, and this method does the reverse. At least one
-        side sees the other's write, so the descriptor cannot be reused before the shutdown.
+        The statement's thread writes ``until`` and then reads ``hung_up``. This method writes ``hung_up`` and then
+        reads ``until``. At least one of the two threads therefore sees the other's write. This prevents the socket's
+        descriptor from being reused before the shutdown.
         """
         wait.hung_up = True
         if wait.until > now:

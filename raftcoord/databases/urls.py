@@ -182,8 +182,8 @@ class FileUrlFormat(UrlFormat):
 def _split_file_url(url: str, directory: Path) -> tuple[str, str]:
     """Split a file URL into its base and its query string.
 
-    Up to 0.2.0, the query string was treated as part of the file name. If a file with such a name exists, it holds the
-    data, so the URL is not split.
+    Releases up to 0.2.0 treated the query string as part of the file name. If a file with that full name exists, it
+    contains the user's data. The whole URL is then returned as the base.
     """
     base, _, query = url.partition("?")
     if not OPTION_PATTERN.match(query) or os.path.exists(directory / unquote(url.partition(":///")[2])):  # noqa: PTH110 - never raises

@@ -58,8 +58,10 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
 def create_tables(using: str, **_: Any) -> None:
     """Handle ``post_migrate``: create or upgrade raftcoord's tables in the database ``using``.
 
-    After ``flush``, also delete the keys and tasks. A Django migration cannot do this job, because the tables depend on
-    the settings and routers would skip it for some databases.
+    After Django's ``flush`` command, also delete the stored request keys and tasks.
+
+    A Django migration cannot create these tables, because they depend on the settings. Database routers would also skip
+    the migration for some databases.
     """
     options = conf.load()
     if using not in options.resources or conf.is_in_memory(using):

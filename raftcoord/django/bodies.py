@@ -47,7 +47,10 @@ def rewind(request: Any) -> None:
 
 
 def legacy_body(request: Any) -> object:
-    """Return the body as release 0.3.0 represents it in fingerprints, or None if that release rejects the request."""
+    """Return the request body in the form that release 0.3.0 uses for fingerprints.
+
+    Returns None if that release would reject the request.
+    """
     try:
         if isinstance(request, HttpRequest):
             if request.method != "POST" or getattr(request, "content_type", "") not in fingerprints.FORM_CONTENT_TYPES:

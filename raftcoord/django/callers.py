@@ -14,9 +14,10 @@ from raftcoord.django.placement import ViewCall
 
 
 def identify_caller(place: ViewCall, scope: object, *, has_scope: bool, check_host: bool) -> idempotency.Caller:
-    """Identify the request's sender.
+    """Return a Caller that identifies the request's sender.
 
-    If ``has_scope``, ``scope`` is the result of the application's scope function, and None means an anonymous caller.
+    ``has_scope`` is whether the application has a scope function. If it does, ``scope`` is that function's result, and
+    a scope of None marks the caller as anonymous.
     """
     request = place.request
     user = getattr(request, "user", None)

@@ -91,10 +91,11 @@ class BlockConnection:
             raise
 
     def enlist(self, tx: Transaction, calls: CallLog, advice: str) -> None:
-        """Enlist the connection in ``tx``, and enter an outermost Atomic.
+        """Enlist the connection in ``tx``, and enter an outermost Django Atomic block.
 
-        If ATOMIC_REQUESTS has handed over its Atomic, that one is used. Django's savepoint methods are patched so that
-        they also roll back ``calls``. ``advice`` is prepended to errors about an unusable alias.
+        If the Atomic that ATOMIC_REQUESTS opened was handed over, it is used instead of a new Atomic. Django's
+        savepoint methods are patched so that they also roll back the calls logged in ``calls``. If the connection
+        cannot be enlisted, ``advice`` is prepended to the error message.
         """
         wrapper = self.wrapper
         self._atomic, self._operations = handover.claim_block(wrapper), tx._operations
@@ -182,9 +183,9 @@ class BlockConnection:
         return ""
 
     def is_closed(self) -> bool:
-        """Return whether the connection is closed or lost.
+        """Return whether the connection is closed, was lost, or could not be set up.
 
-        Also True if ``raw`` was never set, because that means that setting up the connection failed.
+        A failed setup leaves ``raw`` as None.
         """
         return self.raw is None or drivers.session(self.raw, self.branch).is_closed()
 

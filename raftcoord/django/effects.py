@@ -66,7 +66,10 @@ def _record_effect(seen: list[_BlockEffects]) -> None:
 
 
 def _has_effect(vendor: str, sql: object, cursor: Any) -> bool:
-    """Return whether an executed statement may have an effect that the database does not report later."""
+    """Return whether an executed statement may have done more than read, such as acquiring a lock.
+
+    The result does not have to cover writes that ``has_effects`` can detect later by querying the database.
+    """
     if vendor == "sqlite":
         return bool(cursor.rowcount >= 0)  # a write that finds no row still locks the file
     if not isinstance(sql, str):

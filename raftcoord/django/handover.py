@@ -35,11 +35,13 @@ def watch_requests(**_: Any) -> None:
 
 @contextmanager
 def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool) -> Iterator[bool]:
-    """Hand the request's transactions over to a decorated handler.
+    """Hand the transactions that ATOMIC_REQUESTS opened over to a handler decorated with ``atomic``.
 
-    ``blocks`` maps each alias to the request's Atomic. Yield True if the handler continues a transaction that has
-    already done more than read. If a transaction cannot be handed over, raise LocalProtocolError unless
-    ``can_be_savepoint`` is true.
+    ``blocks`` maps each alias to the request's Atomic. Yields True if the handler continues a transaction that already
+    contains work other than reads.
+
+    If a transaction cannot be handed over, raises LocalProtocolError. With ``can_be_savepoint``, it yields False
+    instead.
     """
     used = [alias for alias, block in blocks.items() if _has_work(connections[alias], block)]
     vendors = [each.django for each in registry.DATABASES if each.joins]
@@ -91,6 +93,9 @@ def claim_block(wrapper: Any) -> Any:
 
 
 def _roll_back_if_unclaimed(wrapper: Any) -> None:
-    """Roll back the request's earlier writes if the handler did not run, because it was refused or replayed."""
+    """Roll back the request's earlier writes if the handler did not take over the transaction.
+
+    This happens when the request is refused or a stored response is replayed, because the handler then does not run.
+    """
     if (block := claim_block(wrapper)) is not None:
         block.__exit__(Exception, Exception(), None)

@@ -63,9 +63,10 @@ class AtomicRequests:
         self._ask = ask
 
     def __call__(self, get_response: Callable[[Any], Any]) -> _Middleware:
-        """Called by Django at its start.
+        """Create the middleware instance. Django calls this method at startup.
 
-        Raises ImproperlyConfigured if another middleware could hide exceptions of views.
+        Raises ImproperlyConfigured if a later entry in MIDDLEWARE could handle a view's exception first. The failed
+        view's changes would then be committed.
         """
         names = [name for name in settings.MIDDLEWARE if import_string(name) is self]
         for name in settings.MIDDLEWARE[settings.MIDDLEWARE.index(names[0]) + 1 :] if names else ():

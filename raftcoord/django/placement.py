@@ -87,9 +87,10 @@ class ViewCall:
         return private.result_to_response(self.operation, self.request, result, response)
 
     def authenticate(self) -> Any:
-        """Run the framework's authentication without the view. Return its error response, or None on success.
+        """Run the web framework's authentication without calling the view.
 
-        Only needed if ``precedes_authentication``.
+        Returns the framework's error response, or None on success. This call is needed only if
+        ``precedes_authentication`` is true.
         """
         if self._is_around_ninja:
             return user_code.call(private.run_checks, self.operation, self.request)

@@ -46,9 +46,10 @@ def set_non_atomic_aliases(view: Any, aliases: set[str]) -> None:
 
 
 def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[Any, list[Any]], None]) -> None:
-    """Apply ``wrap`` to the ``process_template_response`` hooks of each handler that is created later.
+    """Patch Django to apply ``wrap`` to each middleware's ``process_template_response`` hook.
 
-    ``before_view`` receives each request, and the hooks of its handler in the order of their calls.
+    Only the hooks of request handlers created after this call are wrapped. ``before_view(request, hooks)`` is called
+    for each request. ``hooks`` lists the handler's hooks in the order in which Django calls them.
     """
     load, resolve = BaseHandler.load_middleware, BaseHandler.resolve_request
 

@@ -138,11 +138,17 @@ class Rehearsal:
             yield
 
     def fence(self, branch: str, lock: Lock) -> None:
-        """See Transaction.fence. It only checks the lock, because the changes are rolled back anyway."""
+        """Emulate ``Transaction.fence`` by checking that the lock is still held.
+
+        No fence is written, because the TestCase rolls back all changes anyway.
+        """
         lock.check()
 
     def call(self, participant: str, payload: object, timeout: float | None = None) -> Payload:
-        """Call the participant's stub. A real one cannot take part in a transaction that is never committed."""
+        """Call the stub that replaces the participant in tests.
+
+        A real participant cannot be used, because a TestCase never commits its transaction.
+        """
         if participant not in STUBS:
             raise LocalProtocolError(
                 f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
@@ -152,7 +158,10 @@ class Rehearsal:
         return user_code.call(STUBS[participant], payload)
 
     def http(self, service: str, send: Callable[..., _T], /, *args: Any, **options: Any) -> _T:
-        """See Transaction.http. A real service refuses the ticket, because no node has its key."""
+        """Emulate ``Transaction.http`` by sending the request with a dummy ticket.
+
+        The service must be mocked. A real service refuses the ticket, because it is not signed with a node's key.
+        """
         sending, call_id = OutgoingRequest(send, args, options), secrets.token_hex(8)
         if service in self._services:
             raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
@@ -232,7 +241,10 @@ class Rehearsal:
         self._record_job(task, dump_task_arguments(task, args, kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
-        """See Transaction.publish. It only checks the message, which a TestCase would roll back."""
+        """Emulate ``Transaction.publish`` by validating the message.
+
+        The message is not stored, because the TestCase would roll it back anyway.
+        """
         PendingMessage(topic, key, message)
 
     def _record_job(

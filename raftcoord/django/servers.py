@@ -92,7 +92,10 @@ def _exit_on_sigterm() -> None:
 
 
 def _is_runserver(callers: list[str]) -> bool:
-    """Return whether this is the serving process of ``runserver``. The reloader's parent keeps outdated code."""
+    """Return whether this is the ``runserver`` process that serves requests.
+
+    The autoreloader's parent process is excluded, because it does not reload changed code.
+    """
     is_serving = os.environ.get("RUN_MAIN") == "true" or "--noreload" in sys.argv
     return "django.core.management" in callers and sys.argv[1:2] == ["runserver"] and is_serving
 

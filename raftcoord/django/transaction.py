@@ -25,7 +25,10 @@ _T = TypeVar("_T")
 
 
 class BlockTransaction(Transaction):
-    """A Transaction that follows Django's savepoints. The block appends its connections to ``held``."""
+    """A Transaction that stays in sync with Django's savepoints.
+
+    ``held`` is a list shared with the Block, which appends its connections to the list.
+    """
 
     def __init__(
         self, client: Client, timeout: float, wait: str, request: Request | None, held: list[BlockConnection]
@@ -75,9 +78,10 @@ def atomic_without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
 
 @contextmanager
 def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths: Mapping[str, int]) -> Iterator[None]:
-    """Guard a step call: raise Aborted if the outermost block needs a rollback, and warn if the step runs queries.
+    """Return a context manager that surrounds a step call and warns if the step runs queries.
 
-    ``depths`` is the nesting depth of the outermost block, keyed by alias.
+    On entry, it raises Aborted if the outermost block is marked for rollback. ``depths`` holds the nesting depth of the
+    outermost block, keyed by alias.
     """
 
     def warn_and_execute(execute: Callable[..., Any], *statement: Any) -> Any:

@@ -57,7 +57,7 @@ class DeferredTasks(BackgroundTasks):
         """Run the background tasks if the transaction committed.
 
         ``objects`` are reattached to the session first, and the session is closed afterwards. The tasks' changes are
-        committed only if the session's dependency committed on exit.
+        committed only if the FastAPI dependency that provided the session called ``commit`` when it exited.
         """
         if not is_committed:
             return

@@ -40,7 +40,10 @@ def middleware_of(request: Request) -> Iterator[Any]:
 
 
 def wrap_send(wrap: Callable[[Scope, Send], Send]) -> None:
-    """Wrap ``send`` in all Starlette applications. A middleware would miss the responses for unhandled errors."""
+    """Patch all Starlette applications to pass their ASGI ``send`` function through ``wrap``.
+
+    A middleware cannot be used instead, because it would not see the responses for unhandled errors.
+    """
     original = Starlette.__call__
 
     @functools.wraps(original)

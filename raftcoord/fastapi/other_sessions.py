@@ -120,9 +120,9 @@ class OtherSessionWatcher(ExitStack):
             )
 
     def watch_for_lost_changes(self) -> None:
-        """Arrange to log an error if the changes that ``check`` accepted are later discarded.
+        """Arrange to log an error if another session later discards changes that ``check`` accepted.
 
-        Call it after the commit.
+        Call this method after the endpoint's transaction has committed.
         """
         message = (
             f"{self._name} has committed, but its changes in a second session were discarded without a commit. "
@@ -138,7 +138,8 @@ class OtherSessionWatcher(ExitStack):
     def roll_back(self) -> None:
         """Roll back the other sessions that have changes.
 
-        Their dependencies would otherwise commit them, because they never see an error that became a response.
+        Once an error has been converted to a response, the dependencies that own those sessions receive no exception.
+        Without this rollback, the dependencies would commit the changes.
         """
         for other in self._others:
             if not self._has_changes(get_sync_session(other)):
@@ -182,7 +183,10 @@ def _log_lost_change_errors(session: orm.Session, transaction: orm.SessionTransa
 
 
 def _dependency_commits(call: Any) -> bool:
-    """Guess whether a dependency commits: it is a generator that calls ``commit``, or a unit-of-work class."""
+    """Guess whether a FastAPI dependency commits its session.
+
+    The result is true for a generator that calls ``commit``, and for a unit-of-work class that commits on exit.
+    """
     while isinstance(call, partial):
         call = call.func
     if inspect.isclass(call):

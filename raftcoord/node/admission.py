@@ -40,7 +40,10 @@ ABSENT_LISTED_MAX: Final = 20
 
 
 class Admission:
-    """Admits participants at one node, and lets operators change the bindings."""
+    """Decides which participants may connect to this node.
+
+    Each participant name is bound to one identity. This class also lets operators change those bindings.
+    """
 
     def __init__(
         self, replica: ReplicatedLedger, sessions: Sessions, timers: TimerQueue, env: Env, bounds: NodeBounds
@@ -152,13 +155,13 @@ class Admission:
         return ParticipantRow(*binding, len(self._sessions.live_sessions(name)), refused)
 
     def replace(self, name: str, new_identity: str | None, who: str) -> Query[dict[str, Any]]:
-        """Bind ``name`` to ``new_identity`` and return the binding.
+        """Bind ``name`` to ``new_identity``, and return the binding.
 
-        If ``new_identity`` is None, the identity that this node has refused under that name is used. There must be
-        exactly one.
+        If ``new_identity`` is None, it defaults to the identity that this node refused when it tried to connect as
+        ``name``. The node must have refused exactly one such identity.
 
-        Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if no identity was given or
-        refused, or if no majority confirms the change in time.
+        Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if ``new_identity`` is None and
+        the node has refused no identity, or if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
         identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity

@@ -63,9 +63,9 @@ def _format_raise_version(_: Any, result: Any, ledger: Ledger) -> str:
 
 
 def _format_member_change(request: Any, result: Any, ledger: Ledger) -> str:
-    """Return the audit text for a membership change, or "" if it is already logged.
+    """Return the audit log text for a membership change, or "" if the change is already logged.
 
-    Clients repeat the request after removing the leader or losing a response.
+    The same change can arrive twice, because clients repeat the request after removing the leader or losing a response.
     """
     what = f"members: {request.step} of node {request.node} (epoch {result['epoch']})"
     return "" if any(act.what == what for act in ledger[AuditLog].iter_newest_first()) else what

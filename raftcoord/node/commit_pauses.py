@@ -48,9 +48,10 @@ class CommitPauses:
         self._over: Timer | None = None
 
     def handle_request(self, request: operations.PauseCommitsRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Start or join a commit pause, or leave it if the request names no databases.
+        """Handle a reader's request to start, join or leave a commit pause.
 
-        The response is the time left in the pause (ms). It is 0 if the reader left or was refused.
+        A request that names no databases means that the reader is leaving. The response is the time remaining in the
+        pause (ms), or 0 if the reader is leaving or was refused.
         """
         reader, databases = request
         if not databases:

@@ -134,10 +134,11 @@ class DecideHandler:
     def decide(self, request: operations.DecideRequest, caller: Caller, answer: OnAnswer) -> None:
         """Propose the outcome of one transaction, and respond with the outcome that the ledger recorded.
 
-        The response is FORGOTTEN only if nothing was proposed, because the ledger may have recorded a proposal.
+        The response can be FORGOTTEN only before the outcome is proposed. After that point, the ledger may have
+        recorded the proposal.
 
-        A COMMIT with a reason is refused. It would look like a COMMIT that an operator recorded after a recovery, which
-        applies to every prepared branch.
+        A COMMIT request that includes a reason is refused. A reason identifies a COMMIT that an operator recorded after
+        a recovery, and such a COMMIT applies to every prepared branch.
         """
         if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")

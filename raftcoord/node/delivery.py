@@ -121,7 +121,10 @@ class Delivery:
 
     @property
     def idle_in_flight(self) -> dict[str, int]:
-        """The in-flight count of each branch that has no pending outcomes. Empty unless a counter has leaked."""
+        """The number of requests still counted as in flight for branches that have no pending outcomes.
+
+        The result is keyed by branch name. It should always be empty: an entry means that a counter has leaked.
+        """
         return {name: route.in_flight for name, route in self._routes.items() if route.in_flight and not route.pending}
 
     def is_delivering(self, txid: TxId, branch: str) -> bool:
@@ -132,8 +135,10 @@ class Delivery:
     def has_room(self, branch: str, *, damaged: bool = False) -> bool:
         """Return whether recovery may queue another outcome for ``branch``.
 
-        Recovery may fill half of the queue. The rest is reserved for this node's own transactions. Queued damaged
-        outcomes may never complete, so they are counted only if the new outcome is ``damaged`` too.
+        Recovery may fill half of the queue. The rest is reserved for this node's own transactions.
+
+        Deliveries to damaged branches may never complete, and must not block other outcomes. They therefore count
+        towards the limit only if the new outcome is also ``damaged``.
         """
         route = self._routes.get(branch)
         taken = 0 if route is None else len(route.pending) - (0 if damaged else route.damaged)

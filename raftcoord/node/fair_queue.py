@@ -64,9 +64,10 @@ class QueuedRequest(NamedTuple):
 
 
 class Tenant:
-    """The scheduling state of one tenant.
+    """The scheduling state of one tenant (client).
 
-    ``methods`` has the plain request handlers, and ``counted`` the variants that route new work through ``_admit``.
+    ``methods`` holds the request handlers that bypass the queue. ``counted`` holds handlers for the same methods, but
+    these pass new work through ``FairQueue._admit``.
     """
 
     __slots__ = (
@@ -140,7 +141,10 @@ class FairQueue:
         caller.methods = tenant.counted
 
     def on_disconnected(self, conn: Connection, caller: RpcCaller) -> None:
-        """Remove a closed connection. Its open requests continue, and count until they are answered."""
+        """Remove a closed connection.
+
+        The connection's open requests keep running. They count towards the tenant's share until they are answered.
+        """
         tenant = self._tenants.get(caller.principal or conn)
         if tenant is not None:
             tenant.callers.pop(conn, None)
@@ -162,10 +166,12 @@ class FairQueue:
     def _admit(
         self, tenant: Tenant, handler: OperationHandler, request: Any, caller: RpcCaller, answer: OnAnswer
     ) -> None:
-        """Start a request, or queue it if the tenant's share is used up. Raises Overloaded at the tenant or node limit.
+        """Start a request, or queue it if the tenant has used up its share.
 
-        A ``decide`` request starts immediately unless ``tenant.is_greedy`` is set. Its connection then bypasses the
-        queue until the next rebalance.
+        Raises Overloaded if the tenant or the node has reached its limit.
+
+        A ``decide`` request starts immediately unless ``tenant.is_greedy`` is set. After such an immediate start, all
+        requests on the same connection bypass the queue until the next rebalance.
         """
         now = tenant.last_request_at = self._loop.time()
         if self._rebalance_timer is None:
@@ -224,7 +230,10 @@ class FairQueue:
     # -- shares ---------------------------------------------------------------------------------------------------
 
     def _start_waiting(self) -> None:
-        """Start waiting requests. Runs once for all requests that were answered in one event loop iteration."""
+        """Start each tenant's queued requests, as far as its share allows.
+
+        If several requests finish in the same event loop iteration, this method runs only once.
+        """
         self._is_start_due = False
         for tenant in tuple(self._tenants.values()):
             if tenant.waiting:

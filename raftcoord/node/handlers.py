@@ -117,8 +117,8 @@ class RequestHandlers:
     def add(self, operation: Operation[R, A], function: Callable[[R, Caller, OnAnswer], None]) -> None:
         """Register ``function`` as the handler of ``operation``.
 
-        If the request has a ``who`` field, an operator's authenticated name is added to it. If the operation belongs in
-        the audit log, it is recorded before the response is sent.
+        If an authenticated operator sends a request with a ``who`` field, the operator's name is added to that field.
+        An audited operation is written to the audit log before the response is sent.
         """
         text = get_audit_formatter(operation)
         is_signed = "who" in operation.names
@@ -466,9 +466,10 @@ class RequestHandlers:
         self.listings.enqueue(caller, listings.run_when_stored(self._replica.store_soon(), pages), answer)
 
     def list_finished(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
-        """Respond with the range of txid times in which all transactions are finished.
+        """Respond with the range of txid timestamps in which all transactions are finished.
 
-        The caller deletes its data for that range. A read barrier ensures that no open transaction is overlooked.
+        The caller deletes its data for that range, so the range must not include an open transaction. The node
+        therefore waits for a read barrier before it reads the ledger.
         """
 
         def send_list() -> None:

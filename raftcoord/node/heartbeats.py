@@ -45,8 +45,9 @@ class Heartbeats:
     def may_be_alive(self, txid: TxId) -> bool:
         """Return whether the program that runs ``txid`` may still be alive.
 
-        This is true after a recent heartbeat. Shortly after the node starts, it is also true for all earlier
-        transactions, because their heartbeats may not have arrived yet.
+        The result is true if the node has received a recent heartbeat for ``txid``. Shortly after the node starts, it
+        is also true for every transaction that began before the node started, because its heartbeats may not have
+        arrived yet.
         """
         now = self._time()
         return now < self._valid_until.get(txid, now) or (now < self._starting_until and txid.ms < self._started_ms)

@@ -93,9 +93,9 @@ class LeaderHints:
             conn.notify(LEADER_HINT_KEY, written)
 
     def _measure_load(self) -> None:
-        """Measure the event loop's load, broadcast the hint if it changed, and schedule the next measurement.
+        """Measure the event loop's load, broadcast any new leader hint, and schedule the next measurement.
 
-        This also announces a leader whose link came up only after its election.
+        The broadcast also covers the case in which this node connected to the leader only after the election.
         """
         now, busy_s = self._timers.time(), self._busy_s()
         began, busy_before_s = self._began

@@ -115,7 +115,10 @@ def list_decisions(stored: StoredDecisions, wanted: ListTransactionsRequest, bou
 
 
 def run_when_stored(is_stored: Callable[[], bool], pages: Pages) -> Pages:
-    """Wait until ``is_stored()`` is true, then run the listing ``pages``. If the disk stalls, run it anyway."""
+    """Wait until ``is_stored()`` is true, and then run the listing generator ``pages``.
+
+    The wait is limited, so the listing still runs if the disk stalls.
+    """
     for _ in range(_STORE_POLLS_MAX):
         if is_stored():
             break

@@ -64,8 +64,8 @@ class LockQueue:
     ) -> None:
         """Propose a lock request, and respond when it is granted or has failed, or after ``patience_ms``.
 
-        ``timeout_ms`` limits the proposal itself. The response is a LockAnswer or an error. After NotKnown the request
-        may be in the lock's queue; after other errors it is not.
+        ``timeout_ms`` limits only the proposal. The response is a LockAnswer or an error. If the error is NotKnown, the
+        request may have entered the lock's queue. Any other error means that the request is not queued.
         """
         key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
@@ -148,7 +148,8 @@ class LockQueue:
     def _check_waiters(self) -> None:
         """Reply to the callers whose tickets have stopped waiting.
 
-        ``settled`` is None if a snapshot has replaced the table. Then every ticket is checked.
+        Normally, only the tickets in the lock table's ``settled`` list are checked. If a snapshot has replaced the
+        table, ``settled`` is None, and every caller's ticket is checked.
         """
         self._due, settled = None, self._table.settled
         if self._waiting:

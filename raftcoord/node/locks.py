@@ -118,7 +118,8 @@ class LockHandlers:
     def _revoke_lock(self, name: str, who: str, why: str) -> Query[None]:
         """Break the lock ``name``, first aborting any undecided transaction that holds it.
 
-        A program that acquires the lock after the holders were read keeps it.
+        Only the holders that this method finds at the start lose the lock. A program that acquires the lock later is
+        not affected.
         """
         yield from read_barrier(
             "nothing was changed: this node could not confirm in time who holds the lock; try again"

@@ -82,10 +82,10 @@ The service manager's own timeout applies until the first report.
 
 
 class SystemdNotifier:
-    """Reports the state of this process to its service manager (sd_notify(3)). Does nothing without one.
+    """Reports the state of this process to its service manager (sd_notify(3)).
 
-    ``address`` is the manager's socket, or "". The manager restarts the process if it is silent for ``watchdog_s``; 0
-    means never.
+    ``address`` is the manager's socket. If it is "", there is no manager, and nothing is sent. The manager restarts the
+    process after ``watchdog_s`` seconds without a heartbeat. A value of 0 disables the watchdog.
     """
 
     def __init__(self, address: str, watchdog_s: float = 0.0) -> None:
@@ -95,7 +95,7 @@ class SystemdNotifier:
 
     @classmethod
     def from_environment(cls, environment: Mapping[str, str], pid: int) -> Self:
-        """Create a Supervisor for process ``pid`` from the NOTIFY_SOCKET and WATCHDOG_* environment variables."""
+        """Create a notifier for process ``pid`` from the NOTIFY_SOCKET and WATCHDOG_* environment variables."""
         watched = environment.get("WATCHDOG_PID", str(pid)) == str(pid)
         microseconds = environment.get("WATCHDOG_USEC", "0")
         return cls(
@@ -214,7 +214,8 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
 def _refresh_members(config: Config, name: str) -> None:
     """Refresh the cached member list, which may be stale.
 
-    A node without data needs the current list, because it must connect to the leader to be added.
+    A node without data must connect to the leader before it can be added to the cluster. A stale list might not include
+    the leader.
     """
     from raftcoord.client.members import refresh
 
@@ -275,8 +276,8 @@ def raise_open_file_limit() -> None:
 def pin_mmap_threshold() -> None:
     """Pin glibc's mmap threshold, so that large memory blocks are returned to the system when freed.
 
-    Otherwise glibc raises its threshold to the largest block that was ever freed. After one large message, the process
-    would keep the memory of all smaller ones.
+    By default, glibc raises the threshold to the size of the largest block freed so far. After one large message, the
+    memory used for smaller messages would no longer be returned.
     """
     with contextlib.suppress(AttributeError, OSError, TypeError):  # not glibc
         ctypes.CDLL(None).mallopt(*_MMAP_THRESHOLD)

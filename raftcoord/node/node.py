@@ -57,12 +57,13 @@ class Node:
     """A cluster node, which creates and connects its components.
 
     It must be created inside a running event loop. The node starts and stops ``consensus``. ``stored`` reads the
-    decisions on disk. ``trust`` authenticates callers; with None, all callers are accepted.
+    decisions on disk. ``trust`` authenticates callers. If ``trust`` is None, all callers are accepted.
 
-    ``on_halt(error)`` is called if the node cannot continue safely. No message may be sent after that.
+    ``on_halt(error)`` is called if the node cannot continue safely. The process must not send any message after that
+    call.
 
-    ``past`` stores the history for ``txn why``, and is closed by the node. With None, the history is kept only in
-    memory.
+    ``past`` stores the history for ``txn why``, and is closed by the node. If ``past`` is None, the history is kept
+    only in memory.
     """
 
     def __init__(
@@ -208,9 +209,10 @@ class Node:
             self._past.close()
 
     async def _drain(self) -> None:
-        """Refuse new work, wait for undecided transactions and hand over leadership, all within DRAIN_TIMEOUT_S.
+        """Refuse new work, wait for running transactions to be decided, and hand over leadership.
 
-        This spares clients an election and aborted transactions.
+        This takes at most DRAIN_TIMEOUT_S in total. Without draining, clients would have to wait for an election, and
+        their undecided transactions would abort.
         """
         self._port.start_draining()
         self._pauses.end()

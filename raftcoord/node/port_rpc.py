@@ -394,8 +394,9 @@ class ClientPort:
 def _find_cluster_mismatch(details: dict[str, Any], ours: str, name: str) -> str:
     """Return an error message if the hello is meant for another cluster, otherwise "".
 
-    ``ours`` is this cluster's id, and ``name`` is its name. Both are compared, because two clusters can share a name
-    such as ``demo``. A caller that has no id yet receives it in the response.
+    ``ours`` is this cluster's id, and ``name`` is its name. Comparing names is not enough, because two clusters can
+    share a name such as ``demo``. A caller that has no cluster id yet is checked by name only, and receives the id in
+    the response.
     """
     called = details.get("cluster_name")
     if type(called) is str and called and called != name:

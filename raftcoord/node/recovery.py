@@ -119,7 +119,10 @@ class Recovery:
         self._seen = 0
 
     def _start_full_sweep(self, mark: int) -> None:
-        """Collect the open decisions recorded up to log index ``mark``, and deliver to connected participants."""
+        """Start a sweep that collects the open decisions recorded up to log index ``mark``.
+
+        The sweep then delivers their outcomes to the connected participants.
+        """
         self._next_at = self._timers.time() + self._bounds.redrive_every_ms / 1000
         self._applied_then = self._replica.applied_index
         self._start_sweep(self._sweep_new_decisions(mark))
@@ -149,9 +152,9 @@ class Recovery:
             self._timer = self._timers.call_at(self._next_at, self._run_periodic_sweep)
 
     def _sweep_new_decisions(self, mark: int) -> Iterator[None]:
-        """Index new open decisions by branch, then deliver them to connected participants.
+        """Group new open decisions by branch, and deliver their outcomes to the connected participants.
 
-        Yields after each step, like the other parts of a sweep.
+        The generator yields after each small step, so that the sweep does not block the event loop.
         """
         grown: dict[str, None] = {}
         for decision in self._replica.ledger.open_since(self._seen):
@@ -170,7 +173,10 @@ class Recovery:
                 yield from self._purge_completed(name)
 
     def _deliver_to_newly_connected(self) -> Iterator[None]:
-        """Deliver open decisions to newly connected participants, including those recorded since the last sweep."""
+        """Deliver the outcomes of open decisions to participants that have just connected.
+
+        This includes the decisions recorded since the last sweep.
+        """
         connected, self._connected = set(self._connected), []
         for name in sorted(connected):
             yield from self._deliver_parked(name)
@@ -185,9 +191,9 @@ class Recovery:
             self._parked.setdefault(branch, []).append(decision.txid)
 
     def _purge_completed(self, name: str) -> Iterator[None]:
-        """Remove completed decisions from the parked list of branch ``name``, if the list has outgrown its threshold.
+        """Remove completed decisions from the parked list of branch ``name``, if the list has grown too long.
 
-        Decisions for databases are never delivered from here, and would otherwise accumulate.
+        Recovery never delivers outcomes to databases. Without this cleanup, a database's list would grow without limit.
         """
         parked = self._parked[name]
         if len(parked) <= self._purge_at.setdefault(name, 2 * len(parked) + _PURGE_SLACK):
@@ -225,7 +231,11 @@ class Recovery:
             self._purge_at.pop(name, None)
 
     def _recheck_queued(self, name: str) -> None:
-        """Recheck a batch of queued outcomes: discard completed ones, and park those that delivery has dropped."""
+        """Recheck a batch of the outcomes that were passed to the delivery queue of participant ``name``.
+
+        Acknowledged outcomes are no longer tracked. An outcome that the queue has dropped returns to the parked list,
+        so that it is queued again.
+        """
         handed = self._handed.get(name)
         if handed is None:
             return

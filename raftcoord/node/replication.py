@@ -28,7 +28,11 @@ class ReplicatedLedger(Protocol):
 
     @property
     def ledger(self) -> Ledger:
-        """The ledger as applied by this node. Read only. Do not keep it: a snapshot may replace the object."""
+        """The ledger, with all entries that this node has applied.
+
+        Callers must not modify the ledger. They must not keep a reference to it either, because installing a snapshot
+        may replace the object.
+        """
 
     @property
     def is_leader(self) -> bool:
@@ -86,7 +90,7 @@ class ReplicatedLedger(Protocol):
 
     @property
     def members(self) -> Members | None:
-        """The newest members known here, or None before the cluster is founded."""
+        """The latest cluster membership that this node has, or None before the cluster is founded."""
 
     @property
     def on_members_change(self) -> list[Callable[[], None]]:
@@ -140,7 +144,10 @@ class ReplicatedLedger(Protocol):
         deadline: float,
         done: Callable[[Sequence[DecideResult] | RaftcoordError], None],
     ) -> None:
-        """Propose several decisions without a digest. ``done`` gets the results in order, or one error for all."""
+        """Propose several decisions as one batch. The commands must not have a digest.
+
+        ``done`` receives the results in the order of ``commands``, or a single error for the whole batch.
+        """
 
     def barrier(self, deadline: float, done: Callable[[tuple[int, int] | RaftcoordError], None]) -> None:
         """Read barrier: call ``done((term, index))`` when everything committed before this call is applied here.

@@ -33,8 +33,9 @@ class _ParticipantCall(NamedTuple):
 def _may_be_prepared(name: str, txid: TxId, ledger: Ledger, *, is_absent: bool) -> bool:
     """Return whether participant ``name`` may still hold a prepared branch of ``txid``.
 
-    If the decision does not name the participant, the result is true only while it is disconnected. A connected
-    participant may run release 0.2, which sends no reports.
+    If the decision does not list the participant, the result is true only while the participant is disconnected.
+    Missing reports from a connected participant do not indicate a problem, because it may run release 0.2, which sends
+    no reports.
     """
     decision = ledger.decision(txid)
     if decision is None:
@@ -67,10 +68,10 @@ class Reports:
         self._calls[name].append(_ParticipantCall(txid, now, now + (held_ms + limits.OVERDUE_MS) / 1000))
 
     def infer_missing_reports(self, absent: Collection[str], ledger: Ledger) -> Iterator[dict[str, Any]]:
-        """Yield reports of overdue work on behalf of participants that are disconnected or have stopped reporting.
+        """Yield reports of overdue work on behalf of participants that are disconnected or not reporting.
 
-        The work is inferred from the participant's last report, or else from the calls sent to it. A healthy
-        participant reports regularly while it has prepared branches.
+        A healthy participant reports regularly while it has prepared branches. When the reports are missing, the node
+        infers the overdue work from the participant's last report, or else from the calls sent to the participant.
         """
         now = self._time()
         for name in (*absent, *self._sessions.names()):

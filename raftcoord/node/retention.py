@@ -53,10 +53,12 @@ def _propose(replica: ReplicatedLedger, timers: TimerQueue, command: Command, on
 
 
 class ClusterIdProposer:
-    """Gives the cluster its id, 16 hex digits chosen by the first leader. The ledger ignores a second proposal.
+    """Proposes the id of a new cluster.
 
-    It also proposes the newest version that all members can read, because a new cluster has no earlier release
-    to return to.
+    The first leader chooses the id, which has 16 hex digits. The ledger ignores any later proposal of an id.
+
+    This class also proposes the newest cluster version that all members support. That is safe because a new cluster has
+    no earlier release to downgrade to.
     """
 
     def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, env: Env) -> None:
@@ -124,9 +126,10 @@ class HorizonAdvancer:
         self._advance_horizon()
 
     def _advance_horizon(self) -> None:
-        """Move the horizon towards the goal, past at most ``retire_rows_max`` decisions.
+        """Move the horizon one step towards its target.
 
-        Decisions of the same millisecond are always forgotten together.
+        A step passes at most ``retire_rows_max`` decisions. The exception is that decisions whose txids have the same
+        millisecond timestamp are always forgotten together.
         """
         self._timers.cancel(self._next_move)
         horizon_ms, before_ms = self._replica.ledger.horizon_ms, self._goal_ms

@@ -29,7 +29,10 @@ class RosterPublisher:
         self._sent.pop(conn, None)
 
     def _build_roster(self) -> list[Any]:
-        """Return the roster of committed members, so that an epoch always identifies the same membership."""
+        """Return the roster, which lists the cluster's members and their client addresses.
+
+        Only the committed membership is used, so that an epoch always identifies the same members.
+        """
         ledger = self._replica.ledger
         if ledger.members is None:
             return []

@@ -43,10 +43,12 @@ OnFinished = Callable[[DeliveryFailure | None], None]
 
 
 class Endpoint(Protocol):
-    """The connection to one instance of a participant. Answers arrive later, never during a call.
+    """The connection to one instance of a participant.
 
-    Transactions, delivery and recovery reach branches only through this interface. ``port_rpc.RpcEndpoint``
-    implements it.
+    A response callback never runs before the method that sent the request has returned.
+
+    Transactions, delivery and recovery reach branches only through this interface. ``port_rpc.RpcEndpoint`` implements
+    it.
     """
 
     @property
@@ -62,9 +64,12 @@ class Endpoint(Protocol):
         """The number of open requests."""
 
     def prepare(self, txid: TxId, payload: Payload, timeout_ms: int, voted: OnVote, is_call: bool = False) -> None:
-        """Request a vote. Raises LocalProtocolError, without calling ``voted``, if the request cannot be sent.
+        """Ask the participant to prepare its branch, and pass its vote to ``voted``.
 
-        ``is_call`` means that a program coordinates the transaction, so the transaction outlives this node.
+        Raises LocalProtocolError, without calling ``voted``, if the request cannot be sent.
+
+        ``is_call`` is true if a client program coordinates the transaction. Such a transaction can continue even if
+        this node fails.
         """
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
@@ -179,9 +184,9 @@ class Sessions:
             )
 
     def add_resources(self, names: Iterable[str]) -> None:
-        """Register the databases that a resolver announced, up to RESOURCES_MAX.
+        """Register the databases that a resolver announced, up to a total of RESOURCES_MAX.
 
-        Unlike the names in cluster.yaml, these names remain available to participants.
+        A participant may still connect under one of these names. Only the database names in cluster.yaml are reserved.
         """
         for name in names:
             if len(self.resources) < limits.RESOURCES_MAX:

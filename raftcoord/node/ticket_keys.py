@@ -26,7 +26,10 @@ class _SigningKey:
 
 
 class TicketKeys:
-    """The valid keys of one node: at most two. ``time`` is a monotonic clock (s)."""
+    """Holds this node's keys for signing tickets.
+
+    At most two keys are valid at a time. ``time`` is a monotonic clock (s).
+    """
 
     def __init__(self, time: Callable[[], float]) -> None:
         self._time = time

@@ -143,7 +143,7 @@ class Traces:
             self._past.find(txid, lambda found: then(found.merge_with(here) if found else here))
 
     def record_undone_branch(self, txid: TxId, branch: str) -> None:
-        """Record that ``branch`` applied an ABORT that no node delivered."""
+        """Record that ``branch`` reported a rollback, although no node had delivered the ABORT to it."""
         self._record_event(events.Acknowledged(txid, branch))
 
     def _list_steps(self, txid: TxId) -> list[TraceStep]:
@@ -260,9 +260,9 @@ class TraceHistory:
         self._buffer_step(_LEADERS_KEY, tuple(seen), _STEP_BYTES)
 
     def find(self, txid: TxId, then: Callable[[RecordedTrace | None], None]) -> None:
-        """Call ``then`` with the history of ``txid``, or None if it cannot be read now.
+        """Call ``then`` with the history of ``txid``, or with None if the history cannot be read now.
 
-        It may be up to CACHE_TTL_MS old.
+        Results are cached, so the history may be up to CACHE_TTL_MS old.
         """
         until, trace = self._found.get(txid, (0.0, None))
         if until > self._timers.time():

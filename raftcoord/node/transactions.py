@@ -88,8 +88,8 @@ class RequestedLocks(NamedTuple):
 class Submission(NamedTuple):
     """A validated submit request, with a callback for each kind of response.
 
-    ``in_order`` marks a saga, whose steps are the payloads. For ``digest``, see Decide. ``on_refused`` is called if
-    nothing was attempted.
+    If ``in_order`` is true, the transaction is a saga, and each entry in ``payloads`` is one step. For ``digest``, see
+    Decide. ``on_refused`` is called if the node refuses the request without attempting the transaction.
     """
 
     txid: TxId
@@ -119,8 +119,10 @@ def connect_wait_s(timeout_ms: int) -> float:
 def sanitize_vote(branch: str, vote: Vote | VoteUnknown, *, needs_result: bool) -> Vote | VoteUnknown:
     """Return ``vote`` with its reason and result made safe to record and forward.
 
-    A reason that resembles one of the node's own is attributed to the participant. If ``needs_result`` is set and the
-    result is invalid, VoteUnknown is returned, because the branch is prepared.
+    If the reason could be mistaken for text written by a node, it is prefixed with the participant's name.
+
+    If ``needs_result`` is set and the result is invalid, the function returns VoteUnknown. A NO vote would be wrong,
+    because the participant has prepared the branch.
     """
     if isinstance(vote, VoteUnknown):
         return vote
@@ -144,7 +146,10 @@ def make_abort_event(result: DecideResult) -> events.AbortReported | None:
 
 
 class Transactions:
-    """Starts and tracks the transactions that this node coordinates. A broken invariant calls ``on_halt``."""
+    """Starts and tracks the transactions that this node coordinates.
+
+    ``on_halt`` is called if an invariant is violated.
+    """
 
     def __init__(
         self,
@@ -172,9 +177,10 @@ class Transactions:
         self._called: dict[TxId, float] = {}
 
     def submit(self, request: Submission) -> None:
-        """Run a transaction.
+        """Start the requested transaction.
 
-        Raises Overloaded or LocalProtocolError if nothing was attempted. The txid must not be running.
+        Raises Overloaded or LocalProtocolError if the request is refused. In that case, nothing was attempted. The
+        caller must ensure that this node is not already running a transaction with the same txid.
         """
         if len(self.running) >= self._running_max:
             raise Overloaded(
@@ -342,7 +348,10 @@ class RunningTransaction:
         self.feed(ConnectDeadline() if session is None else Connected(branch))
 
     def feed(self, event: Event) -> None:
-        """Pass an event to the protocol. Never raises, because consensus and connections call it."""
+        """Pass ``event`` to the coordinator's state machine, and execute the resulting effects.
+
+        This method does not raise, because it runs inside consensus and connection callbacks.
+        """
         try:
             for effect in self.coordinator.handle(event):
                 self._execute_effect(effect)
@@ -485,10 +494,10 @@ class RunningTransaction:
             self.feed(ProposalDecided(result))
 
     def _acknowledge_skipped_branches(self, proposal: ProposeDecide, result: DecideResult) -> None:
-        """Acknowledge the outstanding branches that ``proposal`` does not name.
+        """Acknowledge the outcome on behalf of the outstanding branches that ``proposal`` does not list.
 
-        These branches receive no outcome, so they never acknowledge one themselves. The decision would stay open, and
-        the transaction would keep its locks.
+        These branches receive no outcome, so they send no acknowledgement. Without this call, the decision would stay
+        open, and the transaction would keep its locks.
         """
         for branch in () if result.decision is None else result.decision.outstanding:
             if branch not in proposal.branches:
@@ -500,7 +509,7 @@ class RunningTransaction:
         self._timers.append(self._owner.timers.call_at(when, partial(self.feed, event)))
 
     def _feed_later(self, event: Event) -> None:
-        """Handle ``event`` after the remaining effects of the current one."""
+        """Schedule ``event`` to be handled after all effects of the current event have been executed."""
         self._feed_at(self._owner.timers.time(), event)
 
     def _clean_up(self) -> None:

@@ -53,7 +53,10 @@ class Authenticator:
         return found
 
     def revoke(self, lines: Iterable[str]) -> None:
-        """Add lines to the file ``revoked``, and apply them. Raises ConfigError if it is read-only."""
+        """Add ``lines`` to the ``revoked`` file, and reload the credentials.
+
+        Raises ConfigError if the file is read-only.
+        """
         issued.add_revoked(self._directory, issued.parse(lines, issued.REVOKED, "the request"))
         self.reload()
 
@@ -70,7 +73,8 @@ class Authenticator:
     def check(self, proof: VerifiedIdentity | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.
 
-        ``token`` is the digest of the caller's token, and is used only if there is no certificate ``proof``.
+        ``proof`` is the identity from the caller's verified certificate. If ``proof`` is None, the caller's token is
+        checked instead. ``token`` is the digest of that token.
         """
         if proof is None:
             self._tokens.check(token, wall_ms() / 1000)

@@ -40,7 +40,10 @@ _FIRST_LOG_INDEX: Final = 1
 
 
 class _Waiter(NamedTuple):
-    """A waiting request. ``resume()`` is called once, when ``is_ready()`` is true or ``late`` fires."""
+    """A request that is waiting for a condition.
+
+    ``resume()`` is called once, either when ``is_ready()`` becomes true or when the deadline timer ``late`` fires.
+    """
 
     caller: Caller
     is_ready: Callable[[], bool]
@@ -116,9 +119,10 @@ class OutcomeWatchers:
     def _poll_outcomes(
         self, caller: Caller, prefix: str, deadline: float, answer: OnAnswer, asked_after: int, after: int
     ) -> None:
-        """Reply with the outcomes after index ``after``. If there are none yet, wait.
+        """Reply with the outcomes after log index ``after``. If there are none yet, wait until ``deadline``.
 
-        ``asked_after`` is the index in the request. There are no outcomes between the two.
+        ``asked_after`` is the index that the caller requested. ``after`` can be higher, because it skips the entries
+        that earlier polls have searched without finding an outcome.
         """
 
         def on_page(page: Any) -> None:
@@ -195,7 +199,11 @@ class OutcomeWatchers:
         self._run_query(outcome_queries.read_barrier(outcome_queries.READ_BARRIER_FAILED_MESSAGE), on_confirmed)
 
     def _run_listing(self, caller: Caller, pages: Pages, answer: OnAnswer) -> None:
-        """Read the first page immediately, and queue the listing in the rare case that it has more."""
+        """Run the listing ``pages``, and pass its result to ``answer``.
+
+        The first page is read immediately. Most listings have only one page. A longer listing is queued and continues
+        later.
+        """
         try:
             next(pages)
         except StopIteration as end:
@@ -227,10 +235,10 @@ class OutcomeWatchers:
         return WatchPage(upto, upto, found)
 
     def _list_decisions_since(self, after: int, names: frozenset[str]) -> Pages:
-        """List the decisions after log index ``after`` on which the databases in ``names`` may differ.
+        """List the decisions after log index ``after`` that may have reached only some databases in ``names``.
 
-        The listing fails if part of the range was compacted, or if there are too many decisions. It then returns an
-        empty page whose ``after`` differs from the requested index.
+        The listing fails if part of the log range was compacted, or if there are too many decisions. A failed listing
+        returns an empty page whose ``after`` field differs from the requested index.
         """
         upto, found, looked_at = self._replica.applied_index, list[WatchedOutcome](), 0
         for index in range(after + 1, upto + 1):
@@ -317,10 +325,10 @@ def _to_outcome(decision: Decision) -> WatchedOutcome:
 
 
 def _may_be_partly_applied(outcome: Decision | WatchedOutcome, names: frozenset[str]) -> bool:
-    """Return whether one of ``names`` may have carried out the outcome while another has not.
+    """Return whether the outcome may have been applied in some of the databases in ``names`` but not in others.
 
-    A COMMIT with a reason was recorded by an operator. It names only the branches that had not carried it out yet. The
-    branches of a forgotten transaction are unknown.
+    A COMMIT that has a reason was recorded by an operator, and lists only the branches that had not committed yet. The
+    branches of a forgotten transaction are unknown. In both cases any database may be involved, so the result is True.
     """
     if outcome.state is State.COMMITTED:
         return bool(outcome.reason) or len(names.intersection(outcome.branches)) > 1

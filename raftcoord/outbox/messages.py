@@ -117,9 +117,10 @@ class PendingMessage:
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
-        """Delete the message in the branch that inserted it.
+        """Delete the message, within the same branch that inserted it.
 
-        Its number is selected first, because a DELETE on an unindexed column would lock other rows.
+        The message's number is looked up first, and the row is deleted by that number. A DELETE that filters on an
+        unindexed column would lock other rows too.
         """
         table = f"{schemas[0] if schemas else database.dialect.home}{TABLE}"
         sql = f"SELECT number FROM {table} WHERE topic = '{self._topic}' AND id = '{self.id}'"
@@ -166,9 +167,10 @@ def error_table_statement(database: Database, outbox: str) -> str:
 
 
 def find_outbox_schemas(database: Database) -> SqlProgram[list[str]]:
-    """Return the schema prefix of each outbox in the database. Programs write to the first.
+    """Return the schema prefix of each outbox in the database.
 
-    There are several only if an earlier release ran ``outbox init`` in several schemas.
+    Applications write to the first outbox in the list. A database has several outboxes only if ``outbox init`` was run
+    in several schemas with an earlier release.
     """
     return database.dialect.find_table_prefixes(TABLE, found_by_name=True)
 
@@ -233,10 +235,11 @@ def read_oldest_messages(session: DriverSession) -> Iterator[OldestMessage]:
 
 
 def count_unsent(session: DriverSession, topic: str, most: int) -> int:
-    """Count the unsent messages of ``topic``, stopping at ``most``.
+    """Count the unsent messages of ``topic``, up to a maximum of ``most``.
 
-    For a condition ``topic = ...`` without statistics, PostgreSQL would read all messages of the topic. So this reads
-    the next ``most`` rows of the index, and counts those of the topic.
+    The query reads ``most`` rows from the index, starting at the topic, and counts the rows that belong to the topic. A
+    plain ``topic = ...`` condition would make PostgreSQL read all of the topic's messages when the table has no
+    statistics.
     """
     name = literal(session.database, topic)
     rows = f"SELECT topic FROM {find_outbox_table(session)} WHERE topic >= {name} ORDER BY topic, number LIMIT {most}"
@@ -246,10 +249,12 @@ def count_unsent(session: DriverSession, topic: str, most: int) -> int:
 
 
 def prune_keys(session: DriverSession, topic: str, bounds: limits.OutboxBounds) -> int:
-    """Delete one page of key-lock rows unused for ``bounds.key_kept_ms``, and return how many were deleted.
+    """Delete one page of unused key-lock rows, and return how many were deleted.
 
-    The first query takes no locks. MariaDB locks all rows that a locking query reads, and every writer of the
-    topic would wait.
+    A row can be deleted once it has been unused for ``bounds.key_kept_ms``.
+
+    The query that finds these rows takes no locks. MariaDB locks every row that a locking query reads, so a locking
+    search would block all writers of the topic.
     """
     table = f"{find_outbox_table(session)}_keys"
     old = f"topic = '{topic}' AND at_ms < {time.time_ns() // 1_000_000 - bounds.key_kept_ms}"

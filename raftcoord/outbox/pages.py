@@ -73,8 +73,8 @@ class MessagePager:
     def read_oldest(self, without: Collection[str], held: Mapping[str, int], now: float) -> list[OutboxMessage]:
         """Return a page of the oldest messages, excluding the keys in ``without``.
 
-        ``held`` maps each excluded key that has failed to the number of its first message. ``now`` is the monotonic
-        time in seconds.
+        ``held`` contains the excluded keys whose delivery has failed. It maps each key to the number of that key's
+        first message. ``now`` is the monotonic time in seconds.
         """
         self._move_floor(held, now)
         if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
@@ -133,10 +133,13 @@ class MessagePager:
             self._raise_floor(*self._sql.writers)
 
     def _raise_floor(self, after_writers: str, oldest_writer: str) -> None:
-        """Advance the floor (the position after which pages start) past the messages of held keys.
+        """Raise the floor past the messages whose keys are held back after a failed delivery.
 
-        An open transaction can still commit a message with a lower number than the newest visible one. The floor
-        therefore rises to a number only after every writer that was open when the number was read has finished.
+        The floor is the position after which pages start.
+
+        An open transaction can still commit a message whose number is lower than the newest visible number. This method
+        therefore records the newest number first. It raises the floor only after all transactions that were writing at
+        that moment have finished.
         """
         if self._newest is None:
             newest = f"SELECT number {self._from_topic_sql}{self._build_page_filter(())} ORDER BY number DESC LIMIT 1"

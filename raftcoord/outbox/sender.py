@@ -123,7 +123,10 @@ class Sender:
         self._threads.shutdown()
 
     def _send_in_rounds(self, job: deque[list[OutboxMessage]], can_send: Callable[[], bool]) -> None:
-        """Send ``job`` in rounds. It holds a stack of messages for each key, with the next message on top."""
+        """Send the messages in ``job`` in rounds, until none is left or ``can_send()`` is false.
+
+        ``job`` holds one stack of messages per key. The next message to send is on top of its stack.
+        """
         while job:
             if (began := self.throttle.begin_call(can_send)) is None:
                 self.progress.put(Progress(stopped=[stack[0].key for stack in job]))

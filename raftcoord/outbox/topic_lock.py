@@ -61,7 +61,10 @@ class TopicLock:
             os.close(self._file)
 
     def check(self) -> None:
-        """Ping the session that holds the lock, and extend ``is_valid``. Raises ConnectionLost or SqlError."""
+        """Ping the session that holds the lock, and extend the period for which the lock counts as valid.
+
+        Raises ConnectionLost or SqlError if the ping fails.
+        """
         began = monotonic()
         execute(self._holder or self.session, "SELECT 1", reads=True)
         self._valid_until = began + self._idle_s / 2 if self._file is None else math.inf

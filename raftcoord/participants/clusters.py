@@ -57,7 +57,10 @@ class SeveralClusters(Participant):
 
     @abc.abstractmethod
     def _select_cluster(self, name: str) -> None:
-        """Make this thread's calls apply to the cluster ``name``. "" selects the cluster stored by ``join``."""
+        """Select the cluster ``name`` for this thread's subsequent calls.
+
+        An empty name selects the cluster whose id was stored by ``join``.
+        """
 
     @contextmanager
     def using(self, name: str) -> Iterator[Self]:
@@ -72,9 +75,11 @@ class SeveralClusters(Participant):
 class ClusterPart(Participant):
     """A view of the participant ``whole`` that is limited to the cluster ``name``.
 
-    All parts must be used from one thread, unless ``whole`` has its own threads. If ``is_first`` is true, existing
-    single-cluster state belongs to this part. ``owners`` is shared by all parts, and maps each pending request to the
-    part that received it.
+    Each cluster has one such view, called a part. All parts must be used from the same thread, unless ``whole`` runs
+    requests in its own threads.
+
+    If ``is_first`` is true, this part takes over any state that the participant stored while it served only one
+    cluster. ``owners`` maps each pending request to the part that received it, and is shared by all parts.
     """
 
     def __init__(self, whole: SeveralClusters, name: str, is_first: bool, owners: dict[int, ClusterPart]) -> None:
@@ -177,7 +182,10 @@ class ClusterPart(Participant):
         return self._whole.state_trouble()
 
     def _start_threads(self, on_reply: Callable[[], None]) -> bool:
-        """Save ``on_reply`` for ``join`` to register, and return whether the participant has its own threads."""
+        """Store the callback ``on_reply``, and return whether the participant has its own threads.
+
+        The callback is registered later, by ``join``.
+        """
         self._on_reply = on_reply
         return self._whole._has_threads
 

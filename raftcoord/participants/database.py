@@ -168,8 +168,9 @@ class DatabaseBacked(ManagedParticipant):
     def _serve_as_group(self, batch: Sequence[Request]) -> Replies:
         """Serve several requests in one local transaction, so that they share one disk sync.
 
-        Requests that do not fit into the group commit window get no reply yet. If a request causes the transaction to
-        fail, only that request gets a reply. After any other error, the requests are served one at a time.
+        Requests that have not started within GROUP_COMMIT_S are left for a later call. If one request makes the
+        transaction unusable, only that request gets a reply, and the other requests are retried later. After any other
+        error, this method falls back to serving the requests one at a time.
         """
         if len(batch) > 1:
             try:

@@ -49,8 +49,8 @@ class FailedOutcomes:
 class RequestSource:
     """One cluster's pending requests and replies.
 
-    ``serve`` runs in a dispatcher thread. It returns a list with the (request, reply) pair, or an empty list if the
-    request will be resubmitted. ``on_reply`` is then called in the same thread.
+    A dispatcher thread calls ``serve(request)``, and then ``on_reply()``. ``serve`` returns ``[(request, reply)]``, or
+    an empty list if the request will be submitted again.
     """
 
     def __init__(self, serve: Callable[[Request], Replies]) -> None:

@@ -29,9 +29,12 @@ It runs in every transaction, because connection poolers drop session settings.
 
 
 def commit_durably(session: DriverSession, seconds: float) -> None:
-    """Commit, and wait up to ``seconds`` for a synchronous standby. Raises SqlError or CommitUnconfirmed.
+    """Commit the transaction, and wait for a synchronous standby to confirm the commit.
 
-    The transaction must have written something, or it does not wait for the standby.
+    The timeout is ``seconds``, but at least STATEMENT_TIMEOUT_S. The transaction must have written something, because
+    the database does not wait for the standby otherwise.
+
+    Raises SqlError or CommitUnconfirmed.
     """
     try:
         with statement_timeout(session, max(seconds, STATEMENT_TIMEOUT_S)):

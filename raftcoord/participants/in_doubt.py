@@ -103,17 +103,20 @@ class InDoubtBranches:
         return set(self._doubts)
 
     def add(self, txid: TxId, resolve_at: float, query_at: float, coordinator: object = None) -> None:
-        """Track ``txid``, unless it is already tracked.
+        """Start tracking the in-doubt branch ``txid``, unless it is already tracked.
 
-        Queries start at ``query_at``, and may resolve the transaction after ``resolve_at``. ``coordinator`` is the
-        connection on which the prepare arrived.
+        The first query for its outcome is due at ``query_at``. After ``resolve_at``, a query may also ask the node to
+        resolve the transaction. ``coordinator`` is the connection on which the prepare arrived.
         """
         if txid not in self._doubts:
             self._doubts[txid] = _InDoubtBranch(resolve_at, query_at, coordinator)
             self._schedule_query(query_at, txid)
 
     def on_coordinator_lost(self, coordinator: object, resolve_at: float) -> None:
-        """Bring the deadlines of a disconnected coordinator's branches forward to ``resolve_at``."""
+        """Shorten the wait for the branches of a ``coordinator`` that has disconnected.
+
+        If such a branch has a deadline later than ``resolve_at``, its deadline becomes ``resolve_at``.
+        """
         for txid, branch in self._doubts.items():
             if branch.coordinator is coordinator and branch.resolve_at > resolve_at:
                 branch.resolve_at = resolve_at
@@ -130,7 +133,10 @@ class InDoubtBranches:
             branch.coordinator, branch.runs, branch.resolve_at = coordinator, True, now + COORDINATOR_TIMEOUT_S
 
     def record_not_running(self, txid: TxId, node: object, now: float) -> None:
-        """Allow an immediate ``resolve`` if ``node`` was running the transaction, but no longer is."""
+        """Record that ``node`` is not running the transaction ``txid``.
+
+        If the same node reported earlier that it was running the transaction, the branch may be resolved immediately.
+        """
         branch = self._doubts.get(txid)
         if branch is not None and branch.coordinator is node and branch.runs:
             branch.runs, branch.resolve_at = False, now

@@ -193,10 +193,14 @@ class ManagedParticipant(SeveralClusters):
         self._serve_single(Abort(txid))
 
     def run(self, batch: Sequence[Request]) -> Sequence[tuple[Request, Reply]]:
-        """Serve a batch, either with one group commit or ``concurrency`` transactions at a time.
+        """Serve a batch of requests, and return (request, reply) pairs.
 
-        Requests for one txid stay in order. A prepare that another program blocks is retried later, so that it does not
-        delay the others. A worker gets each reply as soon as it is ready. Any other caller waits for the whole batch.
+        The requests either share a group commit, or run in up to ``concurrency`` parallel transactions. Requests for
+        the same txid run in order. If another program blocks a prepare, that prepare is retried later so that it does
+        not delay the other requests.
+
+        If the caller is a worker, each reply is made available as soon as it is ready. Any other caller waits for the
+        whole batch.
         """
         part = self._current_branches
         due = part.blocked.take_due(clock_ms())
@@ -301,7 +305,11 @@ class ManagedParticipant(SeveralClusters):
         return self._serve_each(batch)
 
     def _reply_to_error(self, request: Request, error: Exception) -> RaftcoordError:
-        """Return the failure reply. A connection error here comes from user code, so it is not a store outage."""
+        """Return the reply to a request that failed with ``error``.
+
+        A connection error that reaches this method was raised by user code. It therefore does not count as an outage of
+        the participant's store.
+        """
         return failure_of(self, request, error)
 
     # -- the user's functions -------------------------------------------------------------------------------------
@@ -385,7 +393,10 @@ class ManagedParticipant(SeveralClusters):
             ) from None
 
     def _with_result(self, stored: StoredBranch, returned: object, *, in_list: bool = False) -> StoredBranch:
-        """Return ``stored`` with the function's result. Raises ParticipantFailed if the result cannot be serialized."""
+        """Return a copy of ``stored`` that includes the value that the first-phase function ``returned``.
+
+        Raises ParticipantFailed if the value is a Vote or cannot be serialized.
+        """
         name = self._functions[Prepare]
         if isinstance(returned, Vote):
             raise ParticipantFailed(

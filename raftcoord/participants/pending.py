@@ -42,10 +42,12 @@ class PreparedCache:
         self._txids.discard(txid)
 
     def refresh(self, read: Callable[[], Collection[TxId]], trouble: Callable[[], str]) -> Collection[TxId]:
-        """Update the cache from ``read``, and return the cached txids.
+        """Update the cache with the txids that ``read()`` returns, and return the cached txids.
 
-        If the store fails, the cache is unchanged and a warning is logged. ``trouble`` is the participant's
-        ``state_trouble`` method. The warning is omitted if it returns a reason, because the worker logs that reason.
+        If the store fails, the cache stays unchanged and a warning is logged once.
+
+        ``trouble`` is the participant's ``state_trouble`` method. If ``trouble()`` returns a reason for the failure,
+        the warning is omitted, because the worker already logs that reason.
         """
         try:
             before = self._txids.copy()  # other threads may add branches while the list is read

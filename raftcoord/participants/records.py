@@ -89,13 +89,13 @@ def statement_timeout(session: DriverSession, seconds: float | None) -> Iterator
 
 
 class ThreadSessions:
-    """A participant's thread-local database connections, opened on demand.
+    """A participant's database connections. Each thread opens its own connection on demand.
 
-    A missing SQLite file is created, or ConfigError is raised. ``is_transient(session, error)`` returns whether a retry
-    may succeed.
+    The constructor creates the SQLite file if it is missing, and raises ConfigError if that fails.
+    ``is_transient(session, error)`` returns whether a retry may succeed.
 
-    Pass ``is_quick`` if all transactions are short. A mutex then serializes access to a SQLite file, because SQLite's
-    own lock can starve a thread.
+    Set ``is_quick`` if all transactions are short. The threads then use a mutex to access a SQLite file one at a time,
+    because SQLite's own lock can starve a thread.
     """
 
     def __init__(
@@ -140,9 +140,10 @@ class ThreadSessions:
         return session
 
     def retry(self, work: Callable[[DriverSession], _T], delays_s: Sequence[float] = RETRY_DELAYS_S) -> _T:
-        """Call ``work`` with this thread's connection, making one attempt after each delay in ``delays_s``.
+        """Call ``work`` with this thread's connection, retry after transient errors, and return the result.
 
-        Returns the first successful result, or raises DatabaseBusy. An error that is not transient is raised at once.
+        ``delays_s`` lists the delay before each attempt, including the first. Raises DatabaseBusy if all attempts fail.
+        An error that is not transient is raised immediately.
         """
         last: Exception | None = None
         may_be_done = False
@@ -232,7 +233,10 @@ class Records:
         return Records(row if len(row) <= limits.NAME_LENGTH_MAX else f"@{sha256(row.encode()).hexdigest()[:31]}")
 
     def store_cluster_id(self, session: DriverSession, identity: str, cluster: str) -> None:
-        """Insert this object's row in raftcoord_participants with the id ``cluster``, unless the row exists."""
+        """Insert the participant's row for this cluster into raftcoord_participants, unless the row exists.
+
+        The row stores the participant's ``identity`` and the cluster id ``cluster``.
+        """
         if self.read_state(session) is None:
             execute(
                 session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"

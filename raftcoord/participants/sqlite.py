@@ -227,7 +227,11 @@ class SqliteParticipant(SeveralClusters):
 
     @contextmanager
     def _escalate_write_failure(self) -> Iterator[None]:
-        """Convert a fatal write error to ParticipantFailed, because the worker would retry after a StorageError."""
+        """Convert a fatal write error in the block to ParticipantFailed.
+
+        Every StorageError except WriteRefused is fatal. Without the conversion, the worker would treat the error as
+        temporary and retry.
+        """
         try:
             yield
         except WriteRefused:
@@ -454,7 +458,10 @@ class SqliteParticipant(SeveralClusters):
     # -- the end of a batch ---------------------------------------------------------------------------------------
 
     def _prune_finished(self, now_ms: int, limit: int) -> None:
-        """Delete up to ``limit`` finished txids that were created and ended before the retention period."""
+        """Mark up to ``limit`` expired txids for deletion with the current batch.
+
+        A txid has expired if both its creation time and its finish time are older than the retention period.
+        """
         bound_ms = now_ms - self._retention_ms
         if bound_ms <= 0:
             return

@@ -269,9 +269,9 @@ class RemoteStep(_Step):
         """Do nothing. This transaction only records the branch, and ``prepare`` calls ``do`` afterwards."""
 
     def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
-        """Raise _ConcurrentStart for an abort. A commit needs no work.
+        """Raise _ConcurrentStart if ``request`` is an abort, and do nothing if it is a commit.
 
-        ``abort`` catches the exception, and calls ``undo`` outside the local transaction.
+        The ``abort`` method catches the exception, so that it can call ``undo`` outside the local transaction.
         """
         if isinstance(request, Abort):
             raise _ConcurrentStart

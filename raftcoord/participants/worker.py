@@ -337,9 +337,10 @@ class Worker:
         return True
 
     async def _check_identity(self, executor: Executor) -> None:
-        """Raise RestartNeeded if the store's identity changes before any node has admitted the participant.
+        """Raise RestartNeeded if the store's identity has changed and no node has admitted the participant yet.
 
-        The nodes refuse a participant that started with an empty store, so it must restart once the store is restored.
+        A participant that starts with an empty store gets a new identity, which the nodes refuse. Once the store is
+        restored, the participant must restart to present its original identity.
         """
         if self._cluster or "identity" in self._timers or not (self._can_restart and self._exits_if_refused):
             return

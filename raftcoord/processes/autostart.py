@@ -88,10 +88,10 @@ def find_unsaved_urls(config: Config, urls: Mapping[str, str]) -> dict[str, str]
 
 
 def update_resolver_login(directory: Path, urls: Mapping[str, str]) -> Config:
-    """Save the working ``urls`` to cluster.yaml, and return the updated Config.
+    """Save the database ``urls`` to cluster.yaml, and return the updated Config.
 
-    An existing URL is replaced only if a test login succeeds. A running resolver is restarted if its credentials have
-    changed.
+    An existing URL is replaced only if a test login with the new URL succeeds. A running resolver is restarted if its
+    credentials have changed.
     """
     with locked_directory(directory):
         Config.load(directory)  # raises if cluster.yaml was deleted, so that it is not recreated
@@ -202,9 +202,10 @@ def _write_config(
 
 
 def _check_options(resource: ResourceConfig) -> None:
-    """Validate the URL's options here, so that the application sees any error.
+    """Raise ConfigError if the resource's URL has invalid options.
 
-    The resolver would only log the error, and would be unable to finish branches.
+    This check runs in the application's process, so that the application gets the error. The resolver would only log
+    the error, and would then be unable to finish branches.
     """
     url = resource.url()
     if resource.database().synchronous_driver() is not None:

@@ -104,7 +104,10 @@ def ensure_certificates(
 
 
 def ensure_resolver_certificates(config: Config) -> None:
-    """Issue certificates for the resolvers of new resources, if the cluster has TLS and its authority is here."""
+    """Issue a resolver certificate for each resource that does not have one yet.
+
+    Does nothing unless the cluster uses TLS and its certificate authority is in the local TLS directory.
+    """
     if config.tls is not None and (config.tls / issued.AUTHORITY).exists():
         for resource in config.resources:
             if not any(config.tls.glob(f"{Role.RESOLVER.value}.{resource.name}.*")):
@@ -130,10 +133,10 @@ def certificate_hosts(config: Config, principal: Principal) -> list[str]:
 
 
 def enable_tls(config: Config) -> Config:
-    """Enable TLS in cluster.yaml if necessary, and return the resulting configuration.
+    """Enable TLS in cluster.yaml if it is not enabled yet, and return the resulting configuration.
 
-    Raises ConfigError if the file cannot be written, and LocalProtocolError if nodes run, because they would continue
-    without TLS.
+    Raises ConfigError if the file cannot be written. Raises LocalProtocolError if a local node is running, because that
+    node would keep running without TLS.
     """
     if config.tls is not None:
         return config

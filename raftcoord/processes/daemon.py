@@ -34,9 +34,12 @@ _LOG_INTERVAL_S: Final = 60.0
 
 
 def set_up_process() -> threading.Event:
-    """Set up a daemon's umask, logging and signal handlers, and return an event that SIGTERM and SIGINT set.
+    """Set up a daemon's umask, logging and signal handlers, and return its stop event.
 
-    SIGHUP reopens the log file or, if stderr is a terminal, sets the event. Call this in the main thread.
+    SIGTERM and SIGINT set the stop event. SIGHUP normally reopens the log file. If stderr is a terminal, SIGHUP sets
+    the stop event instead.
+
+    Call this function in the main thread.
     """
     exit_with_parent()
     os.umask(permissions.UMASK)
@@ -132,7 +135,10 @@ def retry_until_success(
 
 @functools.cache
 def parent_pipe() -> int:
-    """Return the read end of the pipe that children inherit. The write end stays open until this process exits."""
+    """Return the read end of a pipe through which child processes detect that this process has exited.
+
+    The children inherit the read end. This process keeps the write end open until it exits.
+    """
     reading, _writing = os.pipe()  # neither is inheritable by default
     return reading
 

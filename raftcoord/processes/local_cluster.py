@@ -66,10 +66,13 @@ class LocalCluster:
         self.resolver.notes = partial(_login_pid_file_fields, config, is_tested=False)
 
     def start(self, name: str, *, wait_ready: bool = True, on_reading: ProgressCallback = ignore_progress) -> None:
-        """Start node ``name``. If it fails to start, raise ConfigError or RaftcoordError with the node's message.
+        """Start node ``name``, and by default wait until it is ready.
 
-        Waits as long as the node makes progress with reading its data, and calls ``on_reading``. Any other exception,
-        such as Ctrl-C, stops the node.
+        The wait continues as long as the node makes progress in loading its data. Progress reports are passed to
+        ``on_reading``.
+
+        If the node fails to start, ConfigError or RaftcoordError is raised with the node's message. If any exception
+        ends the wait, including Ctrl-C, the newly started node is stopped.
         """
         process = self._node_process(name)
         was_idle = process.pid is None

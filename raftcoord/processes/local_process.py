@@ -142,7 +142,10 @@ class LocalProcess:
         return not is_known or list(recorded or ()) < _installed_release()
 
     def read_pid_file_field(self, name: str) -> object:
-        """Return a field from the pid file ("directory" or one of ``notes``), or None if the process is not running."""
+        """Return the field ``name`` from the pid file, or None if the process is not running.
+
+        ``name`` is "directory" or a key of the dict that ``notes()`` returns.
+        """
         with self._open_pid_file() as file:
             return None if file is None or self._find_live_process(file)[0] is None else _read_pid_file(file).get(name)
 

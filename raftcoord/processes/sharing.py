@@ -23,7 +23,10 @@ log: Final = logging.getLogger("raftcoord.local")
 
 
 class SharedDatabaseMonitor:
-    """Detects other local nodes that use a program's databases. ``cluster_id`` queries the node, and may block."""
+    """Detects whether other local nodes use the same databases as this program.
+
+    ``cluster_id`` is a function that fetches the cluster's id from the node. Calling it may block.
+    """
 
     def __init__(self, config: Config, resources: Sequence[ResourceConfig], cluster_id: Callable[[], str]) -> None:
         self._config = config
@@ -41,10 +44,12 @@ class SharedDatabaseMonitor:
         self._warned: set[bool] = set()  # each of the two warnings is logged once
 
     def check_databases(self, *, is_new: bool = False) -> None:
-        """Register this node in each database, and warn about other local nodes that use it.
+        """Register this node in each database, and warn if another local node uses the same database.
 
-        Pass ``is_new`` if the ledger was just created. The resolver also registers the node, but possibly only after
-        the first transaction. Database errors are ignored here, because the resolver reports them.
+        The resolver also registers the node, but it may not do so until after the first transaction. Database errors
+        are ignored here, because the resolver reports them.
+
+        Set ``is_new`` if the ledger was just created.
         """
         for resource in self._resources:
             with suppress(RaftcoordError, ConnectionLost, SqlError), closing(drivers.connect(resource.url())) as opened:

@@ -90,7 +90,11 @@ class LocalSupervisor:
         self._stopped = ""
 
     def start(self) -> None:
-        """Start the supervisor thread once per process, unless closed. A forked child must call this again."""
+        """Start the supervisor thread.
+
+        Does nothing if this process has already started the thread, or if the supervisor is closed. A forked child must
+        call this method again.
+        """
         if self._closed or self._pid == os.getpid():
             return
         self._pid = os.getpid()
@@ -145,9 +149,10 @@ class LocalSupervisor:
         self._database_thread.start()
 
     def _resolver_may_be_locked_out(self) -> bool:
-        """Return whether the resolver's credentials differ from this process's and were never tested.
+        """Return whether the resolver uses untested credentials that differ from this process's credentials.
 
-        Tested credentials are kept, or two programs with different valid logins would keep replacing the resolver.
+        A resolver whose credentials have passed a test login is left running. Otherwise, two programs with different
+        valid logins would keep replacing each other's resolver.
         """
         cluster = self._load_cluster()
         return cluster.resolver_credentials_differ and not cluster.resolver.read_pid_file_field("tested")

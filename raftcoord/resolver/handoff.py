@@ -27,7 +27,7 @@ RETRY_DELAY_S: Final = 0.5
 
 
 class ResolverClient(BroadcastClient, Protocol):
-    """The parts of ``Client`` that send a request to one node, from the calling thread."""
+    """The ``Client`` interface that lets the calling thread send a request to one specific node."""
 
     @property
     def _requests(self) -> Any: ...

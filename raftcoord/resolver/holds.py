@@ -24,7 +24,10 @@ from raftcoord.limits import ResolverBounds
 
 
 class HolderTracker:
-    """Tracks the server session that holds one branch. Valid for one resolver connection. Times are in seconds."""
+    """Tracks which database session holds a prepared branch.
+
+    A tracker is valid only for the lifetime of one resolver connection. All times are in seconds.
+    """
 
     __slots__ = ("_bounds", "_changed_at", "_decided_at", "_had_lock", "_suspects", "_tried_at", "is_locked", "session")
 
@@ -63,8 +66,8 @@ class HolderTracker:
     def is_overdue(self, now: float) -> bool:
         """Return whether a session has held the decided branch for at least ``held_ms``.
 
-        The timer starts with the first call, and restarts when the lock is released. A release may mean that the
-        session was reset, but also that it has just finished the branch.
+        The timer starts at the first call of this method. It restarts when the session releases the branch's lock,
+        because a release does not prove that the session was reset. The session may have just finished the branch.
         """
         self._decided_at = min(self._decided_at, now)
         since = self._decided_at if self.session is None else max(self._decided_at, self._changed_at)
@@ -73,8 +76,8 @@ class HolderTracker:
     def record_failed_attempt(self, holders: HoldingSessions, now: float) -> bool:
         """Record that the branch is still prepared after an attempt to finish it.
 
-        If the branch's named lock was never seen, any session in ``holders`` may hold the branch. Returns whether there
-        are such candidate sessions.
+        If the branch's named lock was never observed, the session that holds the branch is unknown. Every session in
+        ``holders`` is then a candidate. Returns True if there is at least one candidate.
         """
         if not self._had_lock:
             self._suspects, self._tried_at = self._suspects or holders.sessions, now

@@ -130,8 +130,11 @@ def listing(config: Config) -> list[ListedResource]:
 def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupResult:
     """Create the marker table if it is missing, add the resource's owner row, and check the database.
 
-    If the ``cluster`` id is unknown (""), the resolver adds the owner row later. Raises Unavailable if the database is
-    unreachable, and ConfigError if it rejects a statement or belongs to another resource.
+    ``cluster`` is the cluster id, or "" if the id is unknown. Without the id, the owner row is left for the resolver to
+    add later.
+
+    Raises Unavailable if the database is unreachable. Raises ConfigError if the database rejects a statement or belongs
+    to another resource.
     """
     with session_of(resource, "; run this with a url whose user may create tables there, once") as session:
         schema.create_marker_table(session)
@@ -143,8 +146,11 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedBranchInfo]:
     """Return the prepared branches that other clusters left in a copied database.
 
-    Raises LocalProtocolError if one of those clusters still uses the database, because a rollback would split its
-    transactions. Also raises it if the resource has no owner row, because the check needs that row's timestamp.
+    Raises LocalProtocolError if one of those clusters still uses the database. Rolling back that cluster's branches
+    could leave its transactions partly committed.
+
+    This check needs the timestamp of the resource's owner row. LocalProtocolError is therefore also raised if branches
+    were found and the owner row is missing.
     """
     owner = Owner(cluster, resource.name)
     with session_of(resource) as session:
@@ -181,9 +187,10 @@ def roll_back(resource: ResourceConfig, branches: list[PreparedBranchInfo]) -> i
 
 
 def not_held(session: DriverSession, gids: list[Gid]) -> list[Gid]:
-    """Return the ``gids`` whose named lock is free.
+    """Return the branches in ``gids`` whose named lock is not held by any session.
 
-    On servers that bind branches to sessions, this also sleeps so that closing sessions can detach (see holds.py).
+    Some database servers bind a prepared branch to its session. On such a server, this function also sleeps briefly, so
+    that sessions that are closing can detach from their branches (see holds.py).
     """
     holders = session.run(session.dialect.read_holders(gids))
     if holders is None:

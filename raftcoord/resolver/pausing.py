@@ -75,10 +75,10 @@ class PauseController:
             self._covered_until = now + _REPORT_TTL_S
 
     def _is_replaced_by(self, other: Mapping[str, Any], own: Mapping[str, Any]) -> bool:
-        """Return whether the report ``other`` comes from a peer that can stand in for this resolver.
+        """Return whether the report ``other`` comes from a peer that can do this resolver's work.
 
-        While this resolver is paused, any peer counts. Otherwise the peer must be healthier, or equally healthy with a
-        lower id.
+        If this resolver is already paused, any peer qualifies. Otherwise, a resolver that reports no error takes
+        precedence over one that reports an error. In a tie, the resolver with the lower id takes precedence.
         """
         other_id, own_id = other["reporter"], own["reporter"]
         is_peer = other["branch"] == own["branch"] and other_id[:_PEER_PREFIX_LENGTH] == own_id[:_PEER_PREFIX_LENGTH]

@@ -164,7 +164,11 @@ class Resource:
 
     @property
     def takes_outcomes(self) -> bool:
-        """Whether the resolver is unpaused and connected to a joined service's database. Thread-safe."""
+        """Whether the resolver currently accepts outcomes for joined branches from the nodes.
+
+        This is true while the resolver is connected to a joined service's database and is not paused. Any thread can
+        read this property.
+        """
         sweep = self._sweep
         return sweep is not None and sweep.joins and not self.pause.is_on
 
@@ -256,7 +260,10 @@ class Resource:
 
     @property
     def reporter(self) -> str:
-        """The id for regular reports, from which other resolvers identify the database."""
+        """The id under which this resolver sends its periodic status reports.
+
+        The id begins with a prefix that identifies the database to other resolvers.
+        """
         return self._namesakes.make_reporter_id(self.pause.random_id)
 
     def compare_with_others(self) -> None:
@@ -353,8 +360,9 @@ class Resource:
     def _fetch_finished_span(self) -> FinishedSpan:
         """Return the time span of the transactions that the ledger has finished and forgotten.
 
-        The span excludes the minimum retention period. The horizon only moves into that period if a clock is wrong. An
-        operator may then lower the horizon again, so those markers must be kept.
+        The span excludes transactions that are younger than the minimum retention period. The horizon passes such
+        recent transactions only if a clock is wrong. An operator may then lower the horizon again, so the markers of
+        these transactions must be kept.
         """
         since_ms, before_ms = self._ledger.ask(operations.FINISHED)
         wall_ms = min(self._ledger.node_info()["wall_ms"], self._wall_ms())

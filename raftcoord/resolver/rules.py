@@ -133,10 +133,10 @@ class TrackedBranch:
         self.next_at = now + backoff_ms / 1000 * (0.5 + jitter / 2)
 
     def ask_again(self, now: float, waiting: int) -> None:
-        """Schedule the next ledger query for a branch that an operator must decide.
+        """Schedule the next ledger query for a branch that is waiting for an operator's decision.
 
-        There is no backoff, because the branch holds locks. The interval grows with ``waiting``, the number of other
-        unresolved branches.
+        Repeated queries do not back off, because the branch holds its locks until it is finished. The interval does
+        grow with ``waiting``, which is the number of other unresolved branches.
         """
         self.next_at = now + self.bounds.every_ms / 1000 * (1 + waiting // RESOLVER_ASKS_MAX)
 

@@ -119,7 +119,10 @@ class BranchLeft(NamedTuple):
 
 
 def by_reason(left: Iterable[BranchLeft]) -> list[str]:
-    """Group branches by reason, and return one line per group with its first branch and the number of others."""
+    """Group the branches by reason, and return one line of text per reason.
+
+    Each line names the group's first branch, how many more branches the group has, and the reason.
+    """
     found: dict[str, list[Gid]] = {}
     for gid, why in left:
         found.setdefault(why, []).append(gid)
@@ -163,7 +166,11 @@ class SweepReport:
         return ", ".join(f"{count} {action}" for action, count in actions.items() if count)
 
     def add(self, later: SweepReport) -> None:
-        """Merge a later sweep into this report: sum the action counts, and replace the remaining branches."""
+        """Merge the report of a ``later`` sweep into this report.
+
+        The counts of actions are added together. The fields that describe unfinished branches are replaced with the
+        values from ``later``.
+        """
         self.committed += later.committed
         self.rolled_back += later.rolled_back
         self.completed += later.completed
@@ -423,7 +430,8 @@ class Sweep:
     def _fetch_outcome(self, gid: Gid, *, final: bool) -> Answer:
         """Return the ledger's outcome for the branch.
 
-        If ``final``, an undecided transaction is aborted, unless its application is alive.
+        If ``final`` is true and the transaction is undecided, this call aborts the transaction, unless the application
+        is still running it.
         """
         answer = self._ledger.status(gid.txid)
         if answer.state is State.UNDECIDED and (answer.reason or not final):  # see with_running_reason
@@ -433,9 +441,9 @@ class Sweep:
     def _action_for_manual_commit(self, gid: Gid) -> Act:
         """Return the action for a joined branch whose transaction an operator has committed manually.
 
-        A manual COMMIT is recognized by its reason, and the nodes report it for every branch. However, a service may
-        have prepared a request that its caller never accepted. The branch is therefore rolled back unless the decision
-        lists it.
+        A manual COMMIT differs from a normal one in that it has a reason. The nodes report it as the outcome of every
+        branch of the transaction. However, a service may have prepared a branch that its caller never accepted. The
+        branch is therefore committed only if the decision lists it, and is rolled back otherwise.
         """
         row = self._ledger.ask(operations.SHOW, gid.txid)
         if row is None or row["state"] is not State.COMMITTED:  # the responding node lags behind
@@ -568,8 +576,9 @@ class Sweep:
     def _would_have_marker(self, gid: Gid) -> bool:
         """Return whether a missing marker proves that the branch was not committed.
 
-        There is no proof if the transaction is older than the marker table. The same applies to old transactions from
-        before a cluster restore. A backup can bring back completed decisions whose markers were already deleted.
+        A missing marker proves nothing if the transaction is older than the marker table. It also proves nothing for an
+        old transaction from before a cluster restore, because the backup can bring back completed decisions whose
+        markers were already deleted.
         """
         if not self._session.run(self._dialect.marker_table_predates(gid)):
             return False
@@ -641,9 +650,9 @@ class Sweep:
         self._report.left.append(BranchLeft(gid, why))
 
     def _postpone(self, gid: Gid, branch: TrackedBranch, seconds: float) -> None:
-        """Schedule a recheck of the branch in ``seconds``.
+        """Schedule another check of the branch after ``seconds``, unless its last attempt failed.
 
-        If the last attempt recorded a failure reason, report that reason again instead.
+        If the last attempt recorded a failure reason, the branch is reported as unresolved with that reason.
         """
         if branch.reason:
             self._report_unresolved(gid, branch.reason)
@@ -655,9 +664,10 @@ class Sweep:
         self._report.next_s = min(self._report.next_s, max(seconds, 0.0))
 
     def _acknowledge(self, gid: Gid) -> None:
-        """Wait for the standbys, and then acknowledge the branch to the ledger.
+        """Wait for the database's standbys to catch up, and then acknowledge the branch to the ledger.
 
-        The ledger may forget an acknowledged decision, so a failover must not bring the prepared branch back.
+        The ledger may forget a decision once it is acknowledged. Without the wait, a database failover could bring back
+        the prepared branch after its decision was forgotten.
         """
         self._session.run(self._dialect.wait_for_standby())
         self._ledger.complete(gid.txid, [gid.branch])

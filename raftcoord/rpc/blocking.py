@@ -57,7 +57,7 @@ OnNotify: TypeAlias = "Callable[[SharedConnection, str, list[Any]], None]"
 
 
 class PendingCall:
-    """A request, and the thread that waits for its reply, if there is one."""
+    """The state of one request: its frame, its reply, and the lock on which a waiting thread sleeps."""
 
     __slots__ = ("frame", "is_over", "reply", "woken")
 
@@ -96,11 +96,14 @@ def reject_notification(_conn: SharedConnection, method: str, _params: list[Any]
 
 
 class SharedConnection:
-    """A thread-safe connection, created by ``dial``. Call ``queue_request``, then ``wait`` for the reply.
+    """A thread-safe RPC connection, created by ``dial``.
 
-    ``on_end(conn, reason)`` is called once, in the thread that detects the close. ``on_notify(conn, method, params)``
-    is called in the reader thread, and after Ctrl-C possibly twice for one notification. If it raises
-    RemoteProtocolError, the connection is closed.
+    To make a request, call ``queue_request`` and then ``wait``.
+
+    ``on_end(conn, reason)`` is called once, in the thread that detects that the connection has closed.
+
+    ``on_notify(conn, method, params)`` is called in the thread that is reading from the socket. After Ctrl-C, the same
+    notification may be delivered twice. If ``on_notify`` raises RemoteProtocolError, the connection is closed.
     """
 
     def __init__(
@@ -167,10 +170,13 @@ class SharedConnection:
         return call
 
     def wait(self, own_call: PendingCall, until: float, mute_s: float = math.inf) -> Any:
-        """Return the result of the request, or an RpcError. Call it once for each request.
+        """Wait for the reply to a request, and return the result or an RpcError.
 
-        Returns SILENT at ``until`` (time.monotonic()), or earlier if the peer answers no ping for ``mute_s``
-        (keepalive.py).
+        Returns SILENT if no reply arrives by the deadline ``until``, which is a ``time.monotonic()`` value. SILENT is
+        returned earlier if the peer has sent nothing for ``mute_s`` seconds and has not responded to a ping (see
+        keepalive.py).
+
+        Call this method once for each request.
         """
         began = now = monotonic()
         self._ping_at = now + self._bounds.ping_ms / 1000
@@ -198,7 +204,7 @@ class SharedConnection:
             self._read_once()
 
     def _read_once(self) -> None:
-        """Deliver the frames that have arrived, unless another thread reads."""
+        """Dispatch the frames that have already arrived, unless another thread is reading from the socket."""
         own_call = PendingCall()
         try:
             self._wait_once(own_call, 0)
@@ -248,7 +254,10 @@ class SharedConnection:
             own_call.woken.acquire(timeout=seconds)
 
     def _try_become_reader(self, own_call: PendingCall) -> bool:
-        """Make ``own_call`` the reader if there is none, and return whether it is the reader."""
+        """Make the thread of ``own_call`` the socket's reader, unless another thread is already reading.
+
+        Returns whether this thread is the reader afterwards.
+        """
         return call_with_lock(self._roles, partial(self._choose_reader, own_call))
 
     def _choose_reader(self, own_call: PendingCall) -> bool:
@@ -274,7 +283,7 @@ class SharedConnection:
     # -- bytes ----------------------------------------------------------------------------------------------------
 
     def _flush(self) -> None:
-        """Send the requests of all threads, as much as the kernel accepts."""
+        """Send the requests that any thread has queued, until all are sent or the socket's buffer is full."""
         call_with_lock(self._sending, self._send_queued_frames)
 
     def _send_queued_frames(self) -> None:

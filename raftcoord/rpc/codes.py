@@ -164,9 +164,10 @@ def needs_action_before_retry(error: RpcError) -> bool:
 
 
 def is_decision_lost(error: RpcError) -> bool:
-    """Return whether the outcome is in doubt because its decision may be lost.
+    """Return whether ``error`` reports an outcome that is in doubt because its decision may have been lost.
 
-    An earlier release sends only the text.
+    A node that runs an earlier release sends no code in the error's details. The text of the reason is compared in that
+    case.
     """
     if error.code != IN_DOUBT:
         return False

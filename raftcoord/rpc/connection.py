@@ -56,9 +56,10 @@ class Handler(Protocol):
         """Called when the connection opens. Nothing may be sent yet."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
-        """Return the details for the response to the dialer's hello, or raise the RaftcoordError that rejects it.
+        """Handle the dialing peer's hello, and return the details to send in the response.
 
-        Only called at the accepting end. Messages that this method sends on ``conn`` follow the response.
+        Raise a RaftcoordError to reject the hello. This method is called only at the end that accepted the connection.
+        If it sends messages on ``conn``, the peer receives them after the hello response.
         """
 
     def on_request(self, conn: Connection, request_id: int, method: str, params: list[Any]) -> None:
@@ -199,7 +200,7 @@ class Connection(asyncio.Protocol):
 
     @property
     def proof(self) -> VerifiedIdentity | None:
-        """The certificate that proves ``principal``, or None."""
+        """The identity that was verified from the peer's TLS certificate, or None if there is no certificate."""
         return None if self._tls is None else self._tls.verified_identity
 
     @property
@@ -309,7 +310,10 @@ class Connection(asyncio.Protocol):
         self.reply_failure(request_id, RpcError(code, message))
 
     def reply_failure(self, request_id: int, error: RaftcoordError) -> None:
-        """Reply to a request with ``error``, which determines the code. Does nothing if the connection is closed."""
+        """Reply to a request with the exception ``error``, converted to an RPC error code and message.
+
+        Does nothing if the connection is closed.
+        """
         if not self.closed:
             self._mark_replied(request_id)
             self._queue_frame(self._error_frame(request_id, codes.to_rpc(error)))

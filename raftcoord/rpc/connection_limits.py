@@ -63,10 +63,10 @@ class ConnectionLimits:
     # -- number of connections ------------------------------------------------------------------------------------
 
     def evict_one(self) -> bool:
-        """Close one connection to make room, and return whether one could be closed.
+        """Close one connection to make room for a new one, and return whether a connection was closed.
 
-        The oldest connection without a hello goes first. Otherwise the expendable one that has been idle longest is
-        closed.
+        The first choice is the oldest connection that has not completed its hello. The second choice is the
+        longest-idle connection that is marked ``expendable`` and has no open requests.
         """
         while self._without_hello:
             conn = next(iter(self._without_hello))

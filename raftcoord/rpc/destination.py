@@ -80,7 +80,10 @@ class Destination:
         return self._parse_ip_literal() if lookup is None else self._select_addresses(lookup)
 
     async def look_up(self) -> Future[list[Address]] | None:
-        """Start or reuse a DNS lookup, wait up to its timeout, and return its future (None for an IP address)."""
+        """Start a DNS lookup or reuse an existing one, and wait until it finishes or times out.
+
+        Returns the lookup's future, which may still be pending. Returns None if the host is an IP address.
+        """
         if self._parse_ip_literal():
             return None
         lookup, wait_s = self._look_up()
@@ -146,7 +149,10 @@ def _start_lookup(host: str, port: int) -> Future[list[Address]]:
 
 
 class OpenConnection(NamedTuple, Generic[_T]):
-    """A TCP connection to ``address``, and how long it took to open (s), which is one round trip."""
+    """An open TCP connection to ``address``.
+
+    ``round_trip_s`` is the time in seconds that it took to connect, which is one network round trip.
+    """
 
     connection: _T
     address: Address

@@ -50,14 +50,16 @@ async def connect(
     bounds: ConnectionBounds = ConnectionBounds(),
     tls: TlsSessionFactory | None = None,
 ) -> tuple[Connection, dict[str, Any]]:
-    """Dial once and send the hello. Returns the connection and the details of the response.
+    """Make one attempt to connect and send the hello. Return the connection and the response's details.
 
-    ``timeout`` is the number of seconds for the TCP connection, and again for TLS and the hello, plus three round
-    trips. The lookup of a name has a limit of its own (destination.py). ``on_up`` is called with the same two values,
-    before ``handler`` gets any other message. ``tls`` creates a TLS session, and is None for plain text.
+    The TCP connection must open within ``timeout`` seconds. The TLS handshake and the hello together get another
+    ``timeout`` seconds, plus three round trips. The DNS lookup has a separate timeout (see destination.py).
 
-    Raises Unavailable if there is no response in time, NotTrusted if one end rejects the other's certificate, and
-    otherwise the error with which the peer rejected the hello.
+    ``on_up(conn, details)`` is called when the hello is accepted, before ``handler`` receives any other message.
+    ``tls`` is a factory for the TLS session, or None for an unencrypted connection.
+
+    Raises Unavailable if the peer does not respond in time, and NotTrusted if either end rejects the other's
+    certificate. If the peer rejects the hello, the peer's error is raised.
     """
     loop = asyncio.get_running_loop()
     answered: asyncio.Future[tuple[Connection, dict[str, Any]]] = loop.create_future()
@@ -109,7 +111,10 @@ def make_trust_error(host: str, port: int, error: NotTrusted) -> NotTrusted:
 
 
 def make_dial_error(host: str, port: int, timeout: float, error: OSError | RpcError) -> RaftcoordError:
-    """Convert a dial failure to a raftcoord error. ``timeout`` is the limit that a TimeoutError exceeded (s)."""
+    """Convert the ``error`` from a failed connection attempt to a raftcoord error.
+
+    ``timeout`` is the attempt's time limit in seconds. The message quotes it if ``error`` is a TimeoutError.
+    """
     if isinstance(error, socket.gaierror):
         why = error.strerror or error
         return Unavailable(
@@ -133,7 +138,11 @@ def shorten_dial_error(why: str) -> str:
 
 
 def _describe_os_error(error: OSError) -> str:
-    """Return the system's description of ``error``. asyncio's own event loop would repeat the address."""
+    """Return the operating system's description of ``error``.
+
+    The message from asyncio's default event loop is avoided, because it contains the address, which the caller already
+    shows.
+    """
     if isinstance(error, ConnectionError) and error.errno:
         return os.strerror(error.errno)
     return error.strerror or str(error)

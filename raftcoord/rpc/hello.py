@@ -25,7 +25,10 @@ METHOD: Final = "hello"
 
 
 class HelloReceiver:
-    """The handler of an accepted connection until its hello is done. Then ``handler`` replaces it."""
+    """Handles an accepted connection until the hello handshake is complete.
+
+    After the handshake, the connection's events go directly to ``handler``.
+    """
 
     def __init__(self, handler: Handler, limited_log: RateLimitedLogger) -> None:
         self._handler = handler
@@ -93,10 +96,11 @@ class HelloReceiver:
 
 
 class HelloSender:
-    """The handler of a dialed connection until its hello is answered. Then ``handler`` replaces it.
+    """Sends the hello on an outgoing connection, and handles the connection until the response arrives.
 
-    ``on_up(conn, details)`` is called at that moment, before any other message. If the hello is rejected or lost,
-    ``on_refused(error)`` is called instead, and the connection is closed.
+    If the peer accepts the hello, ``handler`` takes over the connection. ``on_up(conn, details)`` is then called before
+    any other message is delivered. If the hello is rejected or lost, ``on_refused(error)`` is called and the connection
+    is closed.
     """
 
     def __init__(

@@ -148,9 +148,10 @@ class Service:
     def post(
         self, body: bytes, headers: Mapping[str, str], timeout_s: float = CALL_S, hidden: Collection[str] = ()
     ) -> None:
-        """POST ``body`` to ``url`` itself. Raises ServiceFailed unless the status is 2xx.
+        """POST ``body`` to the service's URL, without appending a path.
 
-        ``hidden`` holds secrets that the error must not quote. Error pages often repeat the path or a header.
+        Raises ServiceFailed unless the status is 2xx. The error message can quote the response, and error pages often
+        repeat the request's path or a header. The secrets in ``hidden`` are therefore masked in the message.
         """
         what, path = f"POST to {self.origin}", self._path or "/"
         status, response_headers, answer = self._call(what, "POST", path, body, headers, timeout_s)
@@ -310,7 +311,10 @@ class _ServiceConnection:
         return response.status, response.headers, answer, response.isclosed() and not response.will_close
 
     def has_unread_data(self) -> bool:
-        """Return whether the idle socket has an EOF or extra data. The next call would mistake it for a response."""
+        """Return whether the idle socket has received an EOF or unexpected data.
+
+        Such a connection cannot be reused, because the next request would mistake that input for its response.
+        """
         return is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:

@@ -57,7 +57,10 @@ class MessageDispatcher:
         return self._reader.given
 
     def feed(self, data: bytes, transport: asyncio.Transport | None) -> None:
-        """Dispatch the messages in ``data``, or add it to the backlog. A large backlog pauses reading."""
+        """Dispatch the messages in ``data``, or buffer ``data`` if earlier messages are still waiting.
+
+        If too much data is buffered, reading from the socket is paused.
+        """
         self._transport = transport
         self._reader.feed(data)
         if not self.behind:

@@ -37,7 +37,11 @@ class Keepalive:
         self.asked_at = -math.inf
 
     def is_ping_due(self, now: float, began: float, heard_at: float) -> bool:
-        """Return whether a ping is due. Each silent period gets one ping; long-running requests ping less often."""
+        """Return whether the peer has been silent for long enough to send it a ping.
+
+        After a ping, no further ping is due until the peer sends data. The longer a request has been waiting, the
+        longer the peer may be silent before it is pinged.
+        """
         quiet_s = max(QUIET_S, (now - began) / _PING_INTERVAL_DIVISOR)
         return now - max(began, heard_at) >= quiet_s and self.asked_at <= heard_at
 

@@ -138,7 +138,10 @@ class _RejectingHandler:
 
 
 def _cap_by_file_limit(connections_max: int) -> int:
-    """Cap the connection limit at half the open-file limit, because a node has two ports and other files."""
+    """Return ``connections_max``, capped at half of the process's open-file limit.
+
+    One port must not use up the file descriptors, because a node also needs them for its second port and its files.
+    """
     return min(connections_max, max(8, resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 2))
 
 
@@ -152,10 +155,12 @@ async def listen(
     bounds: ConnectionBounds = ConnectionBounds(),
     tls: TlsSessionFactory | None = None,
 ) -> Server:
-    """Listen on ``host``:``port``, with one handler per connection. Port 0 selects a free port: see ``Server.port``.
+    """Listen on ``host``:``port``, and create a handler for each connection.
 
-    ``label`` names the port in log lines. ``tls`` creates TLS sessions, and the port accepts nothing else. Raises
-    ConfigError if the port is not available.
+    If ``port`` is 0, a free port is chosen, and ``Server.port`` holds its number. ``label`` names the port in log
+    lines. ``tls`` is a factory for TLS sessions. If ``tls`` is given, the port accepts only TLS connections.
+
+    Raises ConfigError if the port is not available.
     """
     server = Server(handler_factory, max_frame_bytes, label, bounds)
 

@@ -31,7 +31,7 @@ _EXTRA_CANDIDATE_ROWS: Final = 32
 
 @dataclass
 class Span:
-    """The ``due_ms`` range of one function's jobs in a given state and stage."""
+    """The earliest and latest due times of a group of jobs that have the same function, state and stage."""
 
     state: JobState
     name: str
@@ -69,7 +69,7 @@ class Backlog:
 
     @property
     def needs_sweep(self) -> bool:
-        """Whether the last survey read a full page, so that older due rows may remain."""
+        """Whether older due rows may still be unread, because ``scan_newest`` found a full page."""
         return bool(self._sweeps)
 
     def build_probe_queries(self, now_ms: int) -> list[str]:

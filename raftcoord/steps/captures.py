@@ -57,7 +57,10 @@ _COOKIE_SECRET: Final = "SECRET_KEY"
 
 
 class DecoratedFunction:
-    """A step or task. If a function captures one, only its ``function`` is compared."""
+    """A base class that marks an object as a step or task.
+
+    When captured values are compared, a captured step or task is represented only by its ``function`` attribute.
+    """
 
     function: Callable[..., Any]
 
@@ -110,7 +113,10 @@ class Captures:
         )
 
     def is_same_application(self, other: Captures) -> bool:
-        """Return whether both capture Flask applications that differ only in their cookie secret."""
+        """Return whether ``self`` and ``other`` capture equivalent Flask applications.
+
+        The applications may differ only in their cookie secret.
+        """
         if not self._flask_configs or self._hashes_without_secret != other._hashes_without_secret:
             return False
         # The current settings are compared too, because an account can be configured after the decorator has run.
@@ -170,7 +176,10 @@ def _get_standard_flask_attributes() -> set[str]:
 
 
 def check_schedulable(function: _Registered) -> None:
-    """Raise LocalProtocolError if a worker would run another definition instead of ``function``."""
+    """Raise LocalProtocolError if a worker would mistake a newer definition of ``function`` for this one.
+
+    The newer definition is allowed if the two definitions are interchangeable.
+    """
     function._captures.read_late_bound_variables()
     refresh_identity(function)  # even if another thread has just read the variables
     read_late_bound_variables(function)
@@ -229,10 +238,10 @@ def register_definition(new: _Registered) -> None:
 
 
 def choose_definition(name: str, job: Source | None, newest: _F) -> _F | str:
-    """Return the definition that can run a job, or an error message if none can.
+    """Return the definition of a step or task that can run a job, or an error message if none can.
 
-    ``name`` and ``job`` are the function name and Source in the job's row. ``newest`` is the latest definition of the
-    candidate function.
+    ``name`` is the function name stored in the job's row, and ``job`` is the Source stored there. ``newest`` is this
+    process's most recent definition of the step or task.
     """
     read_late_bound_variables(newest)
     definitions = {each._identity.captured: each for each in newest._definitions.copy().values()}
@@ -336,9 +345,12 @@ def unwrap_callable(function: Any) -> Any:
 
 
 def _are_interchangeable(one: Any, other: Any, depth: int = 0) -> bool:
-    """Return whether two functions have the same code, and have captured the same objects or equal plain values.
+    """Return whether two functions have the same code and equivalent captured values.
 
-    Functions with different globals always count as interchangeable, because their module was imported twice.
+    Captured values are equivalent if they are the same object, or are equal plain values.
+
+    If the two functions have separate ``__globals__`` dicts, their module was imported twice. The result is then True
+    without further comparison.
     """
     if one is other:
         return True
@@ -416,9 +428,12 @@ def _get_symbols_with_helpers(function: Any) -> set[object]:
 
 
 def _add_property_symbols(kind: type, words: set[object]) -> set[object]:
-    """Return ``words`` plus the symbols used by each property of ``kind`` that ``words`` names.
+    """Extend the set of symbols ``words`` with the symbols that properties of the class ``kind`` use.
 
-    Methods are included only for frozen classes, because other methods may use mutable state.
+    A property is examined only if its name is in ``words``. Methods are examined too if ``kind`` is a frozen dataclass.
+    The methods of other classes are skipped, because they may use mutable state.
+
+    Returns the extended set without modifying ``words``.
     """
     for _ in range(_HELPER_DEPTH_MAX):
         for member in [each for base in kind.__mro__ for name, each in list(vars(base).items()) if name in words]:
@@ -504,11 +519,15 @@ def _iter_plain_values(
     *,
     with_properties: bool = False,
 ) -> Iterator[tuple[str, str]]:
-    """Yield (path, text) for each plain value reachable from ``roots``.
+    """Yield (path, text) for each plain value that is reachable from ``roots``.
 
-    The search is breadth first, and is limited in depth and size. If ``words`` is given, only those attributes and keys
-    are followed. Otherwise, non-plain objects are yielded too, with their type or function name as the text.
-    ``visited`` collects every value, keyed by path.
+    The search is breadth first. Both its depth and the number of values are limited.
+
+    If ``words`` is given, the search follows only the attributes and keys named in ``words``. If ``words`` is None,
+    objects that are not plain values are yielded too. Their text is the name of their type or, for a function, the
+    function's name.
+
+    If ``visited`` is given, every value found is stored in it, keyed by path.
     """
     queue = deque((name, each, 1) for name, each in roots.items())
     seen: dict[int, object] = {}

@@ -174,9 +174,10 @@ class Dispatcher(JobRunner):
             self.backlogs[kind].jobs.renew(jobs)
 
     def release_leases(self, kind: Kind) -> None:
-        """Release the leases on a graceful shutdown, so that the jobs do not count as crashed.
+        """Release the leases of running jobs on a graceful shutdown, so that the jobs do not count as crashed.
 
-        The jobs may run until the process exits, so their rows are not due before the leases would have expired.
+        A job may keep running until this process exits. It therefore does not become due again until its lease would
+        have expired.
         """
         jobs, running = self.backlogs[kind].jobs, list(self._leased[kind].copy().values())
         if running and jobs.end_leases(running, last_error=_WORKER_STOPPED_MESSAGE):
@@ -242,7 +243,10 @@ class Dispatcher(JobRunner):
                 super().run(jobs, job, call_with_lease)
 
     def _confirm_lease_expired(self, kind: Kind, job: Job) -> bool:
-        """Give the owner of an expired lease time to renew it, and return whether this worker may take it over."""
+        """Return whether this worker may take over a job whose lease has expired.
+
+        This method first waits for a grace period, so that the current owner can renew the lease.
+        """
         jobs, grace_ms = self.backlogs[kind].jobs, limits.JOB_LEASE_MS * _LEASE_GRACE_FRACTION
         if self._writable_ms[kind] < job.due_ms:  # one wait serves all leases of a dead worker
             jobs.touch(job)

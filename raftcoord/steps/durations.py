@@ -21,6 +21,9 @@ class StepDurations:
         self._calls[step] = [*self._calls.get(step, ()), (monotonic(), seconds)][-_SAMPLES_MAX:]
 
     def min_duration_s(self, step: object) -> float:
-        """Return the shortest recent duration, or 0. The minimum is used because durations vary by argument."""
+        """Return the shortest recent duration of ``step`` in seconds, or 0 if there is no recent measurement.
+
+        The minimum is used because a step's duration depends on its arguments.
+        """
         oldest = monotonic() - _SAMPLE_TTL_S
         return min([seconds for at, seconds in self._calls.get(step, ()) if at > oldest] or [0.0])

@@ -252,7 +252,10 @@ class Task(_Registered, Generic[_P]):
 
 
 def _wrap_with_step_defaults(lookup: Callable[..., Any], signature: inspect.Signature) -> Callable[..., Any]:
-    """Wrap ``lookup`` so that it receives the step's default arguments if it cannot be called without them."""
+    """Wrap a step's ``lookup`` function so that missing arguments are filled in from the step's defaults.
+
+    The defaults are added only if the given arguments do not match the signature of ``lookup``.
+    """
     if all(each.default is each.empty for each in signature.parameters.values()):
         return lookup
 

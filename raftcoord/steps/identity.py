@@ -63,7 +63,7 @@ class Source(NamedTuple):
         return json.dumps({name: each for name, each in self._asdict().items() if each}, separators=(",", ":"))
 
     def find_changed_values(self, current: Source) -> list[str]:
-        """Return the paths in ``used`` whose hash differs in ``current``."""
+        """Return the paths of the captured values whose hashes differ between this Source and ``current``."""
         return [name for name, each in (self.used or {}).items() if (current.used or {}).get(name, each) != each]
 
     def is_same_program(self, current: Source, name: str) -> bool:

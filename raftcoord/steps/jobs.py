@@ -54,7 +54,10 @@ _GROUP_BY_FUNCTION_SQL: Final = (
 
 
 class DueRows(NamedTuple):
-    """The due rows of one function and stage, with the range of their ``due_ms``."""
+    """A summary of the due jobs that share a function and a stage.
+
+    ``rows`` is the number of jobs. ``first_ms`` and ``last_ms`` are the earliest and the latest due time.
+    """
 
     name: str
     source: str | None
@@ -108,9 +111,9 @@ class Jobs:
         return self._run_sql_program(self.table.update, condition, *expressions, **columns)
 
     def apply(self, transition: Transition, rows: str, **columns: Value) -> int:
-        """Apply ``transition`` to the eligible rows that match the SQL condition ``rows``, and return their count.
+        """Apply ``transition`` to the rows that match the SQL condition ``rows``, and return the number updated.
 
-        The condition must filter by id or request.
+        A row is skipped if its current state does not allow the transition. The condition must filter by id or request.
         """
         now_ms, after = self._now_ms(), columns.get("state", transition.value.after)
         if after in FINISHED:
@@ -136,7 +139,10 @@ class Jobs:
         return f"{self.table.where(id=job.id, owner=job.owner)} AND {self._unfinished}"
 
     def where_owned_by(self, ids: Collection[str], attempts: Collection[str]) -> str:
-        """Return a SQL condition for the unfinished steps in ``ids`` whose owner is a txid in ``attempts``."""
+        """Return a SQL condition for the unfinished steps in ``ids`` that the given transactions own.
+
+        ``attempts`` holds the txids of these transactions.
+        """
         return self.table.where(id=ids, owner=attempts, state=UNFINISHED)
 
     def take_over(self, step: Job, txid: str, due_ms: int, settled_ms: int) -> None:
@@ -189,7 +195,8 @@ class Jobs:
     ) -> list[DueRows]:
         """Count the rows due between ``first_ms`` and ``last_ms``, grouped by function and stage.
 
-        Only the oldest (or ``newest``) ``count`` rows are read, or all of them if ``count`` is None.
+        The query reads at most ``count`` rows, or all rows if ``count`` is None. It starts with the oldest row, unless
+        ``newest`` is set.
         """
         columns, due = f"name, source, {STAGE} AS stage, due_ms", self.where_due_between(state, first_ms, last_ms)
         rows: list[Any] = self._run_sql_program(
@@ -228,7 +235,10 @@ class Jobs:
         return next(iter(self.select(self.where_unchanged(job._replace(owner=owner)))), None)
 
     def touch(self, job: Job) -> None:
-        """Run a no-op update on the job's row, to check that its owner would be able to renew the lease."""
+        """Check that the job's row is writable, by running an update that changes nothing.
+
+        If the update succeeds, the worker that owns the job is also able to renew its lease.
+        """
         self.update(self.table.where(id=job.id), "due_ms = due_ms")
 
     def renew(self, jobs: Collection[Job]) -> None:

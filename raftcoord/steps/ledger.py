@@ -18,10 +18,10 @@ _BACKOFF_S: Final = 5.0
 
 
 class Ledger:
-    """A worker's access to the ledger.
+    """Lets a worker query the cluster's ledger.
 
-    If ``is_awaited`` is true, open steps are not undone while the cluster is unreachable. It is false for a client with
-    a single database, whose transactions can commit without the ledger.
+    If ``is_awaited`` is true, open steps are not undone while the cluster is unreachable. A client with a single
+    database sets ``is_awaited`` to false, because its transactions can commit without the ledger.
     """
 
     def __init__(self, *, is_awaited: bool = False) -> None:

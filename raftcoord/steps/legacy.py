@@ -35,7 +35,7 @@ _FINAL_LOOKUP_DELAY_MS_MAX: Final = 3_600_000
 
 
 def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
-    """Return the time until which release 0.3 repeats a lookup that finds nothing.
+    """Return the time at which release 0.3 stops retrying a lookup that finds nothing.
 
     ``due_ms`` is the latest time at which the step may have been called.
     """
@@ -43,19 +43,22 @@ def final_lookup_ms(key_lifetime_ms: int, due_ms: int) -> int:
 
 
 def first_undo_ms(step: Job, result: str | None) -> int | None:
-    """Estimate when an undo was first sent, for a step that lacks ``undo_ms``.
+    """Estimate when a step's undo was first sent, if the step's row has no ``undo_ms``.
 
-    A storable ``result`` is always written to the row before the undo is sent. If the row lacks that result, return
-    None, because the undo was never sent. Otherwise return the step's creation time as a lower bound.
+    ``result`` is the step's serialized result, or None if it cannot be stored. A storable result is always written to
+    the row before the undo is sent. So if the result is missing from the row, the undo was never sent, and the function
+    returns None. Otherwise it returns the step's creation time, which is a lower bound.
     """
     return step.at_ms if result == step.result else None
 
 
 def was_rolled_back(store: Store, step: Job) -> bool:
-    """Return whether a release 0.3 transaction rolled this step back and then committed.
+    """Return whether a transaction of release 0.3 rolled this step back and then committed.
 
-    Such a rollback leaves no claim, so it looks like a lost commit. The transaction's key row proves that the commit
-    was not lost. SQLite always gives False, because its journal file may be older than the file with the keys.
+    Release 0.3 leaves no claim for such a step, so the database appears to have lost the commit. If the transaction's
+    key row exists, the commit was not lost.
+
+    For SQLite, the result is always False, because the journal file may be older than the file that holds the keys.
     """
     return (
         step.source is None and store.file is None and bool(store.select_keys(**step.request.columns(), txid=step.txid))
@@ -70,10 +73,11 @@ def add_origins(store: Store, jobs: Jobs) -> None:
 
 
 def link_journal(connect: Callable[[Path], DriverSession], home: Path, former: Path, path: Path) -> None:
-    """Make ``former`` a symbolic link to the journal file at ``path``, merging any rows that it contains.
+    """Replace the old journal file ``former`` with a symbolic link to the journal file at ``path``.
 
-    If ``home`` is a symbolic link, release 0.3 keeps its journal at ``former``, next to that link. Running 0.3
-    processes follow the new link.
+    Any rows in ``former`` are first merged into ``path``. The old location matters when ``home`` is itself a symbolic
+    link: release 0.3 then keeps its journal next to ``home`` instead of next to the real database file. Processes that
+    still run release 0.3 reach ``path`` through the new link.
     """
     if not former.exists():
         with suppress(OSError):  # only those processes need it

@@ -27,9 +27,10 @@ def compute_variant(function: Callable[..., Any]) -> str:
 
 
 def are_different(qualname: str, one: str, other: str) -> bool:
-    """Return whether two unequal results of ``compute_variant`` belong to different operations.
+    """Return whether two variants of a local function are separate operations.
 
-    They do if they wrap different functions, or if both functions are assigned to global variables.
+    ``one`` and ``other`` are unequal results of ``compute_variant``. They are separate operations if each wraps a
+    function that the other does not wrap, or if both are assigned to global variables.
     """
     ours, theirs = set(one.split()[1:]), set(other.split()[1:])
     if ours - theirs and theirs - ours:

@@ -69,7 +69,10 @@ class Origin:
 
 
 def _get_file_id(file: Path) -> str:
-    """Identify a file by inode and path, because a new file can replace one that was moved."""
+    """Return an id made of the file's inode and path, or "" if the file cannot be accessed.
+
+    The path alone is not enough, because a file can be moved and a new file created in its place.
+    """
     with suppress(OSError):
         return f"{file.stat().st_ino}:{quote(bytes(file.resolve()))}"
     return ""

@@ -59,10 +59,13 @@ def count_by_function(jobs: Jobs, condition: str, now_ms: int) -> list[JobCounts
 
 
 def count_pending_jobs(store: Store, jobs: Jobs, committed_max: int) -> tuple[list[JobCounts], list[Job]]:
-    """Return the pending job counts, and a list of committed steps that only appear overdue.
+    """Count the pending jobs, and list the steps that appear overdue but have already committed.
 
-    A function can have several JobCounts. An open step is counted only if it is overdue and has no committed claim. If
-    it has such a claim, it goes into the list instead. The scan stops once the list has reached ``committed_max``.
+    Returns (counts, committed steps). The counts may contain several entries for one function.
+
+    Open steps are ignored unless they are overdue. An overdue open step is listed as committed if its transaction has
+    committed its claim, and is counted otherwise. The scan of open steps stops once it has found at least
+    ``committed_max`` committed steps.
     """
     where, now_ms, after = jobs.table.where, store.now_ms(), ""
     found = count_by_function(jobs, where(state=_NON_OPEN_STATES), now_ms)
@@ -88,7 +91,7 @@ def read_last_error(jobs: Jobs, name: str) -> str:
 def is_catching_up(store: Store, jobs: Jobs, name: str) -> bool:
     """Return whether a worker recently finished an overdue job of the function ``name``.
 
-    This detects an active worker whose leases are too short to be observed.
+    This shows that a worker is active, even if its jobs finish so quickly that a query never sees one of them leased.
     """
     finished = jobs.table.where(state=JobState.UNDONE if jobs is store.steps else JobState.DONE)
     rows = jobs.columns("name, at_ms, changed_ms", f"{finished} ORDER BY due_ms DESC LIMIT {limits.JOB_PAGE_ROWS}")

@@ -21,10 +21,10 @@ _F = TypeVar("_F", bound="_Registered")
 
 
 class Registry(dict[str, _F]):
-    """The steps or the tasks of this process: the newest definition of each name.
+    """Maps each step name or task name in this process to its newest definition.
 
-    All definitions of a name share the dict ``_definitions``. Readers copy a dict before they iterate over it, so they
-    need no lock.
+    All definitions with the same name share one ``_definitions`` dict. Readers need no lock, because they copy a dict
+    before iterating over it.
     """
 
     def add(self, new: _F) -> _F:
@@ -114,9 +114,10 @@ def _choose_unique_function(name: str, job: Source | None, functions: list[_F]) 
 
 
 def _get_former_job_names(function: _Registered) -> list[str]:
-    """Return every dotted suffix of the function's former names.
+    """Return the job names that may have been stored for the function's former names.
 
-    Any suffix may be the stored job name, because both module names and job names can contain dots.
+    A former name "a.b.c" gives "a.b.c", "b.c" and "c". Both module names and job names can contain dots, so any of
+    these suffixes may be the job name.
     """
     return [each.split(".", at)[-1] for each in function._former_names for at in range(each.count(".") + 1)]
 

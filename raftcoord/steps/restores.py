@@ -26,8 +26,11 @@ _WAITING_MESSAGE: Final = "waits for the cluster, to check that its transaction 
 def may_undo_or_reuse(store: Store, step: Job, *, is_own: bool, has_key: bool = False) -> bool:
     """Return whether an unfinished step may be undone or reused.
 
-    A step that a restore has put in doubt is held, or left for a later check. ``is_own`` means that the caller ran the
-    step. ``has_key`` means that the caller holds the request's key, so no other branch can hold the claim.
+    If a database restore may have made the step's row unreliable, the result is False. The step is then either held for
+    an operator or checked again later.
+
+    ``is_own`` means that the caller ran the step. ``has_key`` means that the caller holds the request's key, so no
+    other branch can hold the step's claim.
     """
     if step.state is JobState.OPEN and store.steps.get_copy_reason(step) and store.find_committed_steps([step.id]):
         return False  # clean-up finishes it
@@ -53,7 +56,10 @@ def may_undo_or_reuse(store: Store, step: Job, *, is_own: bool, has_key: bool = 
 
 
 def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple[list[Job], Job | None]:
-    """Return a request's pending steps, and the first in-doubt step or None."""
+    """Return a request's pending steps, together with the first of them that is in doubt.
+
+    The second value is None if no step is in doubt.
+    """
     found = store.steps.list_unfinished(request)
     stopped = {
         each.id
@@ -68,9 +74,11 @@ def load_earlier_steps(store: Store, request: RequestId, own: set[str]) -> tuple
 
 
 def hold_copied(store: Store) -> None:
-    """Hold copied jobs before they are due, so that an operator sees all of them.
+    """Put the jobs that came from a dump or copy of a database on hold.
 
-    This scans the whole backlog, so it runs only on the first call and again whenever a due job turns out to be a copy.
+    Jobs that are not due yet are included, so that an operator sees all affected jobs. This requires a scan of the
+    whole backlog. The scan therefore runs on the first call, and is repeated only after a due job has turned out to be
+    a copy.
     """
     for jobs in (store.steps, store.tasks):
         if jobs.may_have_copies:
@@ -84,7 +92,11 @@ def hold_copied(store: Store) -> None:
 
 
 def hold_dumped(store: Store) -> None:
-    """Hold the jobs restored from a dump. Unlike ``hold_copied``, this does not need the workers' environment."""
+    """Put the jobs that were restored from a dump on hold.
+
+    Unlike ``hold_copied``, this function does not depend on RAFTCOORD_COPY, so it can run outside the workers'
+    environment.
+    """
     for jobs in (store.steps, store.tasks):
         _hold_all(store, jobs, jobs.table.where_dumped, DUMPED_MESSAGE)
 

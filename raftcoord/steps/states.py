@@ -119,7 +119,7 @@ CANCELLED: Final[Mapping[str, Value]] = {"state": JobState.NOT_CALLED, "argument
 
 
 def first_owner(state: JobState, txid: str) -> str:
-    """Return the owner of a row that the transaction ``txid`` creates."""
+    """Return the initial ``owner`` of a new job row: ``txid`` for an open step, and "" otherwise."""
     return txid if state is JobState.OPEN else ""
 
 
@@ -254,7 +254,10 @@ class Transition(enum.Enum):
     GIVE_UP = Rule(PENDING, JobState.GIVEN_UP, _FINISH_ASSIGNMENTS)
 
     def sql(self, rows: str, now_ms: int, *, is_step: bool) -> list[str]:
-        """Return the WHERE condition, followed by the assignments. ``rows`` must filter by id or request."""
+        """Return the SQL for this transition as a list: the WHERE condition, followed by the SET assignments.
+
+        ``rows`` is the SQL condition that selects the jobs. It must filter by id or request.
+        """
         rule: Rule = self.value
         sets = list(rule.sets)
         if after := JobState.UNDOING if is_step and rule.after is JobState.WAITING else rule.after:
@@ -267,7 +270,10 @@ class Transition(enum.Enum):
 
 
 def release_transitions(*, is_forced: bool) -> tuple[Transition, ...]:
-    """Return the transitions that together release any held row. They must be applied in this order."""
+    """Return the transitions that release jobs from a hold, in the order in which they must be applied.
+
+    Together, the transitions cover every kind of held job.
+    """
     return (
         Transition.RELEASE_OPEN,
         Transition.RELEASE_NOT_DUE,
@@ -292,7 +298,10 @@ STEP_COLUMNS: Final = (
 
 
 class RequestId(NamedTuple):
-    """Names a request across its attempts. Without a key, ``key`` is "" and ``scope`` is random."""
+    """Identifies a request. All attempts of the request have the same id.
+
+    If the request has no idempotency key, ``key`` is "" and ``scope`` is random.
+    """
 
     key: str
     scope: str
@@ -368,7 +377,7 @@ class Job(NamedTuple):
 
     @property
     def is_paused(self) -> bool:
-        """Whether only an operator's hold prevents the job from running."""
+        """Whether an operator has put the job on hold, and nothing else prevents it from running."""
         return self.state is JobState.HELD and self.owner not in ("", _PAUSED_RECHECK)
 
     @property
@@ -378,12 +387,15 @@ class Job(NamedTuple):
 
     @property
     def has_lease(self) -> bool:
-        """Whether the job was leased and has no recorded result. It may still be running after the lease expires."""
+        """Whether a worker has leased the job and has not yet recorded how the attempt ended.
+
+        An expired lease also counts, because the job may still be running.
+        """
         return len(self.owner) in _LEASE_LENGTHS
 
     @property
     def is_queued(self) -> bool:
-        """Whether the first undo attempt is waiting only for later steps to be undone."""
+        """Whether the step is ready for its first undo attempt as soon as the later steps have been undone."""
         return self.owner == _QUEUED_OWNER
 
     @property
@@ -407,7 +419,10 @@ class Job(NamedTuple):
         return self.settled_ms == _CALLED_TWICE
 
     def is_in_grace_period(self, now_ms: int) -> bool:
-        """Return whether the undo of an untried step still waits for its transaction or a retry."""
+        """Return whether the step's undo is still delayed, so that its transaction or a retry can commit.
+
+        This applies only to a step whose undo has not been attempted yet.
+        """
         return not self.is_queued and self.due_ms > now_ms
 
     def is_leased(self, now_ms: int) -> bool:

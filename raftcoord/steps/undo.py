@@ -47,7 +47,7 @@ _KEY_EXPIRY_MARGIN_MS_MAX: Final = 600_000
 
 @dataclass
 class KnownStep:
-    """A step that the program has run itself, with its result or UNKNOWN."""
+    """A step that this process has run. ``result`` is UNKNOWN if the step has not returned a result."""
 
     step: Step[..., Any]
     result: Any = UNKNOWN
@@ -100,10 +100,10 @@ class Undoer:
                 self._steps.update(f"{unchanged} AND due_ms <= {now_ms}", due_ms=now_ms + limits.CLAIM_WAIT_MS, **error)
 
     def undo_now(self, request: RequestId, ids: Collection[str], attempts: Collection[str]) -> None:
-        """Make the first undo attempt for each step in ``ids``. A worker retries any that fail.
+        """Make the first undo attempt for each step in ``ids``. A worker retries the undos that fail.
 
-        Steps still owned by a txid in ``attempts`` lose their grace period. Steps that a duplicate request has taken
-        over keep theirs.
+        ``attempts`` holds the txids of the caller's transactions. If one of these transactions still owns a step, the
+        step's grace period ends early. If a duplicate request has taken the step over, the grace period continues.
         """
         jobs = [job for job in self._steps.list_unfinished(request) if job.id in ids]
         if len(jobs) > 1:  # one undo may hang, and a worker must then continue with the others
@@ -162,8 +162,8 @@ class Undoer:
     def _postpone(self, job: Job, blockers: list[Job]) -> None:
         """Postpone the undo of ``job``, because the steps in ``blockers`` must be undone first.
 
-        If a blocker is failing, the job's ``last_error`` names it. The row is left unchanged if a transaction may still
-        commit all these steps.
+        If a blocker's undo is failing, that blocker is named in the job's ``last_error``. The job's row is left
+        unchanged if a transaction may still commit the job and all its blockers.
         """
         failing = next((each for each in blockers if each.last_error and not self._may_commit(each)), None)
         has_deferred_blocker = any(each.id in self._deferred for each in blockers)  # its thread continues here
@@ -310,7 +310,8 @@ class Undoer:
     def _check_own_result(self, job: Job, step: Step[..., Any], result: Any) -> None:
         """Raise _NeedsOperator if the lookup's result may belong to another call of the step.
 
-        This can happen if the lookup ignores the key, and searches by order number instead.
+        This can happen if the lookup ignores the idempotency key and searches by another value, such as an order
+        number.
         """
         if self._store.now_ms() - job.at_ms >= self._store.kept_ms:
             others, whose = [], "a later retry, whose records have expired"
@@ -325,9 +326,10 @@ class Undoer:
             )
 
     def _find_similar_step(self, job: Job) -> Job | None:
-        """Return another open or committed step of the same function, or None.
+        """Return another step whose result a lookup could mistake for the result of ``job``, or None.
 
-        The step must belong to the same request, or be newer and have the same arguments.
+        Such a step is open or committed, and calls the same function as ``job``. It either belongs to the same request,
+        or is newer than ``job`` and has the same arguments.
         """
         where = self._steps.table.where
         standing = where(name=job.name, state=(JobState.OPEN, JobState.COMMITTED))
@@ -337,9 +339,10 @@ class Undoer:
         return None
 
     def _handle_empty_lookup(self, job: Job, asked_ms: int, last_ms: int) -> None:
-        """Schedule another lookup, or mark the step as not called once ``last_ms`` is reached.
+        """Schedule another lookup after one that found nothing, or mark the step as not called.
 
-        The row is left unchanged if the application has stored a late result.
+        The step is marked as not called if the lookup ran at or after the deadline ``last_ms``. The row is left
+        unchanged if the application has stored the step's result in the meantime.
         """
         row = self._steps.table.where(id=job.id)
         if asked_ms >= last_ms:
@@ -350,11 +353,14 @@ class Undoer:
 
 
 def _is_result_key_specific(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
-    """Return whether the lookup's ``result`` is specific to this job's key.
+    """Return whether the lookup's ``result`` depends on this job's idempotency key.
 
-    The lookup is repeated with the keys in ``others`` and with an unused key. The other steps' stored results cannot be
-    used, because they are erased and may have had another form. Equal results prove nothing: two reservations can
-    return the same item and quantity.
+    To find out, the lookup is repeated with an unused key and with ``others``, the keys of similar steps. The stored
+    results of those steps cannot be compared instead: they are erased when a step finishes, and their format may differ
+    from the lookup's.
+
+    Equal results for two steps do not prove that the lookup ignores the key. For example, two reservations can return
+    the same item and quantity.
     """
     own = _hash_result(result)
     for key in (*others, unused := str(TxId.new())):

@@ -55,14 +55,21 @@ def digest(text: str) -> str:
 
 
 def fingerprints(value: object) -> tuple[str, ...]:
-    """Return the value's digest, followed by the release 0.3.0 digest if it differs. Raises LocalProtocolError."""
+    """Return the digests that identify ``value``.
+
+    The first digest is in the current format. If release 0.3.0 computes another digest for the same value, that digest
+    comes second. Raises LocalProtocolError if the value cannot be serialized.
+    """
     pack = partial(_pack, value, "the fingerprint", _FINGERPRINT_BYTES_MAX)
     packed, has_more_data = pack(DetailLevel.DATA)
     return (_digest(packed), _digest(pack(DetailLevel.RELEASE_0_3)[0])) if has_more_data else (_digest(packed),)
 
 
 def typed_digest(value: object) -> str:
-    """Return a hash of ``value`` that also covers its storable types. Raises LocalProtocolError."""
+    """Return a hash of both the data and the types in ``value``.
+
+    Only types that can be stored affect the hash. Raises LocalProtocolError if the value cannot be serialized.
+    """
     return _digest(_pack(value, "the arguments", _FINGERPRINT_BYTES_MAX, DetailLevel.TYPES)[0])
 
 
@@ -84,7 +91,10 @@ def importable_name(function: object) -> str:
 
 
 def _pack(value: object, what: str, bytes_max: int, detail: DetailLevel) -> tuple[bytes, bool]:
-    """Return the packed snapshot, and whether it has data that release 0.3.0 left out."""
+    """Serialize ``value``, and return (bytes, has_more_data).
+
+    ``has_more_data`` is true if the bytes include data that release 0.3.0 did not store.
+    """
     snapshots = SnapshotEncoder(is_payload=False, purpose="", bytes_max=bytes_max, detail=detail)
     try:
         packed = bytes(msgpack.packb(snapshots.encode(value)))

@@ -192,9 +192,10 @@ class LegacyRaftState(NamedTuple):
 
 
 class CheckedData(NamedTuple):
-    """The verified content of a data directory, without the tables.
+    """The verified content of a data directory, excluding the rows of the ledger tables.
 
-    ``fields`` holds the OWN_ROWS values, and ``joined`` the JOINED row, if any.
+    ``fields`` holds the ledger fields that are stored in separate meta rows (OWN_ROWS). ``joined`` is the membership
+    stored in the JOINED row, or None if that row does not exist.
     """
 
     state: NodeState
@@ -212,10 +213,13 @@ def check_data(
     *,
     read_only: bool = False,
 ) -> CheckedData:
-    """Read and verify all files, reporting progress to ``reading``. Raises CorruptionError.
+    """Read and verify all files in a data directory. Raises CorruptionError if one is damaged.
 
-    The caller must hold the directory lock. If ``pages`` shows matching page checksums, the structure and rows of
-    node.db are not checked. With ``read_only``, SQLite creates no files, so the disk may be read-only.
+    The caller must hold the directory lock. Progress is reported to ``reading``.
+
+    ``pages`` is the result of verifying the page checksums. If the checksums match and node.db-wal belongs to node.db,
+    the checks of the database's structure and rows are skipped. If ``read_only`` is set, SQLite creates no files, so
+    the check also works on a read-only disk.
     """
     db = directory / DB_FILE
     with closing(_open_checked(directory, read_only=read_only)) as checker:
@@ -297,7 +301,10 @@ def load_journal(directory: Path, identity: Identity, state: NodeState) -> tuple
 
 
 def rebuild_log(found: RecoveredJournal, state: NodeState) -> list[Entry]:
-    """Return the log of a node with this journal and state. Raises BrokenJournal."""
+    """Rebuild a node's Raft log from its recovered journal and its stored state.
+
+    Raises BrokenJournal if entries are missing.
+    """
     since, index, term = state.base
     return replay_log(found.changes, Entry(ANCHOR.data, index, term), since, state.first)
 
@@ -305,11 +312,14 @@ def rebuild_log(found: RecoveredJournal, state: NodeState) -> list[Entry]:
 def upgrade(
     directory: Path, identity: Identity, checked: CheckedData, disk: JournalDisk
 ) -> tuple[CheckedData, RecoveredJournal]:
-    """Move the log into a new journal if node.db predates journals. Returns the checked data and the journal.
+    """Move the log from an old-format node.db into a new journal. Return the checked data and the journal.
 
-    The journal is complete before one synced transaction makes node.db refer to it. After a crash in between, node.db
-    still has the old format and its log, and the next start repeats the conversion. The checkpoint writes the new
-    format to the header of the file, where older releases look first.
+    Nothing is changed if the node already uses a journal.
+
+    The whole journal is written first. One synced transaction then switches node.db to the journal. If the node crashes
+    between these two steps, node.db still has its old format and its log, and the next start repeats the conversion.
+    Finally, a checkpoint writes the new format number to the header of node.db, because older releases check the header
+    first.
     """
     earlier = checked.journal
     if not isinstance(earlier, LegacyRaftState):
@@ -341,7 +351,10 @@ def delete_leftovers(directory: Path) -> None:
 
 
 def _open_checked(directory: Path, *, alone: bool = False, read_only: bool = False) -> IntegrityChecker:
-    """Open node.db after checking its header. ``alone`` ignores node.db-wal; for ``read_only``, see ``check_data``."""
+    """Check the header of node.db, and open the file for integrity checks.
+
+    If ``alone`` is set, node.db-wal is ignored. If ``read_only`` is set, SQLite creates no files.
+    """
     db, wal = directory / DB_FILE, directory / f"{DB_FILE}-wal"
 
     def refuse(what: str) -> CorruptionError:
@@ -365,10 +378,11 @@ def _read_watermark(directory: Path) -> SyncPosition | None:
 
 
 def find_founded_cluster(directories: Iterable[Path]) -> tuple[str, Path]:
-    """Return (cluster id, directory) for the first founded data directory, or ("", Path()).
+    """Return (cluster id, directory) for the first data directory that has a cluster id.
 
-    This is for warnings: it never raises, and it does not disturb a node that is running. It reads node.db without a
-    lock and without node.db-wal, so it may miss a cluster that was founded a moment ago.
+    Return ("", Path()) if there is no such directory. The result is intended for warnings, so the function raises no
+    errors and does not disturb a running node. It reads node.db without a lock and ignores node.db-wal, so it may miss
+    a cluster that was founded a moment ago.
     """
     for directory in directories:
         state = _peek_meta(directory / DB_FILE, "state", read_state)

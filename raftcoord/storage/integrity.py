@@ -17,7 +17,7 @@ from raftcoord.core.tables.table import RowFormat
 from raftcoord.errors import ConfigError, CorruptionError
 from raftcoord.storage.directory import ReadProgress
 from raftcoord.storage.records import DECODE_ERRORS, Entry, get_epoch, log_crc, meta_crc, read_field
-from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, format_of, schema, stored_tables
+from raftcoord.storage.schema import NODE_DB_ID, PAGE_BYTES, file_format_version, schema, stored_tables
 
 _HEADER_BYTES: Final = 100
 
@@ -39,8 +39,8 @@ def check_header(path: Path, application_id: int, refuse: ErrorFactory) -> None:
     if len(raw) < _HEADER_BYTES or not raw.startswith(b"SQLite format 3\x00"):
         raise refuse("it is not a SQLite database" if raw else "it is empty")
     found_format = int.from_bytes(raw[60:64], "big")
-    if raw[68:72] == application_id.to_bytes(4, "big") and found_format > format_of(application_id):
-        raise _make_newer_format_error(path, found_format, format_of(application_id))
+    if raw[68:72] == application_id.to_bytes(4, "big") and found_format > file_format_version(application_id):
+        raise _make_newer_format_error(path, found_format, file_format_version(application_id))
     journal = 2 if application_id == NODE_DB_ID else 1  # 2: write-ahead log
     fixed = (
         (16, PAGE_BYTES.to_bytes(2, "big") + bytes((journal, journal, 0, 64, 32, 32))),
@@ -78,8 +78,8 @@ class IntegrityChecker:
         The format is read again here, because a change that is still in node.db-wal is not in the header.
         """
         [(form,)] = self._connection.execute("PRAGMA user_version").fetchall()
-        if form > format_of(self._application_id):
-            raise _make_newer_format_error(self._path, form, format_of(self._application_id))
+        if form > file_format_version(self._application_id):
+            raise _make_newer_format_error(self._path, form, file_format_version(self._application_id))
         # One flipped bit turns a name into a blob. SQLite then still has the table, but cannot find it by name.
         rows = self._connection.execute("SELECT name, sql FROM sqlite_schema WHERE typeof(name) = 'text'").fetchall()
         if dict(rows) != {name.encode(): sql.encode() for name, sql in schema(self._application_id, form).items()}:
@@ -114,9 +114,10 @@ class IntegrityChecker:
         raise self._refuse(f"the row '{key}' of its table meta is missing or has a wrong checksum")
 
     def read_versioned_field(self, name: str, epoch: int) -> Any:
-        """Return the value of the meta row ``name``, or None if the row does not exist.
+        """Return the value of the meta row ``name``, after checking that it has the expected ``epoch``.
 
-        ``epoch`` is the expected epoch from the 'state' row. It is 0 if none is recorded, as in earlier releases.
+        ``epoch`` comes from the 'state' row. It is 0 if no epoch was recorded, as in data from earlier releases. In
+        that case, any epoch is accepted, and the result is None if the row ``name`` does not exist.
         """
         if not epoch and not self._connection.execute("SELECT 1 FROM meta WHERE key = ?", (name,)).fetchall():
             return None

@@ -162,10 +162,10 @@ def _decode_change(number: int, body: bytes) -> Change:
 
 
 def replay_log(changes: Iterable[Change], base: Entry, since: int, first: int) -> list[Entry]:
-    """Replay ``changes`` and return the log from index ``first`` on.
+    """Rebuild the log from the journal batches ``changes``, and return the entries from index ``first`` on.
 
-    The log starts with the entry ``base``, and batches up to number ``since`` are skipped. Raises BrokenJournal if
-    entries are missing.
+    The replay starts with a log that contains only the entry ``base``. Batches numbered ``since`` or lower are skipped.
+    Raises BrokenJournal if entries are missing.
     """
     log = [base]
     for change in changes:
@@ -256,9 +256,10 @@ class RaftJournal:
         return os.open(self._directory / f"{_SEGMENT_PREFIX}{number}", os.O_RDWR | os.O_CLOEXEC)
 
     def _rewrite_newest_segment(self) -> None:
-        """Rewrite and sync the newest segment, zeroing any torn batch at its end.
+        """Rewrite and sync the newest segment, overwriting any torn batch at its end with zeros.
 
-        The recovered data may exist only in the page cache, because fsync reports a failure only once.
+        If an earlier fsync failed, the recovered data may exist only in the page cache. Another fsync would not reveal
+        this, because fsync reports each failure only once. So the data must be written again.
         """
         size = os.fstat(self._descriptor).st_size
         content = os.pread(self._descriptor, self._end, 0)
@@ -331,8 +332,8 @@ class RaftJournal:
     def oldest_needed_segment(self, first: int, since: int) -> int:
         """Return the number of the oldest segment that is still needed.
 
-        The current segment is always needed. An older one is needed if it reaches log index ``first`` and has batches
-        after number ``since``.
+        The current segment is always needed. An older segment is needed if it contains both an entry with index
+        ``first`` or higher and a batch with a number above ``since``.
         """
         needed = (held.number for held in self._before if held.top >= first and held.last > since)
         return next(needed, self._segment.number)

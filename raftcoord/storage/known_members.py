@@ -101,9 +101,10 @@ def find_leftovers(config_path: Path) -> list[Path]:
 
 
 def _has_issued_invitations(certs: Path, listed: Collection[str] = ()) -> bool:
-    """Return whether ``certs`` belongs to a node that has invited others.
+    """Return whether the certificate directory ``certs`` belongs to a node that has invited other nodes.
 
-    A ``client:local`` certificate is not proof, because an operator can issue one too.
+    Such a node has a ``client:local`` certificate. Finding that certificate is not enough, because an operator can also
+    issue it manually.
     """
     if not _exists(certs / LOCAL_CLIENT):
         return False

@@ -102,9 +102,9 @@ _WRITE_FAILED_REASON: Final = (
 class StoredState(NamedTuple):
     """The persistent state that a node loads at startup.
 
-    ``log`` is never empty: it starts with the anchor, of which only the index and term are known. ``tables`` holds the
-    ledger tables and ``peers`` the peers' hex identities (see NodeState), both keyed by name. ``joined`` is the
-    membership reported by another node.
+    ``log`` is never empty. Its first entry is the anchor, a placeholder for which only the index and term are known.
+    ``tables`` holds the ledger tables, keyed by table name. ``peers`` holds each peer's identity in hex, keyed by node
+    name (see NodeState). ``joined`` is the membership reported by another node.
     """
 
     term: int
@@ -296,11 +296,11 @@ class NodeDb:
     def write(self, w: Write) -> None:
         """Write the changes in ``w`` to the journal and node.db.
 
-        The log, term and vote are durable on return. Changes to node.db are guaranteed to be durable only if
-        ``w.synced`` is set.
+        The log, term and vote are durable when this method returns. Changes to node.db are guaranteed to be durable
+        only if ``w.synced`` is set.
 
-        Raises StorageError if the disk fails. Nothing of ``w`` counts as stored then, and later writes are refused.
-        Raises Halt, before anything is written, if ``w`` breaks a rule of Raft.
+        Raises StorageError if the disk fails. The caller must then treat all of ``w`` as not stored, and later writes
+        are refused. Raises Halt, without writing anything, if ``w`` violates a Raft invariant.
         """
         self._check_writable()
         extent = extent_after(w, self._extent, self._state.applied_index)
@@ -409,7 +409,10 @@ class NodeDb:
                 self._trim_decision_groups(change.forget_below)
 
     def _trim_decision_groups(self, bound: bytes) -> None:
-        """Remove the decisions below ``bound`` from each group that has txids on both sides of ``bound``."""
+        """Remove the decisions with a txid below ``bound`` from the grouped rows that span ``bound``.
+
+        A grouped row stores several decisions. Each affected row is rewritten with its remaining decisions.
+        """
         condition, parameters = group_lookup_sql(bound)
         for row in self._writer.execute(f"SELECT * FROM decisions {condition}", parameters).fetchall():
             if not ROWS.is_right(*row):  # otherwise the damaged group would get a valid checksum
@@ -447,10 +450,10 @@ class NodeDb:
             self._are_synced = synced
 
     def _checkpoint_if_due(self) -> None:
-        """Run a checkpoint if node.db-wal is long.
+        """Run a checkpoint if node.db-wal has reached its size threshold.
 
-        If a reader such as a snapshot blocks it, the next attempt waits until the file is a quarter longer, because
-        each attempt reads all of it.
+        A reader, such as a snapshot in progress, can block the checkpoint. Each attempt reads the whole file, so the
+        next attempt is delayed until the file has grown by 25%.
         """
         size, enough = self._wal.stat().st_size, self._bounds.wal_pages * WAL_FRAME_BYTES
         if size < enough:
@@ -460,10 +463,12 @@ class NodeDb:
             self._checkpoint("PASSIVE")
 
     def _checkpoint(self, mode: Literal["PASSIVE", "TRUNCATE"]) -> None:
-        """Move node.db-wal into node.db, and update the checksums of the moved pages. TRUNCATE empties node.db-wal.
+        """Copy the commits in node.db-wal into node.db, and update the checksums of the changed pages.
 
-        The watermark must cover all moved commits first. Otherwise, if the end of node.db-wal was damaged later, that
-        would not be detected, and SQLite would overwrite newer pages with older ones.
+        In TRUNCATE mode, node.db-wal is also emptied.
+
+        Every commit must be recorded in the watermark before it is copied. Otherwise, later damage to the end of
+        node.db-wal would go undetected, and SQLite would overwrite newer pages with older ones.
         """
         if not self._wal.stat().st_size:
             self._state = self._state._replace(moved=self._state.writes)

@@ -90,10 +90,11 @@ class Reader:
     def _merge_newest(
         self, rows: Iterable[Any], around: Iterable[Decision], limit: int, below: bytes
     ) -> list[Decision]:
-        """Return the newest ``limit`` decisions with a txid below ``below``, from ``rows`` and ``around``.
+        """Merge ``rows`` and ``around``, and return the newest ``limit`` decisions older than the txid ``below``.
 
-        ``rows`` must be in descending key order. A row's key starts with its newest txid, so every decision newer than
-        the next key has already been read.
+        ``around`` holds decisions that are already decoded. ``rows`` must be in descending key order. A row can hold
+        several decisions, and its key starts with the newest of their txids. So when the merge reaches a row, it has
+        already read every decision that is newer than the row's key.
         """
         newest: list[Decision] = []
         waiting = sorted(decision for decision in around if decision.txid < below)
@@ -114,10 +115,10 @@ class Reader:
     def load_table(
         self, table: type[Table], fields: Mapping[str, Any], older: Callable[[Any], Any], keep: int
     ) -> TableContent:
-        """Load the initial content of ``table``, with the given ``fields``.
+        """Load the items of ``table`` that a node keeps in memory, and return them together with ``fields``.
 
-        Of a large table (``rows.many``), only the newest ``keep`` items and the pinned ones are loaded. ``older``
-        fetches the others by key.
+        For a large table (``rows.many``), only the newest ``keep`` items and the pinned items are loaded. The function
+        ``older`` fetches any other item by key when it is needed.
         """
         rows = table.rows
         if rows is None:
@@ -132,7 +133,10 @@ class Reader:
         return TableContent(fields, newest + pinned, floor, older)
 
     def _read_groups_around(self, txid: bytes, flags: Container[int]) -> list[Decision]:
-        """Return the decisions from grouped rows that have one of ``flags`` and may contain ``txid``."""
+        """Return all decisions in the grouped rows whose txid range includes ``txid``.
+
+        A row is skipped unless the value of its flags column is in ``flags``.
+        """
         condition, parameters = group_lookup_sql(txid)
         rows = self._fetch_rows(f"{_SELECT} {condition}", parameters)
         return [

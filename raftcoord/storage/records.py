@@ -204,7 +204,11 @@ def _flatten(value: NodeState | SnapshotHead, known: Mapping[str, TableField]) -
 
 
 def _split_fields(value: bytes, known: Mapping[str, TableField]) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Split a meta row into the node's own values and the table fields, with defaults for missing fields."""
+    """Decode the JSON object in a meta row, and split it into two dicts.
+
+    The second dict holds the ledger table fields listed in ``known``. A field that is missing from the row gets its
+    default. The first dict holds all remaining keys, such as the index and term of the last applied entry.
+    """
     flat = dict(json.loads(value))
     fields = {name: field.read(flat.pop(name)) if name in flat else field.default for name, field in known.items()}
     return flat, fields

@@ -45,11 +45,12 @@ def stored_tables(form: int = NEWEST) -> dict[str, RowFormat]:
     return {table.name: table.rows for table in TABLES if table.rows is not None and table.rows.since <= form}
 
 
-def format_of(application_id: int, version: int = NEWEST) -> int:
+def file_format_version(application_id: int, version: int = NEWEST) -> int:
     """Return the file format number for this file type and cluster ``version``.
 
-    It is stored as SQLite's user_version. It equals the version, except for snapshots of version FIRST_JOURNAL_FORMAT,
-    whose format did not change.
+    The format number is stored as SQLite's user_version, and normally equals the cluster version. The exception is
+    version FIRST_JOURNAL_FORMAT. That version did not change the snapshot format, so its snapshots keep the previous
+    number.
     """
     return FIRST_JOURNAL_FORMAT - 1 if version == FIRST_JOURNAL_FORMAT and application_id == SNAPSHOT_ID else version
 
@@ -94,7 +95,7 @@ def create_tables(connection: sqlite3.Connection, application_id: int, version: 
 
     The caller has set page size and journal mode.
     """
-    form = format_of(application_id, version)
+    form = file_format_version(application_id, version)
     connection.execute(f"PRAGMA application_id={application_id}")
     connection.execute(f"PRAGMA user_version={form}")
     for sql in schema(application_id, form).values():

@@ -56,9 +56,9 @@ class SnapshotInfo(NamedTuple):
 def write_snapshot(
     node_db: Path, target: Path, cluster_name: str, is_wanted: Callable[[], bool] = lambda: True
 ) -> SnapshotInfo:
-    """Copy the ledger in ``node_db``, which may be in use, to the new file ``target``.
+    """Copy the ledger from ``node_db`` to the new file ``target``. The node may be running.
 
-    Raises StorageError if the disk fails or the copy is no longer wanted, and deletes ``target`` then. Raises
+    If the disk fails or ``is_wanted`` returns False, the function deletes ``target`` and raises StorageError. It raises
     CorruptionError if node.db is damaged.
     """
     target.unlink(missing_ok=True)

@@ -45,9 +45,9 @@ def record(config: Config, names: Iterable[str]) -> None:
 
 
 def check_data(config: Config, *, starts_all: bool = False) -> None:
-    """Raise ConfigError if no node has data, although the cluster has run from this file.
+    """Raise ConfigError if the cluster has run with this cluster.yaml before, but no node's data is found.
 
-    ``starts_all`` means that all nodes start on this machine, so no other machine can have the data.
+    ``starts_all`` means that all nodes are being started on this machine, so the data cannot be on another machine.
     """
     if (path := config.path) is None or nodes_with_data(config):
         return
@@ -72,9 +72,10 @@ def check_data(config: Config, *, starts_all: bool = False) -> None:
 
 
 def _check_can_rejoin(config: Config, starts_all: bool) -> None:
-    """Raise ConfigError if the local nodes, which have no data, cannot rejoin their cluster.
+    """Raise ConfigError if the local nodes have no cluster to rejoin. Called when they have no data.
 
-    This applies to clusters grown by invitations. Their nodes never found a new cluster.
+    This check applies to clusters that add nodes by invitation. A node of such a cluster can only rejoin it, and cannot
+    create a new cluster.
     """
     members, others = known_members.load_members(config), known_members.other_members(config)
     if len(members) == len(others) and starts_all:
@@ -108,7 +109,10 @@ def nodes_with_data(config: Config) -> list[str]:
 
 
 def missing_data_error(config: Config, *to_delete: Path) -> ConfigError:
-    """Return the error for a cluster without its data. Deleting the files ``to_delete`` allows a new cluster."""
+    """Return the error for a cluster that has run before, but whose data is missing.
+
+    ``to_delete`` lists the files that the user must delete to create a new cluster instead.
+    """
     if known_members.uses_invitations(config):
         return ConfigError(
             f"the cluster of {config.path} has run before, but its data is missing from {config.data_dir}. No node was "

@@ -113,9 +113,10 @@ class TraceStore:
         self._paused_until = 0.0
 
     def write(self, steps: Mapping[bytes, Sequence[Any]], until_ms: int) -> None:
-        """Store the events from the last write until ``until_ms`` as one row. If that fails, they are dropped.
+        """Store one row with the events that occurred between the previous write and ``until_ms``.
 
-        ``steps`` maps keys of KEY_BYTES bytes to lists of values that msgpack can encode.
+        ``steps`` holds the events. Each key is KEY_BYTES bytes long, and maps to a list of values that msgpack can
+        encode. If the write fails, the events are dropped.
         """
         packed = msgpack.packb(steps)
         self._run_suppressing_errors(
@@ -124,7 +125,10 @@ class TraceStore:
         self.skip_until(until_ms)
 
     def skip_until(self, until_ms: int) -> None:
-        """Start the next row at ``until_ms``. Any unwritten period before that shows as a gap."""
+        """Set the start time of the next row to ``until_ms``.
+
+        Any earlier period whose events were not written appears as a gap in the history.
+        """
         self._from_ms = until_ms
 
     def find(self, key: bytes) -> StoredSteps | None:

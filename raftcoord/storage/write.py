@@ -87,7 +87,11 @@ def check_hard_state(hard_state: HardState | None, old: HardState) -> None:
 
 
 def state_after(w: Write, old: NodeState, extent: Extent) -> NodeState:
-    """Return the node's state after ``w``, given the resulting log ``extent``. Raises Halt if it would regress."""
+    """Return the state that the node will have after the write ``w``.
+
+    ``extent`` is the log's index range after the write. Raises Halt if the write is invalid, for example if the applied
+    index would decrease.
+    """
     check(w.synced or not (w.peers or w.joined), "an identity would be stored without a sync")
     applied_index, applied_term = w.applied or (old.applied_index, old.applied_term)
     check(

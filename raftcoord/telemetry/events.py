@@ -68,9 +68,10 @@ class Deciding(NamedTuple):
 
 
 class Decided(NamedTuple):
-    """A proposer has received the recorded outcome. ``first`` is true if its own proposal was recorded.
+    """The node or client that proposed an outcome has received the final outcome.
 
-    ``cause`` is the abort cause, for transactions that this node coordinated.
+    On a node, ``first`` is true if the ledger recorded this proposal, rather than an earlier one. ``cause`` is the
+    cause of an abort. It is set only for transactions that this node coordinated.
     """
 
     txid: TxId
@@ -80,7 +81,10 @@ class Decided(NamedTuple):
 
 
 class BlockDecided(NamedTuple):
-    """This node has recorded the outcome of a program's transaction, ``seconds`` after the time in its txid."""
+    """This node has recorded the outcome of a transaction that a program coordinates.
+
+    ``seconds`` is the transaction's age at that moment, measured from the timestamp in its txid.
+    """
 
     txid: TxId
     state: State
@@ -238,8 +242,9 @@ class Observers:
     ) -> None:
         """Subscribe ``observer`` to events.
 
-        A slow observer is skipped for a while, unless ``holds`` is set. ``decisions`` requests the per-decision events,
-        and ``consensus`` requests the consensus events. An observer also receives these if another one requested them.
+        A slow observer is temporarily skipped, unless ``holds`` is set. ``decisions`` enables the per-decision events,
+        and ``consensus`` enables the consensus events. Once any observer has enabled a group of events, all observers
+        receive that group.
         """
         check_signature(observer, ["event"])
         if iscoroutinefunction(observer):

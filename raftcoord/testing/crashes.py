@@ -86,9 +86,10 @@ class CrashTest:
         return self._runs
 
     def _explore_fault(self, fault: str) -> SimulatedProcess:
-        """Test ``fault`` with and without a retry, and collect the worker faults that can follow it.
+        """Inject ``fault`` into the program, in runs with and without a retry of the request.
 
-        Returns the simulated program process of the first run.
+        The method also records which faults can be injected into the worker that runs afterwards. It returns the
+        simulated process that ran the program in the first run.
         """
         self._execute_run(fault)
         (_, program), (_, worker) = self._history
@@ -217,7 +218,10 @@ def _iter_possible_faults(process: SimulatedProcess, *, is_program: bool) -> Ite
 
 
 def _describe_run(history: list[tuple[str, SimulatedProcess]]) -> Iterator[str]:
-    """Yield the clauses of a sentence that describes a run. The program's events before its fault are omitted."""
+    """Describe a run, yielding one clause per event.
+
+    If a fault was injected into the program, the description starts at that fault.
+    """
     keys: dict[tuple[str, str], set[str]] = {}
     for role, process in history:
         if role == "retry":

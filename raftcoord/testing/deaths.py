@@ -46,7 +46,10 @@ class _SimulatedCrash(asyncio.CancelledError):
 
 
 class Visit(NamedTuple):
-    """One visit to a failure point. ``place`` is the point's label, which is numbered on repeat visits."""
+    """Records that a process has reached a failure point.
+
+    ``place`` is the label of the point. If the process reaches the same point again, the label includes a number.
+    """
 
     point: Point
     place: str
@@ -190,10 +193,10 @@ async def _disconnect(coordinator: ClientCoordinator) -> None:
 
 
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
-    """Close the pooled driver connections, and yield their SQLAlchemy Connection objects.
+    """Close the transaction's pooled driver connections, and yield the SQLAlchemy Connections that wrap them.
 
-    Those objects are invalidated later. Extensions keep references to them, and fail on an invalidated Connection that
-    is still open.
+    The SQLAlchemy Connections are not invalidated until later. Extensions keep references to them, and would fail on a
+    Connection that is invalidated but still open.
     """
     for branch in coordinator._branches:
         session: Any = branch.session

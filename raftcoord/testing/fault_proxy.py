@@ -143,14 +143,18 @@ class FaultProxy:
 
 
 def _is_commit_request(method: str, second: Any) -> bool:
-    """Return whether the request may commit a transaction. Programs do not wait for an abort to be recorded."""
+    """Return whether the request may commit a transaction.
+
+    Abort requests are excluded, because programs do not wait for an abort to be recorded.
+    """
     return method in (SUBMIT.method, SAGA.method) or (method == DECIDE.method and second == Verdict.COMMIT)
 
 
 def _intercept_response(body: bytes, lost: dict[int, bytes]) -> bytes | None:
-    """Return an in-doubt error in place of a response that must be dropped, or None to forward the response.
+    """Return an in-doubt error to replace the response ``body``, or None to forward the response unchanged.
 
-    Errors are forwarded, because they are not decisions.
+    A response is replaced if its request number is in ``lost``. Error responses are always forwarded, because they do
+    not report a decision.
     """
     if lost:
         match frames.decode(body):

@@ -49,7 +49,10 @@ def hold_locks(locks: Iterable[threading.Lock], stack: ExitStack) -> None:
 
 
 def block_thread(submit: Callable[[Callable[[], None]], object], stack: ExitStack) -> None:
-    """Pause a thread by passing ``submit`` a function that blocks until ``stack`` is closed."""
+    """Pause a thread until ``stack`` is closed.
+
+    ``submit`` must schedule a function to run in that thread. It is called with a function that blocks.
+    """
     paused, resumed = threading.Event(), threading.Event()
 
     def wait() -> None:

@@ -364,9 +364,10 @@ class OneNodeCluster:
             forks.block_thread(lambda wait: self._disk.run(wait, lambda *_: None), stack)
 
     def _write_config(self, port: int) -> Config:
-        """Write and load the cluster.yaml for clients.
+        """Write the cluster.yaml that clients use, and return the loaded configuration.
 
-        The peer address is unused, and is set to the node's real client port behind the proxy.
+        The client address is the fault proxy's ``port``. Nothing uses the peer address, so the node's real client port
+        serves as a placeholder.
         """
         directory = self._directory / "data" / _NODE_NAME
         node = NodeConfig(

@@ -103,9 +103,9 @@ class Authority:
         return cls(directory, cluster, signer, trusted)
 
     def create_lists(self) -> list[Path]:
-        """Create ``revoked`` and ``tokens`` if they are missing, so that a deployment can always copy them.
+        """Create empty ``revoked`` and ``tokens`` files if they are missing, and return the paths created.
 
-        Returns the new files.
+        A deployment can then copy both files without checking that they exist.
         """
         with self._lock_directory():
             missing = [name for name in (issued.REVOKED, issued.TOKENS) if not (self._directory / name).exists()]
@@ -203,7 +203,10 @@ class Authority:
         return len(theirs)
 
     def add_revoked(self, credentials: Sequence[IssuedCredential]) -> None:
-        """Merge revocations from the nodes, which may be missing here after a restore from backup."""
+        """Add the revocations that the nodes have reported to the authority's ``revoked`` list.
+
+        The authority's list may be incomplete if its directory was restored from a backup.
+        """
         with self._lock_directory():
             issued.add_revoked(self._directory, credentials)
 
@@ -316,9 +319,10 @@ class Authority:
         return self._write_trusted_authorities()
 
     def _reissue_all(self) -> list[Path]:
-        """Reissue this directory's unrevoked certificates from the next authority, and make that the signer.
+        """Reissue this directory's unrevoked certificates, signing them with the rotation's new authority.
 
-        Each new certificate has the same lifetime as the one it replaces.
+        Each new certificate has the same lifetime as the one it replaces. The new authority then becomes the signer of
+        all future certificates.
         """
         next_issuer = _read_issuer(self._directory / _NEXT_SIGNER_FILE)
         written = []

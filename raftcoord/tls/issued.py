@@ -91,10 +91,10 @@ def parse(lines: Iterable[str], name: str, source: str) -> list[IssuedCredential
 
 
 def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -> None:
-    """Rewrite the credential list ``name``, without duplicates. Raises ConfigError.
+    """Rewrite the credential list ``name``, without duplicates. Raises ConfigError if the write fails.
 
-    Entries that expired over 30 days ago are dropped. The ``issued`` and ``revoked`` lists keep them while the
-    principal's certificate file exists.
+    Entries that expired over 30 days ago are dropped. However, an entry in the ``issued`` or ``revoked`` list is kept
+    as long as its principal's certificate file exists.
     """
     since_s = wall_ms() / 1000 - _EXPIRED_RETENTION_S
 
@@ -110,7 +110,10 @@ def write(directory: Path, name: str, credentials: Iterable[IssuedCredential]) -
 
 
 def add_revoked(directory: Path, credentials: Sequence[IssuedCredential]) -> None:
-    """Merge entries into the revocation list. Existing entries are kept, because the new list may be outdated."""
+    """Add ``credentials`` to the revocation list in ``directory``.
+
+    The entries are merged with the existing ones, because ``credentials`` may come from an outdated copy of the list.
+    """
     known = read(directory, REVOKED)
     if len({*known, *credentials}) > limits.ISSUED_MAX:
         raise ConfigError(f"{directory / REVOKED} is at its limit of {limits.ISSUED_MAX} lines; replace the authority")
@@ -157,7 +160,10 @@ def read_unrevoked_tokens(directory: Path) -> list[IssuedCredential]:
 
 
 def parse_token_owner(token: str) -> tuple[Principal, str]:
-    """Return the principal and the cluster that a token claims. Raises NotTrusted if the text is not a token."""
+    """Return the principal and the cluster named in a token, without verifying the token.
+
+    Raises NotTrusted if the text does not have the format of a token.
+    """
     parts = token.split(".")
     if len(token) <= limits.TOKEN_LENGTH_MAX and len(parts) == 4:
         try:

@@ -395,9 +395,10 @@ def _common_name(parts: Any) -> str:
 
 
 def _test_certificate(path: Path, accepting: ssl.SSLContext) -> dict[str, Any]:
-    """Test the certificate in an in-memory handshake, and return it as the server side parsed it.
+    """Test the certificate at ``path`` by presenting it as a client in an in-memory TLS handshake.
 
-    Raises NotTrusted with the reason why others would refuse it.
+    Return the certificate's fields, as parsed by the server side. If the handshake fails, raise NotTrusted with the
+    reason why a peer would refuse the certificate.
     """
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client_context.check_hostname = False
@@ -472,8 +473,9 @@ def _files_for_role(directory: Path, role: Role) -> list[Path]:
 def resolve_credentials_file(directory: Path | None, principal: Principal | None = None) -> Path | None:
     """Return the default credentials file, or None if the cluster does not use TLS.
 
-    ``directory`` is ``Config.tls``. RAFTCOORD_CREDENTIALS takes precedence over the principal's file in that directory.
-    Applications pass no ``principal``.
+    If RAFTCOORD_CREDENTIALS is set, it names the file. Otherwise, the principal's file in ``directory``
+    (``Config.tls``) is used. Applications omit ``principal``, and ``find_default_credentials`` then chooses among the
+    files in ``directory``.
     """
     if directory is None:
         return None

@@ -55,7 +55,10 @@ def certificate_files(directory: Path) -> list[Path]:
 
 
 def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
-    """Return a row for the newest certificate issued to each of ``nodes`` that has no file in ``directory``."""
+    """Return a row for each node in ``nodes`` whose certificate file is not in ``directory``.
+
+    The row describes the node's newest certificate in the ``issued`` list. Nodes that are not in that list are skipped.
+    """
     newest = {each.principal: each for each in issued.read(directory, issued.ISSUED)}
     absent = [Principal(Role.NODE, name) for name in nodes if not (directory / f"node.{name}.pem").exists()]
     return [_row_from_entry(newest[each])._replace(file="(on its machine)") for each in absent if each in newest]

@@ -44,10 +44,12 @@ class PlainText(NotTrusted):
 
 
 class TlsSession:
-    """One side of a TLS connection. ``is_open`` is true after the handshake, and ``is_over`` once the peer has closed.
+    """One side of a TLS connection.
 
-    A client sends no plaintext to a node with the wrong certificate. A server completes the handshake even if the
-    client's certificate names no valid principal, so that it can respond with the reason.
+    ``is_open`` becomes true after the handshake. ``is_over`` becomes true when the peer closes the session.
+
+    If a node presents the wrong certificate, the client sends it no application data. If a client's certificate names
+    no valid principal, the server still completes the handshake, so that it can send the reason for the refusal.
     """
 
     __slots__ = (

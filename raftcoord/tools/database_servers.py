@@ -30,7 +30,10 @@ SHM_FREE_BYTES_MIN = 8 << 30
 
 
 def find_missing_servers(*, variants: bool = False) -> dict[str, str]:
-    """Return an error message for each missing server, keyed by title. ``variants`` also checks MySQL."""
+    """Return an error message for each database server that is not installed, keyed by its display name.
+
+    MySQL is checked only if ``variants`` is set.
+    """
     found = {}
     for database in (*registry.DATABASES, *(registry.VARIANTS if variants else ())):
         if database.server is not None:
@@ -42,7 +45,10 @@ def find_missing_servers(*, variants: bool = False) -> dict[str, str]:
 
 
 def _fast_temp_directory() -> str:
-    """Return /dev/shm if it has room, otherwise /tmp. Deleting hundreds of on-disk databases takes a minute."""
+    """Return /dev/shm if it has enough free space, and /tmp otherwise.
+
+    /dev/shm is preferred because it is in memory. Deleting hundreds of databases from a disk takes a minute.
+    """
     memory = Path("/dev/shm")
     roomy = memory.is_dir() and shutil.disk_usage(memory).free >= SHM_FREE_BYTES_MIN
     return str(memory) if roomy else "/tmp"

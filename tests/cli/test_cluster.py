@@ -85,7 +85,7 @@ def test_node_remove_refuses_to_break_quorum(site: Site) -> None:
     site.settle()
 
 
-def test_unknown_txid_shows_other_cluster_hint(site: Site) -> None:
+def test_output_for_unknown_txid_suggests_checking_other_clusters(site: Site) -> None:
     txid, hint = str(TxId.new()), "If you run several clusters, check the others first with -c."
     for command in ("show", "why"):
         assert site.run("txn", command, txid).stdout.count(hint) == 1

@@ -13,7 +13,7 @@ from typing import Any, Self
 from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
-from raftcoord.consensus.sync_thread import Runner
+from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.core.tables.decisions import Decide, Result
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import Unavailable
@@ -46,7 +46,7 @@ def config_in(directory: Path, nodes: int = 3, cluster: str = "test") -> Config:
     )
 
 
-class HeldRunner(Runner):
+class HeldRunner(DiskExecutor):
     """A runner whose syncs the test controls. While ``held`` is true, they wait for ``release``."""
 
     def __init__(self) -> None:
@@ -86,7 +86,7 @@ class Cluster:
         """Every node's name."""
         return [node.name for node in self.config.nodes]
 
-    async def start(self, *names: str, runner: Runner | None = None, config: Config | None = None) -> None:
+    async def start(self, *names: str, runner: DiskExecutor | None = None, config: Config | None = None) -> None:
         """Start these nodes (default: all stopped ones) from their data directories."""
         config = config or self.config
         for name in names or [name for name in self.names if name not in self.nodes]:

@@ -116,7 +116,7 @@ def test_stub_engine_resumes_from_stored_log() -> None:
 class FakeHostEnvironment:
     """A fake disk, transport and owner for a Host. It counts commits and records callbacks."""
 
-    congested: Collection[int] = ()
+    congested_peers: Collection[int] = ()
     has_work = False
 
     def __init__(self) -> None:

@@ -428,7 +428,7 @@ def test_commit_keeps_triggers_without_refiring_them(path: Path) -> None:
     assert len(seen["log"]) == 5
 
 
-def test_commit_includes_deletions_by_replace(path: Path) -> None:
+def test_commit_deletes_rows_removed_by_insert_or_replace(path: Path) -> None:
     made, seen = prepare_and_abandon(path, "INSERT OR REPLACE INTO a (id, t) VALUES (1, 'TWO')")
     assert [row[0] for row in seen["a"]] == ["1", "3"]
     assert commit(path, made) == seen

@@ -22,7 +22,7 @@ from raftcoord._internal.env import Env
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus import engine
 from raftcoord.consensus.consensus import Consensus
-from raftcoord.consensus.sync_thread import Runner
+from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial, server
 from raftcoord.rpc.codes import RpcError
@@ -89,7 +89,7 @@ def config_in(directory: Path) -> Config:
     return Config("demo", nodes, Timing(20, 150, 300))
 
 
-class Here(Runner):
+class Here(DiskExecutor):
     """A disk runner that syncs immediately."""
 
     def run(self, work: Callable[[], Any], done: Callable[[Any, BaseException | None], None]) -> None:

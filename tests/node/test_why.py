@@ -158,7 +158,7 @@ async def test_why_shows_repeated_delivery_error() -> None:
     assert "the disk is full" in said(why)
 
 
-async def test_why_of_undecided_txid_names_awaited_votes() -> None:
+async def test_why_lists_pending_votes_for_undecided_transaction() -> None:
     async with serving(Log("n1", "n2")) as nodes, client_of(nodes) as client:
         bank, txid = await Bank("bank-a", prepare=SILENCE).join(*nodes), new_txid()
         nobody = await client.why(txid)

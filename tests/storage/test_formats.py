@@ -227,7 +227,7 @@ def test_table_from_later_format_is_refused(tmp_path: Path) -> None:
 def test_older_release_refuses_this_format(old: LegacyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds as soon as the current release has opened the node, before any other write."""
     opened(old.directory).close()
-    monkeypatch.setattr(integrity, "format_of", lambda _: 2)
+    monkeypatch.setattr(integrity, "file_format_version", lambda _: 2)
     with pytest.raises(ConfigError, match="has format 3, and this release of raftcoord reads format 2"):
         opened(old.directory)
 

@@ -460,7 +460,7 @@ BROKEN_RULES = {
 
 
 @pytest.mark.parametrize("rule", BROKEN_RULES)
-def test_write_violating_raft_changes_nothing(tmp_path: Path, rule: str) -> None:
+def test_write_that_violates_raft_invariant_halts_without_changes(tmp_path: Path, rule: str) -> None:
     db = opened(tmp_path)
     fill(db)
     before = contents(db)

@@ -49,7 +49,10 @@ def check_nodes_stopped(config: Config, name: str, members: Members | None, warn
 
 
 def _ledger_members(config: Config, members: Members | None) -> Iterator[NodeConfig]:
-    """Yield the ledger's members with their original addresses. A new cluster.yaml may reuse their names."""
+    """Yield the cluster's members, with the addresses that the ledger records for them.
+
+    The recorded addresses are needed because a new cluster.yaml may use the same names for other addresses.
+    """
     listed = {node.name for node in config.nodes}
     for each in members.members if members else ():
         with suppress(ConfigError):
@@ -59,7 +62,10 @@ def _ledger_members(config: Config, members: Members | None) -> Iterator[NodeCon
 
 
 def _is_test_restore(config: Config, members: Members | None) -> bool:
-    """Return whether this is a test restore that is isolated from the original cluster, which can keep running."""
+    """Return whether this is a test restore that is isolated from the original cluster.
+
+    The original cluster can keep running during such a restore.
+    """
     is_listed = members is None or set(members.names) <= {node.name for node in config.nodes}
     has_address = not {node.peer for node in _ledger_members(config, members)}.isdisjoint(n.peer for n in config.nodes)
     return not (has_invitation_files(config) or has_address) and (is_listed or not config.resources)

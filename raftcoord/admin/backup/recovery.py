@@ -235,8 +235,10 @@ def _build_snapshot_head(
 def _lost_range_start_ms(horizon_ms: int, until_ms: int) -> int:
     """Return the start of the time range in which decisions may have been lost (Unix time, ms).
 
-    This is normally the horizon, because older transactions cannot be decided. If a wrong clock advanced the horizon
-    too far, the range starts at 0. An operator may have lowered such a horizon after the snapshot was taken.
+    The range normally starts at the snapshot's horizon, because older transactions cannot be decided.
+
+    If a wrong clock advanced the horizon too far, the range starts at 0 instead. An operator may have lowered that
+    horizon after the snapshot was taken, which would have allowed older transactions to be decided.
     """
     return horizon_ms if horizon_ms <= until_ms - limits.RETENTION_MS_MIN else 0
 

@@ -115,9 +115,10 @@ def read_survivor(directory: Path) -> Survivor:
 
 
 def choose_survivor(survivors: list[Survivor]) -> Survivor:
-    """Return the survivor with the latest log that contains every applied entry.
+    """Return the surviving node with the most up-to-date log.
 
-    Raises ConfigError if the survivors belong to different clusters, or to none.
+    A node qualifies only if it has every entry that any survivor has applied. Raises ConfigError if the survivors
+    belong to different clusters, or if no survivor belongs to a cluster.
     """
     founded = [each for each in survivors if each.cluster]
     known = founded + [each for each in survivors if each.proposed]
@@ -145,10 +146,11 @@ def choose_survivor(survivors: list[Survivor]) -> Survivor:
 def find_majority(found: list[Survivor], best: Survivor) -> list[str]:
     """Return the names of the surviving voters if they form a majority, or [] otherwise.
 
-    The membership is taken from ``best``. A majority can resume without recovery if its data is unchanged.
+    A majority whose data is unchanged can restart the cluster without a recovery. The list of voters is read from the
+    survivor ``best``.
 
-    ``best`` is included even if it is no longer a voter. It may be a leader that removed itself but did not replicate
-    that change. The remaining nodes then cannot elect a leader without it.
+    A non-empty result includes ``best`` even if that node is no longer a voter. It may be a leader that removed itself
+    but did not replicate the change. The remaining nodes then need it to elect a leader.
     """
     here = {each.identity: each.node for each in found if each.identity in best.voters}
     return sorted({*here.values(), best.node}) if 2 * len(here) > len(best.voters) else []
@@ -169,20 +171,24 @@ def recovery_scratch_directory(target: Path) -> Iterator[Path]:
 
 
 class LedgerCopy(NamedTuple):
-    """A ledger snapshot file, and the logged decisions that it omits because they may not have been committed."""
+    """A copy of a surviving node's ledger.
+
+    ``ledger`` is the path of the snapshot file. ``uncertain`` lists the decisions in the node's log that were left out
+    of the snapshot, because Raft may not have committed them.
+    """
 
     ledger: Path
     uncertain: tuple[Decide, ...]
 
 
 def copy_ledger(survivor: Survivor, found: list[Survivor], place: Path) -> LedgerCopy:
-    """Copy ``survivor``'s ledger into the directory ``place``, without modifying its disk.
+    """Copy ``survivor``'s ledger into the directory ``place``, without modifying the survivor's data.
 
-    The copy includes every entry that any node in ``found`` has applied. Later entries are not applied, because the
-    lost nodes may have committed different ones.
+    The copy includes every log entry that any node in ``found`` has applied. Later entries are not applied, because the
+    lost nodes may have committed other entries at the same indexes.
 
-    Membership changes and the cluster id are kept even if they may be uncommitted. If the lost nodes agreed on a
-    different id, their participants refuse this cluster.
+    Membership changes and the cluster id are exceptions: they are applied even if they may be uncommitted. If the lost
+    nodes committed another cluster id, the participants that used those nodes refuse the recovered cluster.
     """
     disk = place / survivor.node
     lock = DirectoryLock(survivor.directory)

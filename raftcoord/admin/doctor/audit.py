@@ -81,8 +81,9 @@ class AuditFinding(NamedTuple):
 class AuditReport:
     """The totals of an audit.
 
-    ``agree`` counts the branches that match the ledger, and ``unknown`` those without a record. ``unheard`` holds the
-    error for each participant or resource that could not be read completely.
+    ``agree`` counts the branches that match the ledger. ``unknown`` counts the branches that could not be compared,
+    because the decision or the branch's own record is no longer available. ``unheard`` holds the error for each
+    participant or resource that could not be read completely.
     """
 
     agree: int = 0

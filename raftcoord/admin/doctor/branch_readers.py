@@ -45,7 +45,8 @@ class BranchReader(Protocol):
     def has_joined_service(self) -> bool:
         """Return whether a joined service uses this database.
 
-        A caller can commit without a joined service's branch, even if that branch is prepared.
+        The service's HTTP caller can commit without including the service's branch. A prepared branch in such a
+        database therefore may not be part of the commit.
         """
 
     def close(self) -> None:

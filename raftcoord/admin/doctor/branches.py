@@ -174,10 +174,10 @@ def _check_other_cluster(subject: str, cluster: str, number: int, found: Prepare
 def check_unfinished(
     unfinished: Iterable[Mapping[str, Any]] | RaftcoordError, damaged: Collection[tuple[TxId, str]], now_ms: int
 ) -> Iterator[Row]:
-    """Yield a row for each participant that is late in applying decisions.
+    """Yield a warning row for each participant that is late in applying decisions.
 
-    ``unfinished`` lists the decisions, newest first. Branches in ``damaged`` are skipped, because they already have a
-    row.
+    ``unfinished`` lists the open decisions, newest first. Branches in ``damaged`` are skipped, because the damage check
+    already reports them.
     """
     if isinstance(unfinished, RaftcoordError):
         what = f"cannot check whether a decision waits for a participant: {unfinished}"

@@ -149,8 +149,9 @@ def _list_prepared_with_age(
 ) -> list[tuple[PreparedBranchInfo, float]]:
     """Return each prepared branch with its age in seconds.
 
-    If the database reports no age, the txid's age is used. That can overestimate, because a long transaction may have
-    prepared only just now. Such branches are listed again after a delay, to exclude those that have finished.
+    If the database reports no age, the age is estimated from the txid. The estimate is too high for a long transaction
+    that has only just prepared. If an estimate makes a branch look orphaned, this function therefore waits, lists the
+    branches again, and omits any that have finished.
     """
     listed = session.run(session.dialect.list_prepared(None))
     aged = [(each, _age_s(each, now_ms())) for each in listed]

@@ -7,7 +7,11 @@ from typing import Any, Final, NamedTuple
 
 
 class Severity(enum.IntEnum):
-    """OK and NOTE need no action. A WARNING is a risk. An ERROR is broken now, or will be after a crash."""
+    """The severity of a check's result.
+
+    OK and NOTE need no action. WARNING reports a risk. ERROR means that something is already broken, or would break in
+    a crash.
+    """
 
     OK = 0
     NOTE = 1
@@ -46,7 +50,7 @@ class DoctorReport(NamedTuple):
     rows: list[Row]
 
     def count(self, verdict: Severity) -> int:
-        """Return the number of rows with this verdict."""
+        """Return the number of rows whose severity is ``verdict``."""
         return sum(row.verdict is verdict for row in self.rows)
 
     def has_errors(self, *checks: str) -> bool:

@@ -167,7 +167,7 @@ def _check_peer_links(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Yield a warning for each node that is missing participant connections that other nodes have."""
+    """Yield a warning for a node if some participants are connected to other nodes but not to that node."""
     voting = {name: info for name, info in answering.items() if info["role"] not in ("waiting", "removed")}
     known = sorted({each for info in voting.values() for each in info["participants"]})
     for name, info in voting.items():
@@ -189,7 +189,10 @@ def _check_participants(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
 
 
 def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
-    """Yield rows for the resolver and participant problems in the nodes' statuses, and for a healthy resolver."""
+    """Yield a row for each resolver or participant problem that the nodes report.
+
+    An OK row is added if resolvers are reporting and no database lacks one.
+    """
     problems = find_problems(answering)
     resources = {name for info in answering.values() for name in info.get("resources", ())}
     for problem in problems:
@@ -208,7 +211,10 @@ def _check_reported_problems(answering: Mapping[str, NodeStatus]) -> Iterator[Ro
 
 
 def escalate_work_warning(row: Row) -> Row:
-    """Raise a warning about overdue work or a missing resolver to ERROR severity. Return other rows unchanged."""
+    """Return ``row`` with ERROR severity if it is a warning about overdue work or a missing resolver.
+
+    Any other row is returned unchanged.
+    """
     is_work = row[:2] == RESOLVER or row.check.replace(" ", "_") in (*WORK_PROBLEMS.values(), ProblemKind.LEFT_PREPARED)
     return row._replace(verdict=Severity.ERROR) if is_work and row.verdict is Severity.WARNING else row
 

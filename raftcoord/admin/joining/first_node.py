@@ -27,7 +27,8 @@ _MOVE_MARKER_FILE: Final = "moving"
 def needs_network_setup(config: Config, options: AddressOptions) -> bool:
     """Return whether the first node must be reconfigured before another node can join.
 
-    This is the case if TLS is off, or if all members use loopback addresses but --address does not.
+    Reconfiguration is needed if TLS is off. It is also needed if all members use loopback addresses and --address
+    specifies a non-loopback address.
     """
     return config.tls is None or all(
         node.peer.loopback and not options.advertised_address(1).loopback for node in load_members(config)
@@ -37,8 +38,8 @@ def needs_network_setup(config: Config, options: AddressOptions) -> bool:
 def should_reconfigure(config: Config, options: AddressOptions) -> bool:
     """Return whether the first node should be restarted to apply changed address options.
 
-    It must be the only node in cluster.yaml, and run in the background on this machine. Once the cluster has other
-    members, only the HTTP port can change.
+    The node is restarted only if it is the only node in cluster.yaml and runs in the background on this machine. Once
+    the cluster has other members, only the HTTP port can be changed this way.
     """
     node, *others = config.nodes
     if others or LocalCluster(config).pid(node.name) is None:

@@ -93,9 +93,10 @@ def invite(
 
 
 def _check_addresses(config: Config, addresses: AddressOptions, report: Callable[[str], None]) -> None:
-    """Raise ConfigError if a port option does not match a local node.
+    """Check the address options against the nodes on this machine.
 
-    If --address or --listen differs from that node's, report that the option applies only to this invitation.
+    Raises ConfigError if a port option differs from the local node's port. If --address or --listen differs from the
+    node's setting, ``report`` receives a note that the option applies only to this invitation.
     """
     ports = addresses._replace(address=None, listen=None)
     here = [node for node in load_members(config) if node.data_dir.exists()]
@@ -114,9 +115,11 @@ def _check_addresses(config: Config, addresses: AddressOptions, report: Callable
 
 
 def _check_operator(config: Config) -> None:
-    """Raise ConfigError if the certificate authority is not here, or NotTrusted if the user is not an operator.
+    """Check that the current user can invite a node from this machine.
 
-    A cluster without TLS needs only a configuration file. The nodes check the operator role again.
+    Raises ConfigError if no configuration file was given, or if this machine does not have the certificate authority.
+    Raises NotTrusted if the user's credentials lack the operator role, which the nodes also check. For a cluster
+    without TLS, only the configuration file is required.
     """
     if config.path is None:
         raise ConfigError(

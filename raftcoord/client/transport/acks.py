@@ -51,9 +51,10 @@ _Queue = deque[tuple[TxId, tuple[str, ...]]]
 
 
 async def send(executor: RequestExecutor, batch: Batch, seconds: float) -> None:
-    """Send ``batch`` within ``seconds``. Raises RaftcoordError if no node confirms it.
+    """Send a batch of acknowledgements within ``seconds``. Raises RaftcoordError if no node confirms it.
 
-    A rejected batch is resent one entry at a time, because one entry may be invalid or the node may run release 0.2.
+    If the node rejects the batch, each acknowledgement is resent separately. The batch may contain one invalid entry,
+    or the node may run release 0.2, which does not accept batches.
     """
     until = monotonic() + seconds
     if len(batch) > 1:

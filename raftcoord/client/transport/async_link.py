@@ -87,7 +87,7 @@ class AsyncLink(Link):
     # -- the handler of its connection ----------------------------------------------------------------------------
 
     def on_open(self, conn: Connection) -> None:
-        """Nothing to do before the hello."""
+        """Do nothing, because the connection cannot be used until the handshake is complete."""
 
     def on_hello(self, conn: Connection, role: str, details: dict[str, Any]) -> dict[str, Any]:
         """Reject the hello, because only the connecting side sends one."""

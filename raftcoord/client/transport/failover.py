@@ -102,9 +102,10 @@ def attempt_timeout_s(call: Call[Any], remaining: float, left: int) -> float:
 
 
 def extract_reason(failure: RpcError) -> str:
-    """Return the reason for ``failure``.
+    """Return the text that explains ``failure``.
 
-    The advice in an in-doubt error is omitted, because further attempts may make it obsolete.
+    An in-doubt error contains both a reason and advice for the caller. Only the reason is returned, because a later
+    attempt may make the advice obsolete.
     """
     why = failure.detail.get("why")
     return why if failure.code == codes.IN_DOUBT and isinstance(why, str) and why else failure.message
@@ -120,7 +121,10 @@ class RequestInDoubt(RaftcoordError):
 
 
 class Failover:
-    """Retries a call across all nodes until ``deadline``. The link ``last`` is tried last."""
+    """Retries a call across all nodes until ``deadline``.
+
+    If ``last`` is given, that link is tried after all the others.
+    """
 
     def __init__(
         self, call: Call[Any], nodes: Nodes, deadline: float, grace: float = 0.0, last: Link | None = None
@@ -207,7 +211,10 @@ class Failover:
                 self._handle_unknown_result(link, failure)
 
     def check_not_forgotten(self, result: Any) -> None:
-        """Raise InDoubt if a retried ``decide`` returns FORGOTTEN, because an earlier attempt may have succeeded."""
+        """Raise InDoubt if a retried ``decide`` request returns FORGOTTEN.
+
+        An earlier attempt may have committed the transaction, but the cluster no longer stores the outcome.
+        """
         if self._call.operation is DECIDE and type(result) is list and result[:1] == [State.FORGOTTEN]:
             assert self._call.txid is not None
             raise InDoubt(

@@ -63,7 +63,11 @@ class LeaderTracker:
             self._route_to_leader(link)
 
     def update_routing(self) -> None:
-        """Schedule a switch to the leader, if one is needed. The delay is shortest for a new leader."""
+        """Schedule a switch that routes new requests to the leader, unless the routing is already correct.
+
+        The switch runs after a random delay. The maximum delay grows with each attempt, and is reset when the leader
+        changes.
+        """
         if self._closed:  # the caller may be a signal handler, which must not wait for the lock
             return
         call_with_lock(self._changing, self._schedule_switch)
@@ -82,7 +86,8 @@ class LeaderTracker:
     def _set_leader(self, leader: Leader, link: Link) -> None:
         """Record a new leader, as reported by the node at ``link``.
 
-        After a leader change, requests go to ``link`` until the switch, because the previous leader may have failed.
+        If the client was following another leader, that leader may have failed. Requests therefore go to ``link`` until
+        the client has switched to the new leader.
         """
         if self._leader is not None and link.ready is not None:
             self._nodes.is_round_robin, self._nodes.in_use = False, link
@@ -91,7 +96,10 @@ class LeaderTracker:
         self._cancel_timer()
 
     def _route_to_leader(self, link: Link) -> None:
-        """Route new requests to the leader at ``link``, or round-robin if it is overloaded."""
+        """Route new requests to the leader at ``link``.
+
+        If the leader is overloaded, requests are distributed round-robin across the nodes instead.
+        """
         self._nodes.is_round_robin, self._nodes.in_use = link.is_full, link
 
     @property
@@ -106,9 +114,10 @@ class LeaderTracker:
         return not self._followers_to_connect(leading)
 
     def _followers_to_connect(self, leading: Link) -> list[Link]:
-        """Return the followers to connect to.
+        """Return the followers to which the client should try to connect.
 
-        Round-robin needs all followers. Otherwise any one is enough to report a leader change.
+        In round-robin mode, the client needs a connection to every follower. Otherwise it needs only one follower, from
+        which it receives leader changes. The result is then empty if any follower is connected.
         """
         others = [link for link in self._nodes.links if link is not leading]
         missing = [link for link in others if link.ready is None]
@@ -145,7 +154,10 @@ class LeaderTracker:
                 break
 
     async def _probe_leader(self, leader: Leader) -> Link | None:
-        """Return the leader's link if it responds. Unnamed links must connect first to get their node name."""
+        """Return the link to the leader, or None if the leader does not respond.
+
+        If a link's node name is unknown, this method connects first, because the handshake supplies the name.
+        """
         for link in self._nodes.links:
             conn = await self._open_link(link) if link.node in (leader.name, "") else None
             if conn is not None and link.node == leader.name:

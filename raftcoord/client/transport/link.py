@@ -94,13 +94,19 @@ class Link(ABC):
 
     @property
     def offered_cluster_id(self) -> str:
-        """The cluster id in the node's deferred hello, or "" if no handshake is deferred."""
+        """The cluster id that the node reported in a deferred handshake, or "" if no handshake is deferred.
+
+        A handshake is deferred until the client has chosen its cluster.
+        """
         offer = self._offer
         return str(offer[1]["cluster"]) if offer is not None and not offer[0].closed else ""
 
     @property
     def offered_members(self) -> int:
-        """The member count in the deferred hello, or MEMBERS_MAX if it has no roster."""
+        """The number of cluster members that the node reported in a deferred handshake.
+
+        The value is MEMBERS_MAX if the node sent no roster.
+        """
         match self._offer:
             case (_, {"roster": [_, _, list(rows), *_]}, _):
                 return len(rows)
@@ -230,9 +236,10 @@ class Link(ABC):
     async def send_request(
         self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:
-        """Send a request over ``conn``. Returns the result, or an RpcError.
+        """Send a request over ``conn``, and return the result or an RpcError.
 
-        Returns SILENT at ``until``, or earlier if the node does not even answer a ping for ``mute_s``.
+        Returns SILENT if no response arrives by the deadline ``until``. SILENT is returned earlier if the node is
+        unresponsive, even to pings, for ``mute_s`` seconds.
         """
 
     @abstractmethod
@@ -284,7 +291,10 @@ class Link(ABC):
             self._offer = None
 
     def _verify_cluster(self, conn: Any, reply: Any) -> None:
-        """Verify the cluster id in a NODE response, for a node whose hello had none."""
+        """Verify the cluster id in the response to a NODE request.
+
+        This check is needed if the node did not report a cluster id during the handshake.
+        """
         if reply is SILENT and self._is_unfounded:  # keep the earlier error, which is more informative than a timeout
             return
         if isinstance(reply, RpcError) or not isinstance(reply, dict):

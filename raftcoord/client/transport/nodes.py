@@ -108,10 +108,12 @@ class Nodes:
     async def _choose_cluster(self, until: float) -> None:
         """Choose the client's cluster id from the ids that its nodes report.
 
-        An id is chosen if a majority of the addresses report it, or if it is the only id reported. The choice is
-        deferred for up to DISCOVERY_TIMEOUT_S while unresponsive addresses may belong to a larger cluster.
+        An id is chosen if a majority of the addresses report it, or if it is the only id reported. In the second case,
+        the addresses that have not responded may belong to another, larger cluster. If that is possible, the choice is
+        deferred for up to DISCOVERY_TIMEOUT_S.
 
-        If the ids conflict and none has a majority, the connections are closed. The next attempt starts over.
+        If the nodes report several ids and none has a majority, the client closes the connections. It tries to choose
+        again when it reconnects.
         """
         links, now = self.links, self.runtime.time()
         self._asking_since = min(self._asking_since, now)

@@ -177,10 +177,12 @@ class RequestExecutor:
             raise
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
-        """Pause commits on every reachable node, because any node may receive a decision.
+        """Ask every reachable node to pause commits, so that a reader can take consistent database snapshots.
 
-        All readers contact the nodes in the same order. Responses are ignored, because the reader verifies its
-        snapshots anyway. Earlier releases ignore this request.
+        Every node is asked, because any node may receive a decision. All readers contact the nodes in the same order.
+
+        The pause is not guaranteed, because nodes of earlier releases ignore the request. The responses are not
+        checked, because the reader verifies its snapshots anyway.
         """
         request = operations.PAUSE_COMMITS.build_request(reader, branches)
         until = self._nodes.runtime.time() + _PAUSE_COMMITS_TIMEOUT_S
@@ -227,9 +229,10 @@ class RequestExecutor:
             ) from None
 
     async def send_to_other_node(self, operation: Operation[R, A], seconds: float) -> A | None:
-        """Try ``operation`` on the inactive nodes, and return the first successful response or None.
+        """Try ``operation`` on the nodes other than the one that the client is currently using.
 
-        The nodes are tried one at a time, each with a timeout of ``seconds``.
+        The nodes are tried one at a time, each with a timeout of ``seconds``. Returns the first successful response, or
+        None if all attempts fail.
         """
         nodes = self._nodes
         for link in nodes.failover_order(last=nodes.in_use)[:-1]:

@@ -87,8 +87,8 @@ class SideChannel:
     def send(self, request: Request[object]) -> None:
         """Run ``request`` in the background, on a best-effort basis.
 
-        Errors are ignored, and the request is dropped if too many are pending. Reservations that are not released this
-        way expire at their timeout.
+        Errors are ignored, and the request is dropped if too many requests are pending. If a lost request was meant to
+        release a participant's reservation, the reservation remains until it times out.
         """
         if len(self._requests) >= limits.BACKGROUND_REQUESTS_MAX:
             return

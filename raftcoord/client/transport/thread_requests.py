@@ -121,7 +121,8 @@ class ThreadRequests(ClusterRequests):
     def _poll_notifications(self) -> None:
         """Read pending notifications, which may report a new leader.
 
-        The active link is polled every time, and the others periodically. In round-robin mode, all links are active.
+        Each call polls the link that is in use. The other links are polled at most once every ``_POLL_S`` seconds. In
+        round-robin mode, each call polls all links.
         """
         now = monotonic()
         is_due = now >= self._poll_at or self.nodes.is_round_robin

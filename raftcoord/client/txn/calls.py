@@ -102,9 +102,10 @@ class ParticipantCalls:
             self._force_rollback(reason, name, AbortCause.NO_ANSWER)
 
     def _force_rollback(self, reason: str, branch: str | None, cause: AbortCause, code: str | None = None) -> Aborted:
-        """Mark the transaction rollback-only, and return the exception to raise.
+        """Mark the transaction rollback-only, and return an Aborted exception for the caller to raise.
 
-        A separate instance is stored, because a raised exception keeps its frames alive.
+        The transaction stores a separate copy of the exception. Storing the raised exception would keep the stack
+        frames in its traceback alive.
         """
         self._rollback_only.set(Aborted(self._txid, reason, branch, cause, code))
         return Aborted(self._txid, reason, branch, cause, code)
@@ -153,9 +154,9 @@ class ParticipantCalls:
         raise ParticipantUnavailable(message, self._txid, name, vote.cause, vote.code)
 
     async def _request_vote(self, name: str, payload: Payload, patience_s: float, left: float) -> Vote:
-        """Request the participant's vote.
+        """Request the participant's vote. If the node fails, retry through another node.
 
-        If the node fails, retry through another node. A prepared participant repeats its yes vote.
+        Retrying is safe, because a participant that has already prepared only repeats its yes vote.
         """
         io, began = self._io, self._io.time()
         lost: list[str] = []
@@ -203,7 +204,7 @@ class ParticipantCalls:
     def mark_rollback_point(self) -> Callable[[], None]:
         """Return a non-blocking function that rolls back all calls started after this point.
 
-        A call that is already running stays in the transaction, whenever its vote arrives.
+        A call that started before this point is not rolled back, even if its vote arrives later.
         """
         position = len(self._started)
 

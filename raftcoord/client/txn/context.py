@@ -170,9 +170,10 @@ class TransactionBlock:
             await self._coordinator.resolve(doubt)
 
     async def _end_with_home_branch(self, is_ok: bool, error: BaseException | None) -> None:
-        """Commit (if ``is_ok``) or roll back a transaction that uses the home database.
+        """End a transaction that uses the home database: commit if ``is_ok`` is true, and otherwise roll back.
 
-        Uncommitted steps are then undone, unless the caller supplied the Request or has deferred the undo.
+        Steps that did not commit are then undone. If the caller supplied the Request or deferred the undo, the caller
+        is responsible for undoing them.
         """
         home = self._home_branch()
         request, failure = home.request, error

@@ -63,7 +63,10 @@ class Row:
 
     @contextmanager
     def mark_rolled_back_on_error(self) -> Iterator[None]:
-        """Mark the row as rolled back on error, because the application may catch the error and commit."""
+        """Mark the row as rolled back if the ``with`` block raises an exception.
+
+        The application may catch the exception and commit anyway. The row must not take effect in that case.
+        """
         try:
             yield
         except BaseException:
@@ -75,7 +78,8 @@ class Row:
 class Claim(Row):
     """A transaction's claim on a step.
 
-    Each claim has a unique ``owner``. This reveals when a savepoint rollback has restored an older claim.
+    Rolling back to a savepoint can restore an older claim on the same step. Each claim has a unique ``owner``, so that
+    the transaction can detect this.
     """
 
     step_id: str
@@ -132,7 +136,10 @@ class HomeBranch:
         return self._branch if self.request.has_tasks else None
 
     def store_result(self, result: Any) -> Any:
-        """Serialize ``result`` for the key row, and return it as a replayed request would receive it."""
+        """Serialize ``result`` for the key row, and return a deserialized copy.
+
+        The caller thus receives the same value as a later request with the same key.
+        """
         self._result = values.dump(result, "the result of a function with a key", limits.REQUEST_RESULT_BYTES_MAX)
         return values.load(self._result)
 
@@ -144,9 +151,10 @@ class HomeBranch:
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
     async def check_context(self, branch: EnlistedBranch, jobs: Jobs, saved: str | None) -> None:
-        """Raise ConfigError if a job's context cannot be stored, and warn about a changed ``search_path``.
+        """Check that a worker will be able to restore the context in which a job was scheduled.
 
-        The ``search_path`` is checked only for a sample of jobs.
+        Raises ConfigError if the job's context cannot be stored. Warns if the connection's ``search_path`` was changed,
+        because workers do not inherit that setting. The ``search_path`` is checked only for a sample of jobs.
         """
         if not jobs.table.has_column("context") and context.required_values(saved):
             raise ConfigError(
@@ -237,7 +245,10 @@ class HomeBranch:
         )
 
     async def find_removed_claims(self) -> None:
-        """Find claims that the application's own ROLLBACK TO has removed, and mark them as rolled back."""
+        """Find the claims that the application has rolled back with its own SQL, and mark them as rolled back.
+
+        A ROLLBACK TO statement removes the claims that were written after the savepoint.
+        """
         for row in reversed(self._rows):
             if isinstance(row, Claim) and not row.is_rolled_back:
                 if not await self.claim_for_undo(row.step_id):
@@ -245,7 +256,10 @@ class HomeBranch:
                 row.mark_rolled_back()
 
     async def _keep_or_claim_for_undo(self, claim: Claim) -> bool:
-        """Return whether the step commits with the transaction. If not, claim it for its undo."""
+        """Return whether the claimed step is kept when the transaction commits.
+
+        If the step is not kept, this method claims it so that it can be undone.
+        """
         if claim.is_first and not claim.is_rolled_back:
             return not await self.claim_for_undo(claim.step_id)
         kept = {} if claim.is_rolled_back else {"owner": claim.owner}
@@ -425,7 +439,8 @@ class HomeBranch:
     async def _check_claim(self, store: Store, claim: Claim, *, is_new: bool) -> None:
         """Abort the transaction if the claimed step has been undone.
 
-        This can happen while the internal branch is being replaced, because no claim is held during that time.
+        When the application enlists the home database, its branch replaces raftcoord's internal branch. The transaction
+        holds no claims during that switch, so the step can be undone in the meantime.
         """
         try:
             intent = await self.call_outside_transaction(store.steps.get, claim.step_id) if is_new else None
@@ -465,9 +480,10 @@ class HomeBranch:
         return True
 
     def _finalize_row(self, row: Row) -> SqlProgram[None]:
-        """Update an already written row before the prepare.
+        """Bring a previously written row up to date before the branch is prepared.
 
-        A rolled-back task or message is cancelled. Any other task gets the final list of enlisted databases.
+        If the row's task or message was rolled back, it is cancelled. A task that was not rolled back is updated with
+        the final list of enlisted databases.
         """
         if isinstance(row, _MessageRow) and row.is_rolled_back:
             yield from row.message.delete(self._store.database, self._outbox or [])

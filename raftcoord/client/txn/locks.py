@@ -55,7 +55,8 @@ def get_lock_names(held: HeldLocks) -> tuple[str, ...]:
 class TransactionLocks:
     """The locks held by one transaction.
 
-    ``flow`` is the thread or task that runs the transaction, and ``new_number`` generates flow ids.
+    ``flow`` identifies the thread or task that runs the transaction, for deadlock detection. ``new_number`` returns a
+    new id for that thread or task.
     """
 
     def __init__(self, names: Iterable[str], program: str, flow: LockOwner, new_number: Callable[[], int]) -> None:
@@ -67,15 +68,19 @@ class TransactionLocks:
         self._new_number = new_number
 
     def reset_owner_id(self) -> None:
-        """Give the owning thread or task a new id.
+        """Assign a new id to the thread or task that runs the transaction.
 
-        The transaction may still hold its locks. With the old id, requesting them again would look like a deadlock.
+        The transaction may still hold its locks under the old id. If the thread or task requested the same locks under
+        that id, the nodes would report a deadlock.
         """
         self._flow.number = self._new_number()
 
     @contextmanager
     def attach_to_submit(self) -> Iterator[SubmittedLocks]:
-        """Yield the locks for a submit request, and call ``reset_owner_id`` if its outcome is unknown."""
+        """Yield the locks in the form that a submit request needs.
+
+        If the ``with`` block fails and the transaction's outcome is unknown, ``reset_owner_id`` is called.
+        """
         try:
             yield SubmittedLocks(self.names, self._program, self._flow.number)
         except BaseException as error:

@@ -122,7 +122,10 @@ class ConnectionLock:
 
 
 class Operations:
-    """Tracks a transaction's operations. ``owner`` is a token shared by a session's successive transactions."""
+    """Tracks the operations that run in one transaction.
+
+    ``owner`` is an opaque object that identifies the session. All transactions of one session have the same owner.
+    """
 
     def __init__(self, turn: ConnectionLock, owner: object = None) -> None:
         self.turn = turn
@@ -182,7 +185,9 @@ class Operations:
     def check_scopes(self, *, is_work: bool = True) -> None:
         """Raise LocalProtocolError if the caller runs inside a block or savepoint that was rolled back.
 
-        If ``is_work`` is true, also set ``has_foreign_work`` on each open savepoint that the caller is outside of.
+        Another task may have a savepoint open that does not contain the caller. Rolling back that savepoint would
+        discard the caller's work too. If ``is_work`` is true, each such savepoint is marked with ``has_foreign_work``.
+
         Unlike ``check``, this method is also called for the application's own SQL.
         """
         scopes = _scopes.get()
@@ -229,7 +234,11 @@ class Operations:
                 pass
 
     def check_finished(self, aborted: Callable[[str], RaftcoordError]) -> None:
-        """Reject new operations, and raise if the transaction must not commit. ``aborted`` builds the exception."""
+        """Stop accepting operations, and check that the transaction may commit.
+
+        Raises LocalProtocolError if the transaction was misused. If an operation is still running, raises the exception
+        that ``aborted(reason)`` returns.
+        """
         self.close()
         if self._usage_error:
             raise LocalProtocolError(self._usage_error)

@@ -20,9 +20,10 @@ from raftcoord.databases.timeouts import shut_down_socket
 
 
 def adapt_session(session: DriverSession, services: ClientServices) -> BaseSession:
-    """Return ``session``, wrapped to run its statements in threads if the caller is in an event loop.
+    """Adapt ``session`` so that waiting for a locked key row does not block the caller's event loop.
 
-    Waiting for a locked key row would otherwise block the loop. SQLite statements do not wait, so need no wrapper.
+    In an event loop, the returned session runs its statements in threads. Outside an event loop, ``session`` is
+    returned unchanged. A SQLite session is also returned unchanged, because its statements do not wait for locks.
     """
     if not services.in_loop or session.freezes:
         return session

@@ -215,9 +215,13 @@ async def _run_request(
     last: Callable[[], TransactionBlock | None],
     pause: Callable[[float], object],
 ) -> _T:
-    """Return the stored result, or call ``run_attempt`` until it commits. Then undo any uncommitted steps.
+    """Run a request with retries, and return its result.
 
-    ``last`` returns the transaction of the latest attempt. Its participants are released before the next attempt.
+    If the request has already committed, its stored result is returned. Otherwise ``run_attempt`` is called until an
+    attempt commits or no retry is allowed. Uncommitted steps are undone at the end.
+
+    ``last()`` returns the transaction of the latest attempt. That transaction's participants are released before the
+    next attempt starts.
     """
     try:
         while True:

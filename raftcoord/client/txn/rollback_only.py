@@ -27,13 +27,19 @@ class RollbackOnly:
         self._first = self._first or Failure(branch, error)
 
     def begin_critical_section(self, error: RaftcoordError) -> None:
-        """Begin work that must not be interrupted. Until ``end(error)``, a commit fails with ``error``."""
+        """Mark the start of work that must finish before the transaction can commit.
+
+        A commit fails with ``error`` until ``end_critical_section(error)`` is called.
+        """
         self._unfinished.append(error)
 
     def end_critical_section(self, error: RaftcoordError) -> None:
-        """End the section started by ``begin(error)``."""
+        """End the section that ``begin_critical_section(error)`` started."""
         self._unfinished.remove(error)
 
     def failure(self, *, is_final: bool = True) -> Failure | None:
-        """Return the failure that prevents the commit, or None. Unfinished work counts only if ``is_final``."""
+        """Return the failure that prevents the commit, or None.
+
+        If ``is_final`` is true, a critical section that has not ended also counts as a failure.
+        """
         return Failure(None, self._unfinished[0]) if self._unfinished and is_final else self._first

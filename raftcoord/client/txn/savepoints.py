@@ -32,7 +32,11 @@ class Savepoints:
         mark: Callable[[], Callable[[], None]],
         rollback_only: RollbackOnly,
     ) -> None:
-        """Create an empty stack. ``branches`` is the coordinator's live list, and ``mark`` is its ``mark`` method."""
+        """Create an empty savepoint stack.
+
+        ``branches`` is the coordinator's own list, so it also shows branches that are enlisted later. ``mark`` is the
+        coordinator's ``mark_rollback_point`` method.
+        """
         self._io = io
         self._branches = branches
         self._mark = WeakMethod(mark)  # a reference cycle would keep the connections of a dropped transaction open

@@ -57,7 +57,8 @@ If half of all attempts succeed, one read in 256 needs a pause.
 class SnapshotCoordinator:
     """Takes consistent snapshots across ``sessions`` within ``timeout`` seconds.
 
-    ``lost_until_ms`` returns the time before which a recovery may have lost decisions.
+    ``lost_until_ms()`` returns the end of the lost range. Decisions from before that time may have been lost in a
+    cluster recovery.
     """
 
     def __init__(

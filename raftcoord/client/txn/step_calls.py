@@ -193,7 +193,7 @@ class StepCalls:
         return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
 
     def _has_same_predecessors(self, intent: Job) -> bool:
-        """Return whether the same steps precede ``intent`` as when it was first called."""
+        """Return whether the step recorded in ``intent`` follows the same steps now as in its first call."""
         claims, own = self._home.claims, self._own.values()
         if any(each.name == intent.name and intent.came_after(each) for each in self._list_rolled_back()):
             return False
@@ -275,10 +275,11 @@ class StepCalls:
         return [each for each in self._own.values() if claims[each.id].is_rolled_back and each.id in open_steps]
 
     async def _find_superseded(self, step: Step[..., Any]) -> list[Job]:
-        """Return the rolled-back steps to undo before ``step`` is called.
+        """Return the rolled-back steps that must be undone before ``step`` is called.
 
-        If ``step`` has ``strict_order``, all rolled-back steps are returned. Otherwise the list starts at the first
-        rolled-back call of ``step`` or of any ``strict_order`` step.
+        If ``step`` has ``strict_order``, all rolled-back steps are returned. Otherwise this method finds the first
+        rolled-back step that has ``strict_order`` or is an earlier call of ``step``. It returns that step and all
+        rolled-back steps after it.
         """
         own, known = list(self._own.values()), self._request.known
         related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
@@ -410,12 +411,15 @@ class StepCalls:
 
 
 def _is_held_undo(job: Job) -> bool:
-    """Return whether ``job`` is an undo that is on hold but must still run before a new call."""
+    """Return whether ``job`` is an undo that is on hold, but must run before a new step call starts.
+
+    This applies to a paused undo, and to the undo of a ``strict_order`` step that is waiting for an operator.
+    """
     return job.is_paused or (job.needs_operator and is_strict(job.source))
 
 
 def _may_have_effect(job: Job) -> bool:
-    """Return whether a new call should wait for the undo of ``job``."""
+    """Return whether the step of ``job`` may still be in effect, so that a new call should wait for its undo."""
     is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or _is_held_undo(job)
     return is_owed and (is_strict(job.source) or not job.has_only_failed)
 

@@ -76,11 +76,11 @@ class PatchedRaft(Raft):
     def may_campaign(self) -> bool:
         """Whether this node may start an election.
 
-        It must be a voter. A membership that was only reported by a peer does not count.
+        The node must be a voter according to its own log. A membership that was only reported by a peer does not count.
 
-        A leader that removes itself may also campaign until the removal is committed, but its own vote does not count.
-        It may be the only node with that entry, in which case no other node can be elected (Ongaro's dissertation,
-        section 4.2.2).
+        A leader that has proposed its own removal may also start an election until the removal is committed. Its own
+        vote does not count. This exception is needed because it may be the only node that has the removal entry, in
+        which case no other node can be elected (Ongaro's dissertation, section 4.2.2).
         """
         removes_itself = self._id != 0 and not self.is_member and self._in_force.at > self.commit_index
         return (self.is_voter or removes_itself) and not self._in_force.from_peer
@@ -93,8 +93,9 @@ class PatchedRaft(Raft):
     def on_disconnected(self, node: int, now: float) -> None:
         """Record the disconnect. If ``node`` was the leader, shorten the election timeout to a few heartbeats.
 
-        A process that ends closes its connections. A leader that is still running reconnects, and its next heartbeat
-        arrives before any node stands for election or votes.
+        A process closes its connections when it exits, so a disconnect suggests that the leader is down. If the leader
+        is still running, the shorter timeout does no harm. The leader reconnects, and its next heartbeat arrives before
+        any node starts an election or votes.
         """
         super().on_disconnected(node, now)
         if self.leader == node and not self.is_leader:
@@ -107,10 +108,10 @@ class PatchedRaft(Raft):
     # -- elections ------------------------------------------------------------------------------------------------
 
     def resign(self, now: float, notified: Collection[int]) -> bool:
-        """Transfer leadership to an up-to-date voter in ``notified``, and return whether the transfer was started.
+        """Transfer leadership to an up-to-date voter in ``notified``. Return whether the transfer was started.
 
-        The successor starts an election immediately, without pre-votes, and the other notified peers clear their leader
-        so that they can vote (Ongaro's dissertation, section 3.10).
+        The successor starts an election immediately, without pre-votes. The other notified peers stop treating this
+        node as the leader, so that they can vote (Ongaro's dissertation, section 3.10).
         """
         self._now = CLOCK.now = now
         last, match = self.log.last_index, self._SyncObj__raftMatchIndex
@@ -200,10 +201,12 @@ class PatchedRaft(Raft):
         self._SyncObj__onMessageReceived(node, message)
 
     def _on_vote(self, node: Any, message: Message) -> None:
-        """Count a vote, and become the leader on a majority of the voters (H10). PySyncObj would count non-voters too.
+        """Count a vote, and become the leader once a majority of the voters has voted for this node (H10).
 
-        A vote also counts if it arrives after the election timeout, while this node asks for pre-votes again. Otherwise
-        no election could succeed if two round trips take longer than the timeout.
+        Unpatched PySyncObj would also count votes from non-voters.
+
+        A vote still counts if it arrives after the election timeout, when this node is already requesting pre-votes
+        again. Without this rule, no election could succeed if two round trips take longer than the timeout.
         """
         if message["term"] != self.term or self.vote != self._id or self.is_leader or not self._voters:
             return
@@ -283,8 +286,8 @@ class PatchedRaft(Raft):
     ) -> None:
         """Send the response to an append_entries message, including the current term (H3).
 
-        After a conflict, ask for everything after the committed prefix, which certainly matches. A rejection moves the
-        leader's nextIndex back, never forward.
+        After a log conflict, the response requests all entries after this node's commit index, because committed
+        entries always match the leader's. A rejection can only lower the leader's nextIndex.
         """
         if reset and self._last_prev_index < self.log.first_index:
             # Compacted entries are committed, so the leader has them too. It can continue after them.

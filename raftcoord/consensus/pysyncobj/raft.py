@@ -167,7 +167,10 @@ class Raft(SyncObj):  # type: ignore[misc]
 
     @property
     def applied_index(self) -> int:
-        """The highest index that ``take_committed`` has returned or will return next."""
+        """The index of the last committed entry that was queued for ``take_committed``.
+
+        The caller may not have taken that entry yet.
+        """
         return self._SyncObj__raftLastApplied
 
     def match_index(self, node: int) -> int:

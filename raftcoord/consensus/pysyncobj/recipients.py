@@ -39,8 +39,9 @@ _AVERAGE_WEIGHT: Final = 0.1
 class Recipients:
     """Chooses the followers to which the leader sends new entries immediately.
 
-    ``due_at`` is when all followers must get the uncommitted entries (monotonic time, s), or NEVER if there are none.
-    ``silence_s_max`` is the longest time to wait for the chosen followers.
+    If the entries are still uncommitted at ``due_at`` (monotonic time, s), the leader must send them to all followers.
+    ``due_at`` is NEVER while there are no uncommitted entries. ``silence_s_max`` is the longest time to wait for the
+    chosen followers.
     """
 
     def __init__(self, silence_s_max: float) -> None:
@@ -86,9 +87,11 @@ class Recipients:
             self._late, self.due_at = self._chosen, NEVER
 
     def choose(self, able: Sequence[Any], needed: int, waiting: Collection[Any]) -> list[Any]:
-        """Return the followers among ``able`` that get new entries now.
+        """Return the followers in ``able`` that receive new entries immediately.
 
-        These are the ``needed`` followers that least recently delayed a commit, plus any others in ``waiting``.
+        ``needed`` is the number of followers required for a majority. Followers that have never delayed a commit are
+        chosen first, then followers whose last delay is the oldest. A follower that is also in ``waiting`` is always
+        included, because it is waiting for an entry that it forwarded.
         """
         order = sorted(able, key=lambda node: (self._silent.get(node, 0), node not in waiting))
         self._chosen = order[:needed] + [node for node in order[needed:] if node in waiting]

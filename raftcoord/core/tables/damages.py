@@ -33,11 +33,14 @@ SETTLED_REASON: Final = "its damage was acknowledged"
 
 
 class Damage(NamedTuple):
-    """A branch that ended outside the protocol. ``acknowledged_by`` names the operator who handled it, or is "".
+    """The record of a branch that ended outside the protocol.
 
-    ``settled_ms`` is when ``Settle`` acknowledged the damage. It is 0 before that, and also if an older release
-    acknowledged it. Older releases marked such a branch as complete, so only this record keeps it from receiving
-    ABORTED for a forgotten COMMIT. Those records are therefore kept permanently.
+    ``acknowledged_by`` names the operator who handled the damage, or is "". ``settled_ms`` is the time at which a
+    ``Settle`` command acknowledged the damage. It is 0 if the damage is unacknowledged or was acknowledged by an older
+    release.
+
+    A record that an older release acknowledged is kept permanently. Older releases marked the branch as complete, so
+    its COMMIT can be forgotten. Without the record, the branch would then receive ABORTED.
     """
 
     txid: TxId

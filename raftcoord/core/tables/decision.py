@@ -122,7 +122,10 @@ def _add_checksum(key: bytes, flags: int, record: bytes) -> tuple[bytes, int, by
 
 
 def _has_valid_checksum(key: bytes, flags: int, record: bytes, crc: int) -> bool:
-    """Verify a row's checksum. Seeding the CRC with the flags saves one call per row at startup."""
+    """Return whether a row's checksum is correct.
+
+    ``flags`` serves as the initial CRC value. This saves one ``crc32`` call per row at startup.
+    """
     return crc32(record, crc32(key, flags)) == crc
 
 
@@ -143,10 +146,10 @@ def _decode_row(txid: bytes, flags: int, record: bytes, crc: int) -> Decision:
 
 
 def encode_decision_rows(decisions: Iterable[Decision], stored_index: int) -> list[tuple[bytes, int, bytes, int]]:
-    """Encode ``decisions`` as rows, grouping them where possible.
+    """Encode ``decisions`` as rows, with several decisions in one row where possible.
 
-    ``stored_index`` is the log index up to which the ledger is already stored. A later decision has no row yet, so it
-    can join a group if it is final.
+    ``stored_index`` is the log index up to which the ledger is already stored. A decision recorded after that index has
+    no row yet. Only such a decision can share a row, and only if it has no outstanding or closed branches.
     """
     rows: list[tuple[bytes, int, bytes, int]] = []
     final: list[Decision] = []

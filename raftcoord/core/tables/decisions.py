@@ -220,9 +220,10 @@ class Close(NamedTuple):
 
 
 class Decisions(Table):
-    """The decision table. Txids below ``bound`` are older than the horizon, which horizon.py moves.
+    """The ledger table of decisions.
 
-    ``gap`` is the half-open range of txids whose decisions may be lost (lost_range.py).
+    ``bound`` is the horizon expressed as a txid: smaller txids are older than the horizon. It is updated by horizon.py.
+    ``gap`` is the half-open range of txids whose decisions may be lost (see lost_range.py).
     """
 
     name = "decisions"
@@ -328,7 +329,10 @@ class Decisions(Table):
 
     @property
     def _cache_lower_bound(self) -> bytes:
-        """The lower bound of the fully cached txids. At or above it, a cache miss means undecided."""
+        """The txid from which onward every decision is in memory.
+
+        If a txid at or above this bound is not in memory, its transaction is undecided.
+        """
         return max(self.floor, self.bound, self.gap[1])
 
     def decide_all(self, commands: Sequence[Decide], term: int, index: int) -> list[DecideResult]:

@@ -85,7 +85,10 @@ def _damage_record_key(command: LowerHorizon) -> TxId:
 
 
 def is_lowering(damage: Damage) -> bool:
-    """Return whether ``damage`` documents a lowered horizon rather than a real branch named "horizon"."""
+    """Return whether ``damage`` is the record that a LowerHorizon command leaves in the damage table.
+
+    Such a record uses the branch name "horizon". A real branch can have the same name, so other fields are checked too.
+    """
     is_acknowledged_at_once = bool(damage.acknowledged_by) and not damage.settled_ms
     return damage.branch == HORIZON_PSEUDO_BRANCH and is_acknowledged_at_once and damage.txid.ms == damage.at_ms
 

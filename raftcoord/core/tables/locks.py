@@ -60,11 +60,13 @@ from raftcoord.types import State, TicketState, TxId, Verdict, is_identity
 
 
 class Lease(NamedTuple):
-    """The lease of a program or transaction. ``renewed`` is the sequence number of its last renewal.
+    """The lease under which a program or a transaction holds locks.
 
-    ``who`` names the program. For a program's lease, ``branches`` is None. For a transaction's lease, ``id`` is the
-    txid and ``branches`` lists the participants that may receive a prepare. A database transaction lists none, because
-    its uncommitted changes are invisible.
+    ``who`` names the program. ``renewed`` is the sequence number of the last renewal.
+
+    For a program's lease, ``branches`` is None. For a transaction's lease, ``id`` is the txid, and ``branches`` lists
+    the participants that may receive a prepare request. The list is empty for a database transaction, because other
+    transactions cannot see its uncommitted changes.
     """
 
     id: str
@@ -106,10 +108,12 @@ class Ticket(NamedTuple):
 
 
 class Acquire(NamedTuple):
-    """Request the distinct locks ``names`` as ticket ``number`` of ``lease``. The first ticket creates the lease.
+    """Request the locks ``names``, which must not contain duplicates.
 
-    With ``wounds``, the ticket preempts younger tickets that also set this flag. See Lease for ``branches``. For a
-    transaction, ``number`` identifies the coordinator, so a second coordinator of the same txid is rejected.
+    The request becomes ticket ``number`` of ``lease``. The first ticket creates the lease. If ``wounds`` is true, the
+    ticket preempts younger conflicting tickets that also set this flag. See Lease for ``branches``.
+
+    For a transaction, ``number`` identifies the coordinator, so that a second coordinator of the same txid is rejected.
     """
 
     lease: str
@@ -181,7 +185,10 @@ def _is_txid(lease: str) -> bool:
 
 
 class Release(NamedTuple):
-    """Release the given tickets. Lost tickets remain until the next renewal."""
+    """Release the tickets ``numbers`` of ``lease``.
+
+    A ticket whose locks were already revoked stays in the table until the lease is next renewed.
+    """
 
     lease: str
     numbers: tuple[int, ...]
@@ -250,8 +257,8 @@ class Expire(NamedTuple):
 class Break(NamedTuple):
     """Revoke the lock ``name`` from every holder whose fencing token is at most ``newest``.
 
-    The holders receive ``why`` as the reason. A transaction that may still commit keeps the lock, because it relies on
-    it.
+    The holders receive ``why`` as the reason. A transaction that may still commit is exempt, because its commit relies
+    on the lock.
     """
 
     name: str
@@ -452,7 +459,10 @@ class LockTable(Table):
         return CHANGED
 
     def _can_add_ticket(self, command: Acquire) -> bool:
-        """Return whether the lease allows a new ticket. A transaction gets only one, and only while undecided."""
+        """Return whether ``command`` may add a ticket to its lease.
+
+        A transaction can have only one ticket, and must request it before the transaction is decided.
+        """
         known = self.leases.get(command.lease)
         if command.branches is None:
             return known is None or known.branches is None

@@ -78,10 +78,14 @@ class LostRange(NamedTuple):
 
 
 def extend_range(gap: LostRange | None, since_ms: int, until_ms: int, now_ms: int = 0) -> LostRange:
-    """Return the lost range after another recovery at ``now_ms``.
+    """Return the lost range, extended to cover a recovery at ``now_ms``.
 
-    The recovery number identifies nodes of the lost cluster (consensus/peers.py). It is a timestamp, because the same
-    backup may be restored twice. Earlier releases compare the end of the range instead, so that always grows too.
+    The range gets a higher recovery number, which nodes compare to detect a peer from before the recovery
+    (consensus/peers.py). The number is a timestamp, because a counter would repeat if the same backup were restored
+    twice.
+
+    Earlier releases compare the end of the range instead of the number. Every recovery therefore also moves the end
+    forward.
     """
     if gap is None:
         return LostRange(max(1, now_ms), since_ms, until_ms)

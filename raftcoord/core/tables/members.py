@@ -296,7 +296,10 @@ def _parse_stored_members(lists: object) -> Members | None:
 
 
 class ClusterMembers(Table):
-    """Stores the last applied membership, or None. Log entries carry a whole membership instead of a command."""
+    """The ledger table that stores the last applied membership, or None if there is none.
+
+    This table has no commands. A membership change is a log entry that contains the complete new membership.
+    """
 
     name = "members"
     fields: ClassVar[dict[str, TableField]] = {

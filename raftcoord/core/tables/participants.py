@@ -22,9 +22,10 @@ from raftcoord.types import is_identity
 
 
 class Binding(NamedTuple):
-    """Binds participant ``name`` to the ``identity`` (32 hex digits) in its durable state.
+    """Binds the participant ``name`` to the ``identity`` (32 hex digits) in the participant's durable state.
 
-    ``who`` is the operator who replaced the identity ``before``, or "" for the first admission.
+    If an operator has replaced the identity, ``who`` names the operator and ``before`` is the previous identity. Both
+    are "" for the participant's first binding.
     """
 
     name: str

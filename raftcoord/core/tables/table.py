@@ -64,7 +64,7 @@ class Command(Protocol):
 class CommandKind(NamedTuple):
     """A command type and its handler, which is called as ``rule(table, command, term, index)``.
 
-    ``since`` is the first cluster version that allows the command (version.py). If the table's ``Rows.since`` is
+    ``since`` is the first cluster version that allows the command (version.py). If the table's ``RowFormat.since`` is
     higher, that applies instead.
     """
 
@@ -178,7 +178,7 @@ def make_keyed_row_format(
     """Define the usual row format: key columns, a MessagePack record and a checksum.
 
     All key ``columns`` but the last must have a fixed length, so that different keys have different checksums.
-    ``write(item)`` returns the key and fields, and ``read(*key_columns, fields)`` rebuilds the item. See Rows for
+    ``write(item)`` returns the key and fields, and ``read(*key_columns, fields)`` rebuilds the item. See RowFormat for
     ``called``.
     """
 
@@ -219,13 +219,14 @@ def _identity(value: Any) -> Any:
 
 
 class TableField(NamedTuple):
-    """A single value stored outside the table's rows. Its ``default`` must be the same in every release.
+    """A single value that a table stores outside its rows.
 
-    ``write`` and ``read`` convert to and from JSON; ``read`` raises ValueError for an invalid value.
+    ``default`` must be the same in every release. ``write`` converts the value to JSON. ``read`` converts it back, and
+    raises ValueError if it is invalid.
 
-    Fields are normally written with every commit. A large, rarely changed value can define ``epoch``, which numbers its
-    versions from 1. The value then gets its own row in node.db, and each commit stores only the number, so that a lost
-    or outdated row is detected.
+    Fields are normally written with every commit. A large field that rarely changes can define ``epoch``, a function
+    that returns the value's version number, starting at 1. Such a value gets its own row in node.db. Each commit stores
+    only the version number, which is enough to detect a lost or outdated row.
     """
 
     default: Any
@@ -315,7 +316,7 @@ class Table:
         return taken
 
     def on_stored(self, change: TableChange) -> None:
-        """Notify the table that ``change`` is on disk and visible through ``Part.older``."""
+        """Notify the table that ``change`` is on disk and visible through ``TableContent.older``."""
 
     def forget_before(self, bound: bytes) -> None:
         """Drop finished records with txids below ``bound``, the new horizon."""

@@ -149,8 +149,9 @@ def _check_marker_table() -> SqlProgram[list[Finding]]:
 def _check_unlisted_transactions() -> SqlProgram[list[Finding]]:
     """Report InnoDB transactions that have no session and are missing from XA RECOVER.
 
-    The check is skipped without the PROCESS privilege. InnoDB does not expose XA ids, so only the counts are compared.
-    InnoDB caches its list for 0.1 s, so a mismatch is checked a second time.
+    InnoDB does not expose XA ids, so the check compares only the number of transactions in the two lists. If InnoDB
+    lists more, both lists are read again, because InnoDB caches its list for 0.1 s. The check is skipped if the user
+    lacks the PROCESS privilege.
     """
     try:
         first = yield Statement(_DETACHED_TRANSACTIONS_QUERY, reads=True, outside=True)
@@ -227,8 +228,8 @@ def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
 def _check_binlog_filters() -> SqlProgram[list[Finding]]:
     """Report binary log filters, if the user is allowed to see them.
 
-    They must not be used with XA (MySQL reference manual, Restrictions on XA Transactions): a replica gets a branch
-    that is filtered out as an empty XA transaction.
+    Filters must not be used with XA (MySQL reference manual, Restrictions on XA Transactions). If a filter excludes a
+    branch's changes, replicas receive an empty XA transaction.
     """
     for sql in ("SHOW MASTER STATUS", "SHOW BINARY LOG STATUS"):
         try:

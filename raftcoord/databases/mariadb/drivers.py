@@ -96,9 +96,10 @@ class _MariaDbBase(BaseSession):
         return self.connection.thread_id()
 
     def _suspend_autocommit(self) -> None:
-        """Keep autocommit off if the driver reconnects inside the block, as ``ping(reconnect=True)`` can.
+        """Keep autocommit off even if the driver reconnects inside the transaction block.
 
-        XA START suspends autocommit only for the current server session.
+        A call such as ``ping(reconnect=True)`` can open a new server session. XA START suspends autocommit only in the
+        original session, so statements in the new session would otherwise commit immediately.
         """
         if (mode := getattr(self.physical_connection, self._mode_attribute, False)) is not False:
             self._suspended = mode, self._session_id()
@@ -253,9 +254,10 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
             raise _translate_error(error, self._error_code(error), self._title) from error
 
     def close(self) -> None:
-        """Close the connection, but let PyMySQL close it a second time.
+        """Close the connection in such a way that a second ``close()`` does not raise.
 
-        Otherwise, leaving ``with connection:`` would raise "Already closed" and mask an InDoubt.
+        PyMySQL closes the connection again at the end of ``with connection:``. Its "Already closed" error would hide an
+        InDoubt exception.
         """
         super().close()
         self.connection._closed = False
@@ -538,7 +540,8 @@ class AsyncmySession(_AsyncSession):
     async def check_exclusive_use(self) -> None:
         """Raise ConnectionLost if another task is reading from the connection.
 
-        Once the application has released the connection, one successful probe covers all later calls.
+        The check asks the server to echo a random value. Once it has succeeded after the application released the
+        connection, later calls skip it.
         """
         if self._is_exclusive:
             return

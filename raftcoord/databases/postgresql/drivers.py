@@ -152,7 +152,8 @@ class _PostgreSqlBase(BaseSession):
     def check_not_released(self) -> None:
         """Raise BranchEnded if the application closed the connection.
 
-        The branch may then be committed, because psycopg's ``with connection:`` commits before closing.
+        In that case the branch's changes may already have been committed, because psycopg's ``with connection:``
+        commits before closing.
         """
         if self.is_closed() and not self.is_broken():
             raise BranchEnded(CLOSED_IN_BLOCK_MESSAGE)
@@ -211,7 +212,10 @@ class _PsycopgBase(_PostgreSqlBase):
     """The base class for synchronous and asynchronous psycopg 3 sessions."""
 
     def check_fit(self) -> None:
-        """Check that a branch can begin. Status IDLE implies a usable connection, and needs no further checks."""
+        """Check that a branch can begin on the connection.
+
+        If libpq's transaction status is IDLE, the connection is usable, so the remaining checks are skipped.
+        """
         if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
 
@@ -442,8 +446,9 @@ class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
 class Psycopg2Session(_PostgreSqlSyncSession):
     """A psycopg2 session.
 
-    psycopg2 does not notice when a SQL statement ends the transaction. Only ``rollback()`` resets its state, but the
-    server logs a warning if no transaction is open. The session therefore begins an empty transaction first.
+    If a SQL statement ends the transaction, psycopg2 still treats the transaction as open until ``rollback()`` is
+    called. However, the server logs a warning for a rollback outside a transaction. The session therefore begins an
+    empty transaction before it calls ``rollback()``.
     """
 
     @classmethod
@@ -544,10 +549,11 @@ class Psycopg2Session(_PostgreSqlSyncSession):
 
 
 class Pg8000Session(_PostgreSqlSyncSession):
-    """A session on pg8000's DB-API connection, which does not expose command tags.
+    """A session on a pg8000 DB-API connection. This driver does not expose command tags.
 
-    If Ctrl-C or a signal handler interrupts a read, pg8000 matches each later statement with the previous response.
-    ``execute`` detects this when a transaction still appears open after it has ended.
+    If Ctrl-C or a signal handler interrupts a read, each later statement receives the response to the statement before
+    it. ``execute`` detects this mismatch when the driver still reports an open transaction after a statement that ends
+    the transaction.
     """
 
     @classmethod

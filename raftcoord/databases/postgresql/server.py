@@ -86,8 +86,8 @@ class PostgreSqlRecipe:
     def _read_major_version(self, run: Callable[..., str]) -> int:
         """Return the server's major version.
 
-        The server's user may be unable to read the binaries, for example in a Python package below /root. They are then
-        copied into the server's directory.
+        The system user that runs the server may be unable to read the binaries, for example if they are in a Python
+        package under /root. In that case, this method first copies the binaries into the server's directory.
         """
         try:
             printed = run(str(self.bin / "postgres"), "--version")

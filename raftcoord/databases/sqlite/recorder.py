@@ -185,8 +185,8 @@ class Recorder:
     def _count_failed_statement(self, changed: int, *, keeps_changes: bool) -> None:
         """Update the change counters after a failed statement.
 
-        ``changed`` is the statement's contribution to ``total_changes``. SQLite has undone those changes, unless
-        ``keeps_changes`` is true.
+        ``changed`` is the amount by which the statement increased SQLite's ``total_changes``. ``keeps_changes`` is true
+        if SQLite keeps those changes despite the failure, instead of undoing them.
         """
         self._changes += changed
         if not self._connection.in_transaction:  # OR ROLLBACK has ended the branch, which its prepare reports

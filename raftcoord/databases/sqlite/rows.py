@@ -89,7 +89,8 @@ class TableChanges(NamedTuple):
 class ChangeSet(NamedTuple):
     """All changes made by a branch.
 
-    ``sequence`` holds each table's new sqlite_sequence value, as a list that is empty if the table has none.
+    ``sequence`` pairs table names with their new values in sqlite_sequence. Each value is wrapped in a list. An empty
+    list means that the table has no row in sqlite_sequence.
     """
 
     changes: list[TableChanges]
@@ -118,7 +119,10 @@ class ChangeSet(NamedTuple):
 
 
 class TouchedTable(NamedTuple):
-    """One table's touched rows at the end of the branch. ``more`` is the net number of rows added."""
+    """The rows of one table that a branch touched, as they are at the end of the branch.
+
+    ``more`` is the number of rows inserted minus the number of rows deleted.
+    """
 
     table: SqlTable
     keys: list[tuple[Value, ...]]

@@ -30,7 +30,10 @@ _SESSIONS_KEY: Final = "raftcoord sessions"
 
 
 def sessions_using(connection: Connection) -> weakref.WeakSet[Any]:
-    """Return the ``Atomic`` of each session that uses this connection. Some pools share one between sessions."""
+    """Return the ``Atomic`` of each session that uses this connection.
+
+    There can be several, because some pools give the same connection to several sessions.
+    """
     found: weakref.WeakSet[Any] = connection.info.setdefault(_SESSIONS_KEY, weakref.WeakSet())
     return found
 
@@ -225,7 +228,10 @@ class _PooledAsyncpgSession(_PooledAsyncSession):
         return bool(self._adapter.autocommit)
 
     def execute(self, statement: Statement) -> Result:
-        """Execute a statement. The first one goes through SQLAlchemy's adapter, so that it begins the transaction."""
+        """Execute a statement.
+
+        The first statement is sent through SQLAlchemy's adapter, so that the adapter begins the transaction.
+        """
         if self._begun:
             return super().execute(statement)
         self._begun = True

@@ -131,7 +131,10 @@ def make_two_phase(transaction: SessionTransaction, connection: Connection, xid:
 
 
 def forget_asyncpg_transaction(adapted: Any, has_ended: Callable[[], bool]) -> None:
-    """Clear the transaction state of SQLAlchemy's asyncpg adapter if ``has_ended()``. Other adapters have none."""
+    """Clear the transaction state of SQLAlchemy's asyncpg adapter if ``has_ended()`` returns True.
+
+    Does nothing for the adapters of other drivers, which keep no transaction state.
+    """
     if hasattr(adapted, "_transaction") and has_ended():
         adapted._transaction = None
         if hasattr(adapted, "_started"):  # SQLAlchemy 2.0

@@ -102,7 +102,7 @@ class NodeLoopBridge:
     async def call(self, query: Callable[[OnAnswer], None], patience_s: float) -> Any:
         """Call ``query(answer)`` in the node's event loop, and return or raise its result.
 
-        After ``patience_s``, raises Unanswered if the query has started. Otherwise it cancels the query and raises
+        After ``patience_s``, raises NodeTimeout if the query has started. Otherwise it cancels the query and raises
         Unavailable.
         """
         here = asyncio.get_running_loop()

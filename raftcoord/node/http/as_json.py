@@ -252,7 +252,10 @@ def _build_path_item(operation: Operation[Any, Any]) -> dict[str, Any]:
 
 
 def _build_parameter_schemas(operation: Operation[Any, Any]) -> dict[str, Any]:
-    """Return the JSON schemas of the parameters, from the fields that check them."""
+    """Return the JSON schema of each parameter of ``operation``, keyed by parameter name.
+
+    Each schema comes from the field definition that validates the parameter.
+    """
     hints = get_type_hints(operation.request, include_extras=True)
     return {name: hints[name].__metadata__[0].schema for name in operation.names}
 

@@ -37,9 +37,10 @@ def format_error(error: BaseException) -> str:
 
 
 class AsyncAdapter(BatchAdapter):
-    """An adapter for an asynchronous client, whose event loop runs in a thread.
+    """The base class for adapters that use an asynchronous client library.
 
-    The clients may ignore cancellation, so timeouts use ``asyncio.wait``.
+    The client's event loop runs in a separate thread. Timeouts are implemented with ``asyncio.wait``, because a client
+    library may ignore cancellation.
     """
 
     _broker: str

@@ -160,9 +160,10 @@ class KafkaTopic(BatchAdapter):
         return [errors[position] for position in range(count)]
 
     def _fetch_topic_error(self, topic: str) -> str:
-        """Return the topic's metadata error, or "".
+        """Fetch the topic's metadata, and return the error that it contains, or "".
 
-        The client reports a missing topic only as a timeout. This query also lets it discover a new topic.
+        This query is needed because a send to a missing topic fails only with a timeout. The query also lets the Kafka
+        client discover a newly created topic.
         """
         try:
             error = self._producer.list_topics(topic, timeout=_METADATA_TIMEOUT_S).topics[topic].error

@@ -24,7 +24,10 @@ _ENCODING_ADVICE: Final = "In a password, write '/' as %2F, '?' as %3F and '#' a
 
 
 def expand_target_url(written: str, environ: Mapping[str, str]) -> str:
-    """Expand the variables in a URL, percent-encoding their values in the login and in option values."""
+    """Expand the environment variables in a target URL.
+
+    A variable's value is percent-encoded if the variable appears in the login or in the value of a query option.
+    """
     base, mark, query = written.partition("?")
     encoded = {name: _SPECIAL_IN_QUERY.sub(lambda found: quote(found[0]), value) for name, value in environ.items()}
     pairs = (each.partition("=") for each in query.split("&"))

@@ -90,10 +90,11 @@ class Webhook:
 
 
 def _derive_signing_keys(secret: bytes) -> list[bytes]:
-    """Derive the signing keys for Standard Webhooks, which allows several signatures.
+    """Return the keys with which to sign a Standard Webhooks request.
 
-    Its libraries either decode a secret as base64, with or without ``whsec_``, or use the raw bytes. A secret without
-    the prefix therefore yields both keys.
+    Some Standard Webhooks libraries decode the secret as base64, whether or not it has the prefix ``whsec_``. Other
+    libraries use its raw bytes. The standard allows several signatures per request, so a base64 secret without the
+    prefix yields both the decoded key and the raw key.
     """
     if not secret:
         return []

@@ -212,9 +212,9 @@ class HttpParticipant(Participant):
         return vote
 
     def _join(self, given: dict[str, str], wait_s: float = _RESTART_TIMEOUT_S) -> JoinReply:
-        """Retry POST join until the service responds or ``wait_s`` has passed.
+        """Send POST join, and retry until the service responds or ``wait_s`` has passed.
 
-        Each request offers a new identity, and the service keeps the first one.
+        Each request proposes a new random identity. The service stores the proposed identity only if it has none yet.
         """
         until, last = time.monotonic() + wait_s, ""
         while True:

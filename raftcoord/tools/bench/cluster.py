@@ -142,12 +142,14 @@ def bench_decide(
 def bench_clusters(options: BenchOptions, on_result: OnResult = lambda measured: None) -> BenchReport:
     """Benchmark 1, 2 and 4 throwaway clusters running side by side.
 
-    Each cluster receives ``options.rate_per_s`` transactions per second. If the rate is 0, the clusters together handle
-    each concurrency level in ``options.in_flight``.
+    Each cluster receives ``options.rate_per_s`` transactions per second. If the rate is 0, each concurrency level in
+    ``options.in_flight`` is measured instead. A level is the total number of concurrent operations across the clusters.
 
     One operation is the work that a cluster does for a two-database transaction: it records the decision and the
-    completion of both branches. All clusters stay up and the three cases alternate, so that background load affects
-    them equally.
+    completion of both branches.
+
+    All four clusters run throughout the benchmark. Rounds with 1, 2 and 4 clusters alternate, so that background load
+    affects the three results equally.
     """
     plan = ClusterPlan(options.nodes, options.seed, clients=1, prefer=LEADER, tls=options.tls)
 

@@ -252,9 +252,10 @@ class GrowthBenchmark:
     # -- node recovery ----------------------------------------------------------------------------------------------
 
     async def _measure_recovery(self, name: str, *, emptied: bool) -> NodeRecovery:
-        """Kill and restart a follower, and time its recovery.
+        """Kill and restart a follower, and measure how long it takes to catch up.
 
-        If ``emptied`` is set, the node is also wiped and replaced, and timing starts at the replacement.
+        If ``emptied`` is set, the follower's data is deleted before the restart, and the follower rejoins through a
+        "replace" membership change. The measurement then starts at that change.
         """
         cluster = self._cluster
         then = "its data is deleted, and it gets a copy of the ledger" if emptied else "it starts again"

@@ -121,9 +121,9 @@ def _group_by_event(events: EventTrace) -> Mapping[str, list[float]]:
 def _trace_call(
     called: float, answered: float, leader: Mapping[str, list[float]], follower: Mapping[str, list[float]]
 ) -> list[float] | None:
-    """Return the timestamps of the call, the end of each hop, and the response.
+    """Return the times at which a call started, finished each hop, and received its response.
 
-    Return None if the path through this follower was not complete by the time of the response.
+    Return None if the response arrived before all hops through ``follower`` had finished.
     """
     trace = [called]
     for step in HOPS:

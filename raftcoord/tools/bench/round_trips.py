@@ -22,10 +22,10 @@ _PROBES: Final = 31
 
 
 class CountingProxy:
-    """A TCP proxy for a local server that counts round trips and adds ``delay_ms`` to each.
+    """A TCP proxy for a local server. It counts round trips, and adds ``delay_ms`` to each one.
 
-    Only requests are delayed. To the client, this is the same as half the delay in each direction. It is more accurate,
-    because every timer fires slightly late.
+    The proxy applies the whole delay to the request. For the client, this has the same effect as half the delay in each
+    direction. One delay is more accurate than two, because every timer fires slightly late.
     """
 
     def __init__(self, url: str, delay_ms: float = 0.0) -> None:

@@ -33,9 +33,11 @@ _DRIVERS_WITH_TPC_API: Final = ("psycopg2", "pg8000")
 
 
 def drivers_for(name: str, kinds: Sequence[str]) -> list[Driver] | None:
-    """Return the driver for each database kind, or None if driver ``name`` does not support them all.
+    """Return the driver to use for each database kind in ``kinds``.
 
-    The names "" and SQLALCHEMY select each database's default. Raises ConfigError for an unknown or missing driver.
+    If ``name`` is "" or SQLALCHEMY, each database gets its default driver. Otherwise, all databases get the driver
+    ``name``, and the result is None if that driver does not support every kind. Raises ConfigError if the named driver
+    is unknown or not installed.
     """
     known = {driver.name: driver for each in registry.DATABASES if each.server for driver in each.drivers}
     if name in ("", SQLALCHEMY):

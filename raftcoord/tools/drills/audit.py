@@ -185,7 +185,9 @@ class _Auditor:
     def check_history(self) -> Iterator[AuditViolation]:
         """Check that the client history is linearizable.
 
-        The participants' resolve calls are not recorded. No drill runs long enough for decisions to be forgotten.
+        The history does not include the participants' resolve calls, so the check accepts an abort that no recorded
+        call caused. The check uses a horizon of 0, because no drill runs long enough for the cluster to forget a
+        decision.
         """
         found = verify_history(to_recorded_calls(self.attempts, self.told), unseen_resolves=True, horizon_ms=0)
         for violation in found.violations:
@@ -213,9 +215,10 @@ class _Auditor:
                     )
 
     def check_log_positions(self) -> Iterator[AuditViolation]:
-        """Check that each decision is still at the term and index reported to the client.
+        """Check that each decision is still at the term and index that were reported to the client.
 
-        Yields at most one violation per response. This check runs last because no money depends on it.
+        Yields at most one violation per response. This check runs last, because a decision's log position does not
+        affect any account balance.
         """
         for told in self.told:
             if not told.index:

@@ -28,10 +28,10 @@ ACCOUNT: Final = "1"
 
 
 class CrashJob(NamedTuple):
-    """Arguments of the crash program.
+    """The arguments of the crash program.
 
-    ``drivers``, ``urls`` and ``branches`` list the paying side first. ``bank`` exists in both databases. ``stop`` is
-    the Point at which the program waits.
+    ``drivers``, ``urls`` and ``branches`` have one item per database, with the payer's database first. ``bank`` is the
+    name of a bank that has an account in both databases. ``stop`` is the crash point at which the program waits.
     """
 
     name: str

@@ -68,8 +68,8 @@ def render_document(title: str, results: Mapping[str, Any], *content: Markup, st
 def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
     """Render a table of all drills, followed by notes on skipped drills.
 
-    ``results`` is the output of SeriesReport.to_json. Results merged from several files get a file column. Otherwise,
-    each drill name links to its section.
+    ``results`` is the output of SeriesReport.to_json. If the results were merged from report files, an extra column
+    shows each drill's file. Otherwise, each drill name links to that drill's section of the page.
     """
     lines = []
     for run, row in zip(results["drills"], summary_rows(results), strict=True):
@@ -88,7 +88,10 @@ def render_overview(results: Mapping[str, Any]) -> Iterable[Markup]:
 
 
 def render_summary(rows: Iterable[Sequence[str]], *more: Markup) -> Markup:
-    """Render a table of (label, text) rows followed by ``more``. In print, a page break follows this block."""
+    """Render a summary: a table of (label, text) rows, followed by the HTML fragments in ``more``.
+
+    When the report is printed, a page break follows the summary.
+    """
     return element("div", render_table(("", ""), rows), *more, class_="summary")
 
 

@@ -68,8 +68,8 @@ class LoadGenerator:
     async def run_at_rate(self, orders: Iterator[Order], rate_per_s: float, in_flight_max: int) -> None:
         """Submit orders at a fixed rate, without retries, until ``stop`` is called.
 
-        The load is open-loop: an order that falls due while ``in_flight_max`` transactions are open is skipped. Set
-        ``self.rate_per_s`` to change the rate.
+        The schedule does not wait for responses (an open-loop load). If ``in_flight_max`` transactions are already open
+        when an order is due, that order is skipped. Set ``self.rate_per_s`` to change the rate.
         """
         loop = asyncio.get_running_loop()
         self.rate_per_s = rate_per_s

@@ -34,12 +34,12 @@ class _HeldLock(NamedTuple):
 def increment_counters_until_killed(job: LockingProgramArgs) -> None:
     """Increment lock-protected counters until the process is killed.
 
-    Each lock guards a fenced and an unfenced counter. The program acquires a lock, reads both counters, sleeps briefly,
-    and writes the new values. Each increment is also logged in a separate row.
+    Each lock guards two counters, and only one of the two is protected by the fencing token. The program acquires a
+    lock, reads both counters, sleeps briefly, and writes the new values. It also logs each increment in a separate row.
+    Before reading, the program calls ``tx.fence``, so that earlier lock holders can no longer write the fenced counter.
 
-    The program calls ``tx.fence`` before reading, so earlier lock holders can no longer write the fenced counter. It
-    always uses its original token, and never checks whether it still holds the lock. This simulates a program that is
-    paused right after such a check.
+    The program always uses the token that it received with the lock. It never checks whether it still holds the lock.
+    This simulates a program that is paused right after such a check.
     """
     with Client.from_config(job.config, name=job.name) as client:
         while True:

@@ -170,7 +170,8 @@ def plot(
 ) -> Markup:
     """Render a line plot.
 
-    ``along`` holds x-axis labels with their positions from 0 to 1. ``label`` is the text for screen readers.
+    ``along`` holds a (position, text) pair for each x-axis label. Positions range from 0 (left) to 1 (right). ``label``
+    describes the plot for screen readers.
     """
     drawn = element(
         "svg",

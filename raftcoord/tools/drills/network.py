@@ -54,7 +54,10 @@ class OneWayLink:
             flow.flush()
 
     def next_delay_s(self) -> float:
-        """Return the delay for the next chunk of data, which on a flaky link may include a simulated retransmission."""
+        """Return the delay for the next chunk of data, in seconds.
+
+        A flaky link sometimes adds extra time to simulate the retransmission of a lost packet.
+        """
         return self.delay_s + (RETRANSMIT_DELAY_S if self.is_flaky and self._rng.random() < PACKET_LOSS_RATE else 0.0)
 
     def should_reset(self) -> bool:
@@ -131,7 +134,10 @@ class ProxyConnection(asyncio.Protocol):
         self._ends.add(self)
 
     def join(self, flow: OneWayForwarder, inbound: OneWayForwarder) -> None:
-        """Start forwarding this node's data to ``flow``, including any data already received."""
+        """Start passing the data received from this node to the forwarder ``flow``.
+
+        Data that arrived before this call is passed first. ``inbound`` is the forwarder for the opposite direction.
+        """
         self._flow, self.inbound = flow, inbound
         for chunk in self._early:
             flow.enqueue(chunk)

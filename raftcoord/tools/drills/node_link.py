@@ -157,7 +157,10 @@ async def fetch_statuses(links: Iterable[NodeLink]) -> dict[str, dict[str, Any]]
 
 
 def is_active_member(node: dict[str, Any] | None) -> bool:
-    """Return whether a node's status shows a leader or an active follower. None stands for an unresponsive node."""
+    """Return whether the status ``node`` describes a leader, or a follower that has a leader.
+
+    ``node`` is None if the node did not respond. The result is then False.
+    """
     return node is not None and node["role"] in ("leader", "follower") and node["leader"] is not None
 
 

@@ -108,7 +108,11 @@ class DrillOptions:
         return replace(self, **defaults)
 
     def to_cli_arguments(self) -> list[str]:
-        """Format the seed, a non-default node count and the drill-specific options as command-line arguments."""
+        """Format the options as command-line arguments.
+
+        The result contains the seed and every drill-specific option that is set. It contains the node count only if the
+        count differs from the default.
+        """
         words = [f"--seed {self.seed}", *([f"--nodes {self.nodes}"] if self.nodes != DrillOptions().nodes else [])]
         for name in (each for each in FLAGS if each in self.specified_names()):
             value = getattr(self, name)

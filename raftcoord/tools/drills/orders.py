@@ -156,9 +156,10 @@ def _read_header(lines: Iterator[str], source: str) -> tuple[int, str, list[str]
 
 
 def _cells_by_column(names: list[str], cells: list[str]) -> dict[str, str]:
-    """Map column names to the cells of one row.
+    """Return the cells of one row, keyed by column name.
 
-    Empty trailing cells may be missing or surplus, because editors and spreadsheets drop and add them.
+    Editors and spreadsheets often add or drop empty cells at the end of a row. Missing cells therefore count as empty,
+    and extra empty cells are ignored.
     """
     cells = [cell.strip() for cell in cells]
     if any(cells[len(names) :]):

@@ -70,10 +70,10 @@ class PayingJob(NamedTuple):
         print(f"raftcoord program {self.name} ready", flush=True)
 
     def crash_point_path(self, point: str) -> Path:
-        """Return the path of the file that arms the crash point ``point``.
+        """Return the path of the file that requests a crash at the crash point ``point``.
 
-        Programs share one file and workers share another. The first process to reach the point deletes the file and
-        kills itself.
+        All programs use the same file, and all workers use a second file. If the file exists, the first process to
+        reach the crash point deletes the file and kills itself.
         """
         kind = self.name.partition("-")[0]  # both programs and workers send refunds
         return Path(self.directory) / f"kill a {kind} {point}"
@@ -212,7 +212,7 @@ def recover_from_journal(journal: Path) -> tuple[set[int], dict[int, TxId]]:
 
 
 def pay_all(job: PayingJob) -> None:
-    """Pay the job's remaining orders."""
+    """Pay each of this program's orders that its journal does not already list as paid."""
     config = Config.load(Path(job.config))
     home, other = (DatabaseBanks(name, config.resource(name).url()) for name in job.resources)
     orders = [Order(*row) for row in json.loads(job.file_path("orders").read_text(encoding="utf-8"))]

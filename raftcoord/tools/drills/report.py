@@ -43,7 +43,10 @@ class RunDetails:
 
     @classmethod
     def for_current_run(cls, argument: str, claim: str, options: DrillOptions) -> RunDetails:
-        """Describe a run that starts now on this machine. ``argument`` selects the drill on the command line."""
+        """Return the details of a run that starts now on this machine.
+
+        ``argument`` is the command-line argument that selects the drill. It is used to build the rerun command.
+        """
         cores = os.cpu_count() or 1
         machine = (
             f"raftcoord {__version__}, {cores} {'core' if cores == 1 else 'cores'}, "

@@ -128,7 +128,7 @@ class SeriesReport:
 
 
 def summary_rows(results: Mapping[str, Any]) -> list[SeriesRow]:
-    """Return a summary row for each drill in the output of SeriesReport.to_json."""
+    """Return one summary row per drill. ``results`` is the output of SeriesReport.to_json."""
     return [
         _summary_row(run["drill"], run["verdict"].partition(":")[0], run.get("figures", {}))
         for run in results["drills"]

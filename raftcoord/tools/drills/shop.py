@@ -111,11 +111,13 @@ def release_crashed_jobs(homes: HomeDatabases) -> list[JobRow]:
 
 
 def give_up_declined_undos(homes: HomeDatabases) -> int:
-    """Give up the failing undo jobs of declined orders, and return how many there were.
+    """Give up the failing undo jobs of declined orders, and return the number of jobs given up.
 
-    If a program is killed before it records that a charge was refused, a worker repeats the charge. A second refusal
-    does not prove that the first call was refused, so the job stays listed for an operator. The audit still finds any
-    charge that lacks its refund.
+    A program may be killed before it records that the provider refused a charge. A worker then repeats the charge, and
+    the provider refuses again. The second refusal does not prove that the first call was refused, so the job stays
+    listed for an operator. This function acts as that operator.
+
+    Giving up a job cannot hide an error, because the audit still detects a charge whose refund is missing.
     """
     ids = [
         job.id
@@ -207,10 +209,10 @@ class _ShopTrial:
             self._trial.add_violation("stalled", f"a program committed no order for {SETTLE_TIMEOUT_S:g} s {when}")
 
     async def _kill_processes_in_rotation(self) -> None:
-        """Kill processes until the requested number of rounds or the duration is reached.
+        """Kill each kind of process in turn, for the requested number of rounds or the requested duration.
 
-        The kinds of process are killed in rotation. Unless ``rounds`` is set, the loop continues until every kind has
-        been killed once. Ctrl-C or a violation stops it early.
+        If ``rounds`` is not set, every kind of process is killed at least once, even if that exceeds the duration.
+        Ctrl-C or a violation stops the loop early.
         """
         trial, options = self._trial, self._options
         acts: dict[str, Iterator[FaultAction]] = {
@@ -289,7 +291,10 @@ class _ShopTrial:
 
     @contextlib.asynccontextmanager
     async def _release_in_background(self) -> AsyncIterator[None]:
-        """Periodically release held jobs during the block, because a held undo blocks retries of its request."""
+        """Periodically release jobs that are on hold, while the ``async with`` block runs.
+
+        This is necessary because a request cannot be retried while its undo is on hold.
+        """
         over = asyncio.Event()
 
         async def watch() -> None:

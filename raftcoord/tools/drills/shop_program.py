@@ -55,7 +55,10 @@ _UNDO_AFTER_S: Final = 3.0
 
 
 class CustomerScenario(enum.Enum):
-    """The scenario that an order follows. After a kill, every customer except GIVES_UP retries."""
+    """The scenario that an order follows.
+
+    If the program is killed during an order, the customer retries the order in every scenario except GIVES_UP.
+    """
 
     RETRIES = 0
     GIVES_UP = 1

@@ -191,9 +191,10 @@ class _TransferTrial:
 
     @contextlib.asynccontextmanager
     async def _restart_mariadb_on_damage(self) -> AsyncIterator[None]:
-        """Restart MariaDB whenever the cluster records damage during the block.
+        """Restart MariaDB each time the cluster records damage, while the ``async with`` block runs.
 
-        MariaDB can keep a branch prepared without listing it. After a restart, the resolver can see and finish it.
+        MariaDB can keep a branch prepared but omit it from the list of prepared branches. A restart makes the branch
+        visible again, so that the resolver can finish it.
         """
         over = asyncio.Event()
 

@@ -192,7 +192,7 @@ class Trial:
         return True
 
     def record_error(self, error: RaftcoordError) -> None:
-        """Record a fault's error as a violation. HookFailed is re-raised instead."""
+        """Record an error that a fault raised as a violation. If the error is HookFailed, re-raise it instead."""
         if isinstance(error, HookFailed):
             raise error
         kind, txid = (error.kind, error.txid) if isinstance(error, PromiseBroken) else ("not back", None)
@@ -225,10 +225,11 @@ class Trial:
     async def finish(
         self, name: str, *, keep: bool = False, own_audit: Callable[[], Awaitable[dict[str, int | float]]] | None = None
     ) -> DrillReport:
-        """Resolve in-doubt transactions, wait for the cluster to settle, run the audit and return the report.
+        """Finish the trial and return its report.
 
-        Files are kept if there is a violation or ``keep`` is set. ``own_audit`` records drill-specific violations and
-        returns additional figures.
+        This method resolves in-doubt transactions, waits for the cluster to settle, and runs the audit. The run's files
+        are kept if there is a violation or ``keep`` is set. ``own_audit`` is an optional callback that records
+        drill-specific violations and returns additional figures for the report.
         """
         await self._wait_until_settled()
         figures = await own_audit() if own_audit else {}

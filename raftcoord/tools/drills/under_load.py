@@ -97,9 +97,10 @@ async def _run_faults(trial: Trial, drill: Drill, options: DrillOptions) -> None
 
 
 async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
-    """Run a drill file's steps, stopping early on Ctrl-C or a violation, then heal all faults.
+    """Run the steps of a drill file, and then heal all faults.
 
-    An unmet expectation is recorded as a violation with its line number. A fault that cannot be injected raises.
+    After Ctrl-C or a violation, the remaining steps are skipped. An unmet expectation is recorded as a violation,
+    together with its line number. If a fault cannot be injected, the error propagates to the caller.
     """
     active: dict[str, ActiveFault] = {}
 
@@ -132,10 +133,10 @@ async def _run_steps(trial: Trial, steps: Sequence[DrillStep]) -> None:
 
 
 async def _is_expectation_met(trial: Trial, name: str, seconds: float) -> bool:
-    """Return whether the expectation ``name`` is met, with ``seconds`` as its limit.
+    """Return whether the expectation ``name`` is met. ``seconds`` is the expectation's time limit.
 
-    ``commit_within_s`` and ``no_commit_for_s`` count only requests sent after this call. Responses to earlier requests
-    may have been in transit when the fault was injected.
+    ``commit_within_s`` and ``no_commit_for_s`` ignore requests that were sent before this call, because their responses
+    may already have been in transit when the fault was injected.
     """
     since_s, answers = asyncio.get_running_loop().time(), len(trial.history.responses)
 

@@ -264,7 +264,8 @@ class UserNodes:
 def _forget_participants(config: Config, names: set[str]) -> list[str]:
     """Unregister the drill's participants, and return an error message for each failure.
 
-    An interrupted drill may leave transactions waiting for these participants. Their branches are marked as complete.
+    An interrupted drill may leave transactions that still wait for these participants. This function marks the
+    participants' branches as complete, so that the transactions can finish.
     """
     with Client.from_config(config, name="drill", prefer=ANY) as client:
         # Querying an unknown txid forces the node to catch up first. The client keeps using that node.

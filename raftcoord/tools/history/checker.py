@@ -53,13 +53,13 @@ class HistoryReport:
 
 
 def verify_history(operations: Iterable[RecordedCall], *, unseen_resolves: bool, horizon_ms: int) -> HistoryReport:
-    """Check a client history and return the violations found.
+    """Check a client history, and return a report of the violations found.
 
     The calls can be in any order. operations.py lists the calls that the history must contain.
 
-    Set ``unseen_resolves`` if some resolve calls were not recorded, such as those of participants. An ABORTED response
-    is then valid even if no recorded call wrote it. ``horizon_ms`` is the highest horizon that any node reports at the
-    end, or 0 if none was set.
+    Set ``unseen_resolves`` if the history omits some resolve calls, such as calls made by participants. An ABORTED
+    response is then valid even if no recorded call could have written the ABORT. ``horizon_ms`` is the highest horizon
+    that any node reports at the end of the run, or 0 if no horizon was set.
     """
     premises = Assumptions(unseen_resolves, horizon_ms)
     evidences: dict[TxId, Evidence] = {}
@@ -141,7 +141,7 @@ The fields are (time, _CALL or _RETURN, tie-breaker, index, call, call that repo
 
 
 def _collect_bounds(evidences: Iterable[Evidence], p: Assumptions) -> list[Bound]:
-    """Return all bounds on the commit index, sorted by time."""
+    """Return the bounds that the recorded calls place on the commit index, sorted by time (see ``Bound``)."""
     found: list[Bound] = []
 
     def add(at: float, side: int, index: int, of: RecordedCall, answered: RecordedCall) -> None:
@@ -195,8 +195,8 @@ def _check_commit_order(evidences: Iterable[Evidence], p: Assumptions) -> Iterat
 def _make_order_violation(proof: Bound, committed: int, late: RecordedCall, answered: RecordedCall) -> HistoryViolation:
     """Build an "out of order" violation.
 
-    ``late`` began after the call in ``proof`` returned, yet ``answered`` reports an index that was already committed
-    then.
+    ``proof`` shows that log index ``committed`` was committed before the call ``late`` began. The call ``answered``
+    should therefore have reported a higher index, but did not. ``late`` and ``answered`` may be the same call.
     """
     _, _, _, _, by, by_answered, e = proof
     of = "" if e.txid == late.txid else f" of transaction {e.txid}"

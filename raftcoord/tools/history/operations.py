@@ -51,11 +51,14 @@ class CallStatus(enum.Enum):
 
 @dataclass(slots=True, eq=False)
 class RecordedCall:
-    """A client call in a history. It stays open until either ``complete`` or ``mark_not_attempted`` ends it.
+    """A client call in a history.
 
-    ``called`` and ``returned`` are times in any unit, on one clock for the whole history. ``proposed`` is the verdict
-    of a decide, and None for other calls. ``state`` is the response. ``term`` and ``index`` identify the log entry that
-    the response is based on, or are 0.
+    The call stays open until ``complete`` or ``mark_not_attempted`` ends it. ``called`` and ``returned`` are its start
+    and end times. The times can be in any unit, but the whole history must use the same clock.
+
+    ``proposed`` is the verdict that a ``decide`` call proposed, and is None for other calls. ``state`` is the
+    transaction state in the response. ``term`` and ``index`` identify the log entry that the response is based on. Both
+    are 0 if no entry was reported.
     """
 
     client: int | str
@@ -93,7 +96,10 @@ class RecordedCall:
 
 
 def describe_inconsistency(call: RecordedCall) -> str:
-    """Describe an inconsistency in the record, as a clause that begins with a verb, or return ""."""
+    """Describe how the fields of ``call`` contradict each other, or return "" if they are consistent.
+
+    The description begins with a verb, as in "returned before it was called".
+    """
     if not call.called <= call.returned:  # this also finds NaN
         return "returned before it was called"
     if (call.proposed is None) is (call.kind is CallKind.DECIDE):

@@ -55,9 +55,10 @@ def _append_call(calls: list[RecordedCall], o: RecordedCall) -> list[RecordedCal
 
 
 class Evidence:
-    """The calls of one transaction that most tightly constrain when it was decided or forgotten.
+    """The recorded calls that show when one transaction was decided or forgotten.
 
-    A field is None or empty if the history has no such call.
+    Where several calls show the same fact, the call that narrows down the time the most is kept. A field is None or
+    empty if the history has no matching call.
     """
 
     __slots__ = (
@@ -115,7 +116,10 @@ class Evidence:
         return self.committed or self.aborted
 
     def add(self, o: RecordedCall) -> None:
-        """Update the evidence with call ``o``, which replaces any stored call whose bound is weaker."""
+        """Add the call ``o`` to the evidence.
+
+        ``o`` replaces a stored call if it shows more precisely when the transaction was decided or forgotten.
+        """
         if describe_inconsistency(o):
             self.flawed = o
             return
@@ -170,10 +174,10 @@ class Evidence:
 
 
 class Assumptions(NamedTuple):
-    """Assumptions that cannot be derived from the history.
+    """Facts about a run that the checker cannot derive from the history.
 
-    If ``unseen_resolves`` is true, an unrecorded resolve may have written any ABORT. ``horizon_ms`` is the highest
-    horizon ever set, or 0.
+    If ``unseen_resolves`` is true, the history omits some resolve calls, so any ABORT may come from an omitted call.
+    ``horizon_ms`` is the highest horizon that was ever set, or 0 if none was set.
     """
 
     unseen_resolves: bool
@@ -219,9 +223,10 @@ def _check_single_entry(e: Evidence, p: Assumptions) -> RuleResult:
 
 
 def first_writer(e: Evidence, p: Assumptions) -> tuple[RecordedCall | None, bool]:
-    """Return the first recorded call that could have written the outcome, and a flag.
+    """Find the earliest recorded call that could have written the transaction's outcome.
 
-    The flag is true if an unrecorded resolve could have written the outcome instead.
+    Return (call, unseen). ``call`` is None if there is no such call. ``unseen`` is true if an unrecorded resolve call
+    could also have written the outcome.
     """
     if e.committed is not None:
         return e.commit_by, False

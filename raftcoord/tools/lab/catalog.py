@@ -23,7 +23,10 @@ MakeMachine = Callable[[Sites, str, bool], SiteMachine]
 
 
 class Price(NamedTuple):
-    """One cost of a fault-free transaction with N participants. ``formula`` is displayed; ``count`` computes it."""
+    """A cost, such as the number of messages, of a fault-free transaction with N participants.
+
+    ``formula`` is the formula as text for display. ``count(N)`` computes the cost.
+    """
 
     formula: str
     count: Count
@@ -32,8 +35,9 @@ class Price(NamedTuple):
 class Costs(NamedTuple):
     """The published costs of one transaction.
 
-    ``delays`` is the number of message delays until all participants have the outcome, or None if unpublished. Where a
-    paper counts only messages, ``forced`` counts the log records that the protocol needs.
+    ``delays`` is the number of message delays until all participants have the outcome, or None if no figure is
+    published. ``forced`` is the number of forced log writes. If the paper counts only messages, ``forced`` is derived
+    from the log records that the protocol needs.
     """
 
     messages: Price
@@ -63,7 +67,7 @@ class CommitProtocol(NamedTuple):
 
     @property
     def is_own_code(self) -> bool:
-        """Whether this is raftcoord's own code instead of a table."""
+        """Whether this protocol runs raftcoord's real code. The other protocols run from transition tables."""
         return not self.tables
 
     def machine(self, sites: Sites, me: str, can_commit: bool) -> SiteMachine:

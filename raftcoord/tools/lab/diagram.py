@@ -99,7 +99,10 @@ class SequenceDiagram:
         return [head, *shown[:ROWS_MAX], *self.footnotes(len(shown))]
 
     def footnotes(self, moments: int) -> list[str]:
-        """Return footnotes that count the omitted lines and messages. ``moments`` is the untruncated line count."""
+        """Return footnotes that state how many lines and messages the diagram omits.
+
+        ``moments`` is the number of lines that the diagram had before it was truncated.
+        """
         found = []
         if moments > ROWS_MAX:
             found.append(f"later moments that are left out: {moments - ROWS_MAX}")

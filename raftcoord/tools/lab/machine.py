@@ -147,7 +147,11 @@ class Says(NamedTuple):
 
 
 class Transition(NamedTuple):
-    """One row of a transition table. ``log`` is "", "lazy" or "forced"; ``waits_s`` sets the next timeout (s)."""
+    """One row of a transition table.
+
+    ``log`` selects how the new state is written to the log: "lazy", "forced", or "" for no write. ``waits_s`` is the
+    number of seconds until the next timeout.
+    """
 
     to: str
     says: Says | None = None

@@ -181,7 +181,10 @@ class LabSite:
 
 
 class _ParticipantDisk:
-    """A disk with the same latency as raftcoord's simulated participants have, for a fair comparison."""
+    """A simulated disk for a lab participant.
+
+    It has the same latency as the disks of raftcoord's simulated participants, so that the comparison is fair.
+    """
 
     def __init__(self, loop: SimLoop, process: Process, rng: random.Random) -> None:
         self._loop = loop

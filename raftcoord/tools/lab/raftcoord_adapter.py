@@ -112,7 +112,11 @@ class _FixedLatencyWorld(World):
 
 
 def run_raftcoord_scenario(scenario: Scenario, *, steady: bool = False, letters: bool = False) -> RunTrace:
-    """Run the scenario on raftcoord itself, like ``play``. Recording messages (``letters``) slows the run down."""
+    """Run the scenario on raftcoord's real code, and return the trace.
+
+    ``steady`` and ``letters`` have the same meaning as in ``play.run_scenario``. Setting either one records the
+    messages, which slows the run down.
+    """
     with apart(None) as root:
         return _run_in_directory(scenario, root, steady, letters or steady)
 

@@ -236,10 +236,11 @@ Only a more severe fault affects a site that is already stopped.
 
 
 class FaultInjector:
-    """Injects a scenario's faults into ``place``, with times relative to the virtual time ``begin_s``.
+    """Injects a scenario's faults into the simulated world ``place``.
 
-    ``machines`` lists each site's machines. The first is the site itself; the others only share its side of a network
-    partition.
+    The times of the faults are relative to the virtual time ``begin_s``. ``machines`` maps each site to a list of
+    machines. The first machine runs the site. The other machines matter only in a network partition, where they are on
+    the same side as the site.
     """
 
     def __init__(

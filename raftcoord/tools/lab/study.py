@@ -62,7 +62,7 @@ class TransactionResult(NamedTuple):
 
     @property
     def held_up_s(self) -> list[float]:
-        """The in-doubt durations that exceed ``HELD_UP_S`` (s)."""
+        """The in-doubt times, in seconds, of the participants that were in doubt for longer than ``HELD_UP_S``."""
         return [each for each in self.in_doubt_s.values() if each > HELD_UP_S]
 
 
@@ -141,7 +141,10 @@ def _in_doubt_s(course: RunTrace, site: str, reached: Iterable[StateChange]) -> 
 
 @dataclass
 class ProtocolStats:
-    """One protocol's results, aggregated over seeds. ``held_up_s`` has one duration per held-up participant."""
+    """One protocol's results, aggregated over seeds.
+
+    ``held_up_s`` has one duration for each time that a participant was in doubt for longer than ``HELD_UP_S``.
+    """
 
     protocol: str
     seeds: int = 0
@@ -214,8 +217,10 @@ def run_study(
 ) -> Iterator[list[RunResult]]:
     """Run all protocols on each seed, and yield one list of results per seed.
 
-    Grouping by seed keeps the protocols comparable after an early stop. A run that raises or exceeds ``run_s_max``
-    seconds is recorded and does not block the others. ``workers`` is the number of processes (default: one per core).
+    Because results are grouped by seed, all protocols are compared on the same seeds even if the study stops early. If
+    a run raises an exception or takes more than ``run_s_max`` seconds, the failure is recorded and the other runs
+    continue. ``workers`` is the number of processes (default: one per core).
+
     Raises ConfigError before the first run if the arguments are invalid.
     """
     check_fault_kinds(kinds)
@@ -275,9 +280,10 @@ class MeasuredCosts(NamedTuple):
 def count_costs(
     protocol: CommitProtocol, participants: int = COST_PARTICIPANTS, *, refused: bool = False
 ) -> MeasuredCosts | None:
-    """Count a transaction's costs at constant message latency. With ``refused``, one participant votes no.
+    """Count the messages, forced writes and message delays of one fault-free transaction.
 
-    Returns None if a participant never gets an outcome.
+    Every message has the same latency in this run. If ``refused`` is true, one participant votes no. Return None if a
+    participant never receives the outcome.
     """
     course = run_scenario(protocol, make_fault_free_scenario(participants, "p1" if refused else ""), steady=True)
     took_s = _time_to_outcome_s(course)
@@ -363,7 +369,11 @@ def _run_measurement(protocols: Sequence[str], run: int) -> MeasuredCosts | floa
 def compare_costs(
     protocol: CommitProtocol, prices: ProtocolMeasurements
 ) -> list[tuple[str, str, int | None, int | None]]:
-    """Return rows of (quantity, published formula, its value for ``COST_PARTICIPANTS``, measured value)."""
+    """Return table rows that compare a protocol's published costs with its measured costs.
+
+    Each row is (name of the cost, published formula, published value, measured value). The values are for a transaction
+    with ``COST_PARTICIPANTS`` participants.
+    """
     found: list[tuple[str, str, int | None, int | None]] = []
     for said, counted, of in ((protocol.commit, prices.commit, ""), (protocol.abort, prices.abort, " of an abort")):
         for what, price, measured in (

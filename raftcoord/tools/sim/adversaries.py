@@ -103,10 +103,11 @@ class Adversary:
 
 
 class LaggingVoterAdversary(Adversary):
-    """Cuts the leader's links to the other voters while a learner catches up slowly under load.
+    """Tests that a learner's acknowledgements do not count towards the quorum.
 
-    The learner's acknowledgements must not count towards the quorum. A learner becomes a voter as soon as it has caught
-    up, so the adversary first delays the learner and then isolates the voters during catch-up.
+    The adversary cuts the leader's links to the other voters while a learner is catching up under load. A learner
+    becomes a voter as soon as it has caught up. To make catching up take longer, the adversary first delays the
+    leader's messages to the learner.
     """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
@@ -155,7 +156,10 @@ _ACK_DELAY_S: Final = 0.02
 
 
 class DelayedCopyAdversary(Adversary):
-    """Delays a ledger copy until a new leader has replicated the same entries. The comment above lists the steps."""
+    """Delays a ledger copy until its recipient has received the same entries from a new leader.
+
+    The comment above this class lists the steps.
+    """
 
     def __init__(self, world: World, rng: random.Random, until: float, done: Callable[[], None]) -> None:
         self._leader = ""

@@ -82,7 +82,10 @@ class BranchChecker(DurabilityChecker):
     # -- decisions ---------------------------------------------------------------------------------------------------
 
     def check_abort_branches(self, name: str, command: Decide) -> None:
-        """Check that an ABORT lists every participant that may have prepared, even if its vote never arrived."""
+        """Check that an ABORT decision lists every participant that may have prepared.
+
+        This includes participants whose votes never reached the coordinator.
+        """
         txid = command.txid
         if txid not in self.submitted or txid in self.reused or is_presumed_abort(command.reason):
             return  # decided by a caller, not by the only coordinator
@@ -136,10 +139,11 @@ class BranchChecker(DurabilityChecker):
         self.on_decided(txid, made)
 
     def on_submitted(self, who: str, txid: TxId, payloads: Mapping[str, Payload]) -> None:
-        """Check, after a client has received COMMITTED, that the participants prepared that client's payloads.
+        """Check that the participants prepared the payloads of the client that has just received COMMITTED.
 
-        The check is skipped while the cluster version is too old to store payload digests, as after a bootstrap with a
-        node missing. Such a cluster cannot always detect different payloads under the same txid.
+        The check is skipped while the cluster version is too old to store payload digests. This happens, for example,
+        if a node was missing during the bootstrap. Without digests, the cluster cannot always detect that one txid was
+        submitted twice with different payloads.
         """
         if self.ledger_model[VersionModel].version < DIGESTS_VERSION:
             return
@@ -260,8 +264,8 @@ class BranchChecker(DurabilityChecker):
     def _check_lock_isolation(self, name: str, txid: TxId) -> None:
         """Check that a transaction prepares only after all other holders of its locks have finished.
 
-        A forgotten transaction holds no locks. With a retention of seconds, a slow clock can still let such a
-        transaction prepare.
+        Forgotten transactions are not checked, because they hold no locks. A forgotten transaction can still prepare if
+        the retention period is only a few seconds and a clock is slow.
         """
         names = self.locks.get(txid, frozenset())
         if names and txid not in self.reused and self.model.state_at(txid) is not State.FORGOTTEN:
@@ -271,7 +275,10 @@ class BranchChecker(DurabilityChecker):
             )
 
     def check_leases(self, command: Command) -> None:
-        """Check that an Expire command never ends a transaction's lease, which must last until the decision."""
+        """Check that an Expire command does not end a transaction's lease.
+
+        The lease must last until the transaction is decided.
+        """
         for lease, _ in command.leases if isinstance(command, Expire) else ():
             txid = next((txid for txid in self.locks if str(txid) == lease), None)
             self.require(
@@ -343,7 +350,10 @@ class BranchChecker(DurabilityChecker):
         return {name: doubts for name, doubts in self._in_doubt.items() if doubts}
 
     def has_committed(self, txid: TxId, name: str) -> bool:
-        """Return whether the participant voted read-only or committed, even if its acknowledgement was lost."""
+        """Return whether participant ``name`` has committed its branch or has voted read-only.
+
+        A commit counts even if the participant's acknowledgement was lost.
+        """
         if (txid, name) not in self._ended and isinstance(self._unconfirmed.get(name, {}).get(txid), Commit):
             return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._in_doubt[name]
         return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.branch_outcome(txid, name) is Verdict.COMMIT
@@ -354,7 +364,10 @@ class BranchChecker(DurabilityChecker):
 
 
 def _payloads_match(given: Payload, asked: Payload, token: int) -> bool:
-    """Return whether the received payload equals the submitted one, with the fencing ``token`` substituted."""
+    """Return whether the received payload ``asked`` matches the submitted payload ``given``.
+
+    Wherever ``given`` has the placeholder for a fencing token, ``asked`` must have the value ``token``.
+    """
     if given == {"$lock": "token"}:
         return bool(asked == token > 0)
     if isinstance(given, dict):

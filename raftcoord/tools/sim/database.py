@@ -181,7 +181,10 @@ class SimServer:
                 branch.listed, branch.gone_at = True, float("-inf")
 
     def schedule_fault(self, passes: int, ends: Callable[[], None]) -> None:
-        """Let ``passes`` statements run, then call the fault callback ``ends`` just before or after the next one."""
+        """Schedule a fault for the statement that follows the next ``passes`` statements.
+
+        The server calls ``ends`` to inject the fault, either just before or just after it executes that statement.
+        """
         self._armed = (passes, ends)
 
     def cancel_fault(self) -> None:
@@ -277,7 +280,10 @@ class SimServer:
         return query_result(self.owner_rows())
 
     def _select_owner_in_snapshot(self, connection: SimConnection) -> Result:
-        """Return the cluster's owner rows. Like any first read of a table, this takes the connection's snapshot."""
+        """Return the marker rows that identify the cluster that owns this database.
+
+        Like any read of a table, this query gives the connection a snapshot if it does not have one yet.
+        """
         self.take_snapshot(connection)
         return query_result([(gid, 0) for (gid,) in self.owner_rows()])
 

@@ -248,7 +248,10 @@ class DatabaseWorld:
     # -- final checks ---------------------------------------------------------------------------------------------
 
     def describe_pending_work(self) -> str:
-        """Describe the first stopped server or prepared branch of this cluster, or return "" if there is none."""
+        """Describe one reason why the databases have not settled, or return "" if they have.
+
+        The reason is either a server that is down, or a branch of this cluster that is still prepared.
+        """
         for server in self.servers.values():
             if not server.is_running:
                 return f"{server.name} does not run"
@@ -291,7 +294,10 @@ class DatabaseWorld:
 
 
 class _OutcomePollers:
-    """Runs the polling threads of resolver/handoff.py as tasks. Polled outcomes are applied between sweeps."""
+    """Polls the nodes for outcomes, using asyncio tasks instead of the threads in resolver/handoff.py.
+
+    The resolver applies the outcomes between its sweeps.
+    """
 
     def __init__(self, process: Process, client: AsyncClient, resource: Resource) -> None:
         self._process = process
@@ -303,7 +309,8 @@ class _OutcomePollers:
     async def wait_for_batch(self, until: float) -> _HandoffBatch | None:
         """Wait for the next batch of outcomes. Return None if the deadline ``until`` passes first.
 
-        The batch includes a future. The caller resolves it with the txids that it has finished.
+        The batch includes a future. The caller must set the future's result to the txids of the transactions that the
+        caller has finished.
         """
         for link in self._requests.nodes.links:
             if self._resource.takes_outcomes and link not in self._links:

@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Final
 
-from raftcoord.consensus.sync_thread import Runner
+from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.errors import StorageError
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.sqlite import SqliteParticipant
@@ -76,10 +76,11 @@ def _count_checkpointed_frames(directory: Path) -> int:
 class SimJournalDisk(JournalDisk):
     """A journal disk that tracks unsynced writes and can inject errors.
 
-    ``point(label)`` is called at each crash point. Setting ``fails`` makes the next write or sync fail.
+    ``point(label)`` is called at each crash point. Set the ``fails`` attribute to make the next write or sync fail.
 
-    ``before`` is the disk of the killed process whose files were copied to ``directory``; its unsynced writes stay
-    unsynced. ``_unsynced`` holds the bytes that each unsynced write replaced, oldest first, keyed by inode.
+    ``before`` is the disk of a killed process whose files were copied to ``directory``. Writes that were unsynced on
+    the old disk remain unsynced on the new disk. ``_unsynced`` maps each file's inode to the bytes that unsynced writes
+    have overwritten, oldest write first.
     """
 
     def __init__(self, directory: Path, before: SimJournalDisk | None = None) -> None:
@@ -128,10 +129,10 @@ def _list_journal_files(directory: Path) -> list[Path]:
 
 
 class SimDisk:
-    """A node's disk state between two restarts.
+    """The state of a node's disk from one start of the node to the next.
 
-    ``fault`` is called at the start of ``SimNodeDb.write`` and can make that call fail. ``before`` is the disk from
-    before the restart, if its files survived.
+    ``SimNodeDb.write`` calls ``fault`` before each write, and ``fault`` can make the write fail. ``before`` is the disk
+    of the node's previous run, or None if no files survived.
     """
 
     def __init__(self, directory: Path, before: SimDisk | None = None) -> None:
@@ -147,7 +148,10 @@ class SimDisk:
         self.on_installed: Callable[[SnapshotInfo], None] = lambda info: None
 
     def before_commit(self, synced: bool) -> None:
-        """Record the synced WAL position before the first unsynced commit to node.db."""
+        """Record where the synced part of node.db's write-ahead log ends, before an unsynced commit.
+
+        Do nothing if this commit is synced, or if the log already has unsynced commits.
+        """
         if not synced and self.all_synced:
             self.synced, self.all_synced = find_wal_end(self.wal, self.synced), False
 
@@ -202,8 +206,8 @@ def write_participant_crash_image(
 class _FailingConnection:
     """An SQLite connection wrapper that injects a disk error.
 
-    The first ``at`` statements succeed, except that a COMMIT always raises. If ``stored`` is true, the COMMIT takes
-    effect before it raises.
+    The error is raised after ``at`` statements have succeeded, or at a COMMIT if that comes first. If ``stored`` is
+    true, the COMMIT takes effect before the error is raised.
     """
 
     def __init__(self, connection: sqlite3.Connection, at: int, code: int, *, stored: bool) -> None:
@@ -269,7 +273,7 @@ def inject_participant_disk_errors(
 
 
 class SimNodeDb(NodeDb):
-    """The real node.db on a disk that records what is synced, and that can fail."""
+    """A real NodeDb on a simulated disk. The disk tracks which writes are synced, and can inject errors."""
 
     disk: SimDisk
 
@@ -318,12 +322,13 @@ class SimNodeDb(NodeDb):
         self.disk.journal.fails = (errno.ENOSPC if code == sqlite3.SQLITE_FULL else errno.EIO, rng.random())
 
 
-class SimRunner(Runner):
-    """Runs a node's disk writes as the sync thread does: deferred, in order and one at a time.
+class SimRunner(DiskExecutor):
+    """Simulates a node's sync thread, which runs disk writes in the background, in order and one at a time.
 
-    ``sync_s`` is the typical sync duration (s), and ``point(label)`` is called at each crash point. With probability
-    ``quick_share`` the disk is fast: small writes then run instantly in the event loop, unless a fault raises
-    ``sync_s``.
+    ``sync_s`` is the typical duration of a sync in seconds. ``point(label)`` is called at each crash point.
+
+    ``quick_share`` is the probability that the disk is fast. On a fast disk, small writes run instantly in the event
+    loop, unless a fault has increased ``sync_s``.
     """
 
     def __init__(
@@ -375,10 +380,12 @@ class SimRunner(Runner):
 
 
 def flip_journal_bit(directory: Path, rng: random.Random) -> str:
-    """Flip one bit in the journal of a stopped node. Returns a description, or "" if no segment holds data.
+    """Flip one random bit in the journal of a stopped node.
 
-    Most of a journal is padding, so in half of the cases the function chooses a byte that is not zero. It skips
-    files that hold only padding: a crash can leave a new segment without its first batch.
+    Return a description of the bit's location, or "" if no journal segment holds data.
+
+    Most of a journal is zero padding, so half of the calls choose only among the nonzero bytes. Segments that hold only
+    padding are skipped. A crash can leave such a segment if it happens before the segment's first batch is written.
     """
     files = [path for path in _list_journal_files(directory) if any(path.read_bytes())]
     if not files:

@@ -56,7 +56,10 @@ class Fault(NamedTuple):
 
 
 class DrawContext(NamedTuple):
-    """The input for drawing a fault: the random generator, the machines, and the time when faults end (s)."""
+    """The inputs for generating a random fault: a random generator and the names of the machines.
+
+    ``end`` is the virtual time, in seconds, at which the faults stop.
+    """
 
     rng: random.Random
     nodes: Sequence[str]
@@ -94,7 +97,11 @@ def _pick_minority(draw: DrawContext) -> list[str]:
 
 
 def _pick_instance(draw: DrawContext) -> list[str]:
-    """Choose a participant instance, preferably of a multi-instance participant so that its work must fail over."""
+    """Choose a random participant instance.
+
+    Participants with several instances are preferred, because the fault then forces another instance to take over the
+    work.
+    """
     several = [name for name in draw.participants if "." in name or f"{name}.2" in draw.participants]
     return [draw.rng.choice(several or list(draw.participants))]
 

@@ -141,7 +141,10 @@ class InvariantChecker(BranchChecker):
         )
 
     def on_transaction_started(self, name: str, txid: TxId, known: bool) -> None:
-        """Check that a node does not start a transaction that is already running there or decided."""
+        """Check that node ``name`` does not start a transaction a second time.
+
+        ``known`` is true if the node is already running the transaction or has a decision for it.
+        """
         self.require(
             not known, "runs once", f"{name} runs a transaction that it runs already, or knows to be decided", txid
         )
@@ -153,9 +156,10 @@ class InvariantChecker(BranchChecker):
             self.node_checks.on_copy_installed(name, replica)
 
     def on_proposed(self, name: str, command: Command) -> None:
-        """Check an ABORT decision or a horizon advance that node ``name`` proposes.
+        """Check a command that node ``name`` proposes, if it is an ABORT decision or advances the horizon.
 
-        Horizon moves are compared with the machines' actual clocks, because the node's view of them may be stale.
+        A new horizon is checked against the machines' actual clocks, because the clock readings that the node has
+        received may be stale.
         """
         if isinstance(command, Decide) and command.verdict is Verdict.ABORT:
             self.check_abort_branches(name, command)
@@ -280,7 +284,7 @@ class InvariantChecker(BranchChecker):
     # -- answers -------------------------------------------------------------------------------------------------------
 
     def on_query_rejected(self, who: str, txid: TxId, why: str, since: int) -> None:
-        """Check that a rejected query was not about an already decided transaction.
+        """Check that a node did not reject a query about a transaction that was already decided.
 
         ``since`` is the commit index at the time of the request.
         """
@@ -289,7 +293,10 @@ class InvariantChecker(BranchChecker):
         self.require(not hidden, "one outcome", f"{who} asked for a decided transaction, and was refused: {why}", txid)
 
     def on_answer(self, who: str, txid: TxId, state: State, term: int, index: int, since: int = 0) -> None:
-        """Check a state returned to a client against the model. ``since`` is the commit index at request time."""
+        """Check that the transaction state that a client received agrees with the ledger model.
+
+        ``since`` is the commit index at the time of the request.
+        """
         known = self.model.decided.get(txid)
         match state:
             case State.COMMITTED | State.ABORTED:

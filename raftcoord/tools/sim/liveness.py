@@ -158,10 +158,10 @@ class LivenessCheck:
             self._check_follower_latency()
 
     def _check_follower_latency(self) -> None:
-        """Check that most decisions sent to a follower of an idle cluster take a single message round.
+        """Check that most decisions sent to a follower of an idle cluster take a single round of messages.
 
-        This is not checked when the log is truncated before the next heartbeat: a node that would receive an entry with
-        that heartbeat needs a copy of the ledger instead.
+        The check is skipped if the log keeps so few entries that it can be truncated between two heartbeats. A node
+        that would normally receive an entry with the next heartbeat then needs a ledger copy instead.
         """
         world = self._world
         if world.small_limits.node.log_tail_entries < _ENTRIES_PER_HEARTBEAT_MAX:

@@ -30,7 +30,10 @@ _RECOVERY_S: Final = 3.0
 
 
 class RunningProgramChecker:
-    """Checks that a running program's transactions are not aborted early, and that abandoned calls are released.
+    """Checks how the cluster treats the transactions of programs that are still running.
+
+    The cluster must not presume that such a transaction has aborted before its timeout expires. If the program abandons
+    a call to a participant, the participant must release its reservation.
 
     ``resolver_waits`` is true if the resolvers give new branches the normal grace period.
     """
@@ -51,7 +54,7 @@ class RunningProgramChecker:
         self._deadlines.pop(txid, None)
 
     def on_command(self, command: Command) -> None:
-        """Check that a presumed abort does not precede the transaction's timeout."""
+        """Check that the cluster does not record a presumed abort before the transaction's timeout expires."""
         if not isinstance(command, Decide) or command.txid not in self._deadlines:
             return
         left_s = self._deadlines.pop(command.txid) - self._loop.now  # only the first decision counts

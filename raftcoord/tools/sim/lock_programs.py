@@ -156,7 +156,11 @@ class LockPrograms:
                 self._holding = [each for each in self._holding if each is not holding]
 
     def _check_acquisition(self, now: _HeldLock, before: int) -> None:
-        """Check a newly acquired lock. ``before`` is the highest released token at the time of the request."""
+        """Check the fencing token and the exclusivity of the newly acquired lock ``now``.
+
+        ``before`` is the highest token among the holders that had released the lock when the program requested it. The
+        new token must be larger.
+        """
         emit_note(self._world.events, now.program, f"has {', '.join(now.lock.names)} with token {now.token}")
         self._invariants.require(
             now.token > before, "tokens grow", f"{now.program} has {now.lock} with token {now.token}, after {before}"
@@ -166,10 +170,10 @@ class LockPrograms:
         self._check_mutual_exclusion(now)
 
     def _check_mutual_exclusion(self, now: _HeldLock) -> None:
-        """Check ``now`` against every other holder of a conflicting lock.
+        """Check the held lock ``now`` against every conflicting lock that is also held.
 
-        The earlier holder must have detected its loss, unless it uses wound-wait. ``now`` must have the larger token,
-        unless it was preempted.
+        Of two conflicting holders, the one with the smaller token must have detected that it lost the lock, unless that
+        holder uses wound-wait. ``now`` must have the larger token, unless an older program preempted it.
         """
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
@@ -189,7 +193,10 @@ class LockPrograms:
         return one.wound and one.token not in held
 
     def _cut_off(self, name: str, rng: random.Random) -> float:
-        """Delay the responses to a program, then block its requests. Return the delay (s)."""
+        """Delay the nodes' responses to program ``name``, and then block the program's requests for a while.
+
+        Return the number of seconds for which the responses are delayed.
+        """
         loop, network, nodes = self._world.loop, self._world.network, self._world.nodes
         late_s, silent_s = rng.uniform(0.1, 0.8), rng.uniform(1.0, 4.0)
         if self._stopped:

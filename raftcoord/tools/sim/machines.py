@@ -57,7 +57,11 @@ class Machine:
 
 @dataclass
 class CrashPoints:
-    """Pending crashes. ``armed`` maps (process name, crash point) to (hits to skip, whether to cut the power)."""
+    """The crashes that are scheduled to happen at crash points.
+
+    ``armed`` is keyed by (process name, crash point). Each value is a pair: the number of times that the process passes
+    the point before it crashes, and whether the crash is a power cut.
+    """
 
     armed: Final[dict[tuple[str, str], tuple[int, bool]]] = field(default_factory=dict)
     passed: dict[str, int] = field(default_factory=dict)

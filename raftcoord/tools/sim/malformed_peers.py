@@ -203,7 +203,7 @@ _CONNECT_INTERVAL_S_MAX: Final = 0.2
 
 
 def start_impostor(world: World, bank: str, value: float) -> None:
-    """Connect to every node as participant ``bank``, but with a different identity.
+    """Connect to every node under the name of participant ``bank``, but without that participant's identity.
 
     The ledger binds each name to one identity, so even a lagging node must reject the connection.
     """

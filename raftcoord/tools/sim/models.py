@@ -214,7 +214,10 @@ class DamagesModel(TableModel):
 
 
 class GapModel(TableModel):
-    """Expects no lost range, because a simulated cluster never loses a majority permanently."""
+    """Models the table that stores the range of txids whose decisions may have been lost in a recovery.
+
+    The table must stay empty, because a simulated cluster never permanently loses a majority of its nodes.
+    """
 
     def expected_contents(self) -> Any:
         return {"gap": None}
@@ -319,9 +322,11 @@ class DecisionsModel(TableModel):
         return None
 
     def drop_decisions_in_range(self, low_ms: int, high_ms: int, index: int) -> bool:
-        """Mark the decisions in [``low_ms``, ``high_ms``) as lost, because entry ``index`` lowers the horizon.
+        """Mark a range of decisions as lost, because log entry ``index`` lowers the horizon.
 
-        Decisions with closed branches are kept. Return False and change nothing if a COMMIT in the range is incomplete.
+        The range covers the txids with timestamps in [``low_ms``, ``high_ms``). A decision is kept if an operator has
+        closed one of its branches. If a COMMIT in the range still has an incomplete branch, return False and change
+        nothing.
         """
         within = [txid for txid in self.decided if low_ms <= txid.ms < high_ms]
         if any(self.state_at(txid) is State.COMMITTED and self.open_branches(txid) for txid in within):
@@ -402,7 +407,8 @@ class DecisionsModel(TableModel):
 class TicketModel:
     """Models one lock request.
 
-    ``token`` is 0 while the request waits. A revoked request is marked ``lost``, and stays until a renewal drops it.
+    ``token`` is the fencing token, or 0 while the request is waiting. ``lost`` is true if the request was revoked. A
+    revoked request stays in the table until a lease renewal removes it.
     """
 
     def __init__(self, command: Acquire, since: int) -> None:
@@ -425,7 +431,8 @@ class TicketModel:
     def grant(self, token: int) -> None:
         """Grant the locks with the fencing token ``token``.
 
-        A submitted transaction then runs independently of its program, so it is detached from the program's flow.
+        Once a submitted transaction has its locks, it runs independently of its program. Its ``flow``, which identifies
+        the requesting thread or task, is therefore reset to 0.
         """
         self.token = token
         if self.branches:
@@ -501,7 +508,11 @@ class LocksModel(TableModel):
         return self.models[DecisionsModel].state_at(txid) is not State.UNDECIDED
 
     def _end_transactions(self) -> None:
-        """Detach decided transactions from their flows, and release their locks once all branches are complete."""
+        """Update the lock requests of transactions that have been decided.
+
+        Each request is detached from its flow (the requesting thread or task). A request that is still waiting is
+        removed immediately. Granted locks are released once all of the transaction's branches are complete.
+        """
         model = self.models[DecisionsModel]
         still_open = model.expected_contents()
         left = []
@@ -517,7 +528,10 @@ class LocksModel(TableModel):
         return by.is_blocked_by(other) and other.wounds and self._flow_start(other) > self._flow_start(by)
 
     def _flow_start(self, ticket: TicketModel) -> int:
-        """Return the sequence number of the oldest live request in the ticket's flow."""
+        """Return the sequence number of the oldest lock request from the same thread or task as ``ticket``.
+
+        Revoked requests are ignored.
+        """
         same = [each.since for each in self.tickets if each.flow and each.flow == ticket.flow and not each.lost]
         return min(same, default=ticket.since)
 

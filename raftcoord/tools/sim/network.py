@@ -309,15 +309,18 @@ class Network:
         process.call(end.on_data, data)
 
     def record_read(self, pipe: Pipe) -> None:
-        """Record that the oldest write in ``pipe`` has been read, and track it if it was late."""
+        """Record that the receiver has read the oldest unread write in ``pipe``.
+
+        If the data was read late, its send time is stored for ``earliest_send_time``.
+        """
         sent_at = pipe.sent_at.popleft()
         if self._loop.now - sent_at > _LATE_THRESHOLD_S:
             self._late.append((self._loop.now, sent_at, pipe))
 
     def earliest_send_time(self, src: str, dst: str, read_since: float) -> float:
-        """Return a lower bound for the send time of recently read data.
+        """Return the earliest time at which ``src`` could have sent the data that ``dst`` has recently read.
 
-        The bound covers everything that ``dst`` has read from ``src`` since the virtual time ``read_since``.
+        Data counts as recently read if ``dst`` read it at or after the virtual time ``read_since``.
         """
         recent = takewhile(lambda late: late[0] >= read_since, reversed(self._late))
         return min(

@@ -95,9 +95,10 @@ class NodeChecks:
                 del table[key]
 
     def on_link_changed(self, name: str, peer: int, up: bool) -> None:
-        """Record a link state change, which may drop messages.
+        """Record that the link from node ``name`` to ``peer`` went up or down.
 
-        A node that loses the link to its leader counts as leaderless until a leader contacts it again.
+        Either change may lose messages, so the node is allowed to resend entries. A node that loses the link to its
+        leader counts as leaderless until a leader contacts it again.
         """
         self._sent.pop((name, peer), None)
         if not up and self._leader.get(name) == peer and name in self._led_by:
@@ -106,7 +107,8 @@ class NodeChecks:
     def on_copy_installed(self, name: str, replica: Group) -> None:
         """Record the in-flight proposals that a node must resend after installing a ledger copy.
 
-        The copy may have replaced the entries that would have completed those proposals.
+        The copy may have replaced the proposals' log entries. The node would then never apply these entries, so the
+        proposals would never complete.
         """
         flying = replica.proposals.flying.values()
         self._to_resend[name] = {batch.entry for batch in flying if batch.only_term is None}

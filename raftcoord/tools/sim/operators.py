@@ -130,9 +130,10 @@ def config_with_nodes(config: Config, names: Sequence[str]) -> Config:
 
 
 async def start_and_check_config(world: World, machine: Machine) -> None:
-    """Start the machine's node, and check that it accepts a correct cluster.yaml and promptly rejects a wrong one.
+    """Start the machine's node, and check how the node handles its cluster.yaml.
 
-    A wrong file may be accepted if the node has no stored members or recognises the file as outdated.
+    The node must accept a correct file, and must promptly reject a file that lists the wrong nodes. It may accept a
+    wrong file if it has no stored membership, or if it detects that the file is outdated.
     """
     node, db, consensus = machine.node, machine.db, machine.consensus
     if node is None or db is None or consensus is None:
@@ -231,9 +232,10 @@ async def _retry_lower_horizon(world: World, client: AsyncClient) -> None:
 
 
 def close_branches(world: World, bank: str, value: float) -> None:
-    """Start an operator that closes up to three outstanding COMMIT branches of ``bank``.
+    """Start an operator that closes up to three outstanding COMMIT branches of participant ``bank``.
 
-    The participant is presumed lost but returns later. No outcome may change as a result.
+    The operator assumes that the participant is permanently lost, but the participant comes back later. Closing the
+    branches must not change the outcome of any transaction.
     """
     rng = random.Random(f"{world.seed}/close {value}")
     process, client = world.client("closing")

@@ -24,7 +24,10 @@ __all__ = ["settings"]
 
 
 def over_http(directory: Path, env: Env) -> Participant:
-    """Create a participant backed by a bank service on another machine. Its state is kept outside ``directory``."""
+    """Create a participant that calls a simulated bank service on another machine.
+
+    The service stores its data outside the participant's ``directory``.
+    """
     loop = cast("SimLoop", asyncio.get_running_loop())
     services, name = loop.network.services, directory.name
     if name not in services:

@@ -43,10 +43,11 @@ _GRACE_S: Final = 3.0
 
 
 class SeedJob(NamedTuple):
-    """The function to run for each seed. The job must be picklable, and its results JSON-serialisable.
+    """A job that worker processes run once for each seed.
 
-    Each worker enters the context manager ``around`` once; it may raise ConfigError. Error messages attribute any other
-    exception to ``blamed``.
+    The job must be picklable, and the results of ``run`` must be JSON-serialisable. ``around`` returns a context
+    manager, which each worker enters once. ``around`` may raise ConfigError. Any other exception is reported as
+    "<blamed> failed", so ``blamed`` names the responsible component.
     """
 
     run: Callable[[int], Any]

@@ -27,11 +27,14 @@ DURATION_RANGE_S: Final = (1.0, 600.0)
 
 @dataclass(frozen=True)
 class Recipe:
-    """The configuration of a series of simulations. Fields that are None fall back to the settings.
+    """The configuration of a series of simulations.
 
-    ``around`` names a function that returns a context manager, which each process enters once around all its
-    simulations. ``settings`` names a Settings object or a function that returns one, for example with custom
-    participants.
+    ``settings`` is the import name of a Settings object, or of a function that returns one. It can supply custom
+    participants, for example. ``nodes``, ``duration_s`` and ``kinds`` override the values in that object unless they
+    are None.
+
+    ``around`` is the import name of a function that returns a context manager. Each process enters the context once,
+    and runs all of its simulations inside it.
     """
 
     nodes: int | None = None

@@ -46,9 +46,11 @@ class WebResponse(NamedTuple):
 
 
 class WebService:
-    """A simulated HTTP service. ``failure_rates`` maps each failure mode to its probability per request.
+    """A simulated HTTP service.
 
-    ``_response_lost`` holds prepared txids whose response was lost. The worker finds them in its next sweep.
+    ``failure_rates`` maps each failure mode to its probability per request. ``_response_lost`` holds the txids that the
+    service has prepared, but whose prepare response was lost. The participant's worker finds these transactions in its
+    next sweep.
     """
 
     def __init__(self, state: SqliteParticipant, rng: random.Random, loop: SimLoop) -> None:
@@ -159,9 +161,10 @@ class _SimExecutor(Executor):
 
 
 class _SimServiceClient(Service):
-    """The transport to a simulated service.
+    """Sends requests to a simulated service instead of over HTTP.
 
-    Requests outside a transaction complete immediately, because they would block the worker's only thread.
+    Requests that are not part of a transaction complete without a simulated delay, because waiting for the response
+    would block the worker's only thread.
     """
 
     def __init__(self, there: WebService) -> None:

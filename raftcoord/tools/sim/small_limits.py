@@ -29,8 +29,9 @@ class _FakeDiskUsage(NamedTuple):
 class SmallLimits:
     """The randomised limits of one simulation.
 
-    If ``retention_ms`` is None, no transaction is forgotten during the run. ``lock_waiters_max`` applies to each bank.
-    Nodes are CPU-bound for the first half of every ``rush_s`` seconds; 0 disables this load.
+    If ``retention_ms`` is None, no transaction is forgotten during the run. ``lock_waiters_max`` is a separate limit
+    for each bank. ``rush_s`` is the length in seconds of a cycle of simulated CPU load. The nodes are fully busy during
+    the first half of each cycle. If ``rush_s`` is 0, there is no CPU load.
     """
 
     retention_ms: int | None

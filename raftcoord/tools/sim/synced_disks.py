@@ -120,7 +120,10 @@ class DurabilityChecker:
         self._failed[name] = write
 
     def _record_entry(self, index: int, term: int, data: bytes, previous: int, name: str) -> None:
-        """Record an entry found on a node's disk, confirmed or not, and check Raft's log matching property."""
+        """Record a log entry found on a node's disk, and check Raft's log matching property.
+
+        The entry counts even if its write was never confirmed.
+        """
         entry = (zlib.crc32(data), previous)
         if self._known.setdefault((index, term), entry) != entry:
             self.report_violation(
@@ -143,7 +146,11 @@ class DurabilityChecker:
             disk.terms = [0, *(term for term, _ in self.log[1 : index + 1])]
 
     def on_wiped(self, name: str, *, removed: bool) -> None:
-        """Record that a node's disk was wiped. A ``removed`` node's old data no longer counts towards a majority."""
+        """Record that a node's disk was wiped.
+
+        ``removed`` is true if the node has also left the cluster. The data that was on its disk then no longer counts
+        towards a majority.
+        """
         self._identity.pop(name, None)
         lost, self._disks[name] = self._disks[name], _SyncedDisk()
         if not removed:
@@ -206,10 +213,10 @@ class DurabilityChecker:
     # -- node identities -----------------------------------------------------------------------------------------------
 
     def check_may_vote(self, name: str, by: str) -> None:
-        """Check that a node is allowed to vote or to acknowledge entries (H16).
+        """Check that a node is allowed to vote or to acknowledge entries.
 
-        Either the node must be a member, or all its peers must have stored its identity. ``by`` is the type of the
-        message that the node is sending.
+        Either the node must be a member, or all of its peers must have stored its identity. This rule keeps a node that
+        has lost its data from voting (hazard H16). ``by`` is the type of the message that the node is sending.
         """
         identity = self._identity[name]
         if identity in self.admitted_identities:

@@ -47,8 +47,9 @@ _CRASH_POINT_BY_EVENT: Final = {Turning: "before-stage", Applying: "before-apply
 class NodeObserver:
     """Passes a node's events to the invariant checker and to the simulation's observers.
 
-    The crash hook ``point`` runs last, because it can kill the process. Exceptions from the checker ``watcher`` are
-    reported to ``broken``, because the observer registry would swallow them.
+    For each event, the crash hook ``point`` runs last, because it can kill the process. ``watcher`` is the invariant
+    checker. If the checker raises an exception, this class reports it through the ``broken`` callback, because the
+    observer registry would otherwise swallow the exception.
     """
 
     def __init__(

@@ -210,8 +210,8 @@ class Workload:
     async def _send_commit_batch(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         """Send several COMMITs in one write, so that the node proposes them together (node/decisions.py).
 
-        One txid may occur twice, or may have been sent before. Another program may propose ABORT for one at
-        the same time.
+        The batch sometimes contains a txid twice, or repeats a txid from an earlier batch. Sometimes a second client
+        concurrently proposes ABORT for one of the transactions.
         """
         txids = [self._new_txid(name, rng)]  # only one goes into ``_recent``, so transfers are not evicted
         txids += [TxId.new(txids[0].ms, rng.randbytes(10)) for _ in range(rng.randrange(2, 8))]
@@ -245,7 +245,8 @@ class Workload:
     ) -> None:
         """Mark ``branches`` as complete, and ignore any RaftcoordError.
 
-        The default is the client-managed branches. None means all branches.
+        ``branches`` defaults to the branches that the client prepares itself. Pass None to mark all of the
+        transaction's branches.
         """
         self._invariants.completed_by_caller.update((txid, branch) for branch in branches or _OWN_BRANCHES)
         with suppress(RaftcoordError):
@@ -286,7 +287,10 @@ class Workload:
             await self._send_and_record(name, "status", txid, None, 1.0, lambda: client.status(txid, timeout=1.0))
 
     async def _reuse_txid(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        """Submit a recent or concurrently used txid from a second client, usually with different payloads."""
+        """Make a second client submit a transaction with a txid that is already in use.
+
+        The first submission is either recent or concurrent. The two submissions usually have different payloads.
+        """
         submitted = [txid for txid in self._recent if txid in self._invariants.submitted]
         if not submitted or rng.random() < 0.5:
             await self._submit_same_txid_concurrently(name, client, rng)

@@ -280,10 +280,13 @@ class World:
         machine.offset_ms = offset_ms
 
     def clocks(self, reader: str, within_s: float) -> list[int]:
-        """Return an upper bound for each node's clock (ms), as seen by node ``reader``.
+        """Return, for each node, an upper bound on the wall-clock time (ms) that ``reader`` can attribute to it.
 
-        Stopped nodes are included. A delayed message can carry an earlier clock offset. That offset counts if
-        ``reader`` may have read the message in the last ``within_s`` seconds of its own clock.
+        ``reader`` is the name of a node. The result includes stopped nodes.
+
+        A delayed message can carry a reading from before the sender's clock offset changed. The bound allows for the
+        old offset if ``reader`` may have read such a message in the last ``within_s`` seconds, measured on the reader's
+        clock.
         """
         read_since = self.loop.now - within_s / self.machines[reader].clock_rate
         since = {name: self.network.earliest_send_time(name, reader, read_since) for name in self.nodes}

@@ -77,9 +77,10 @@ class ServiceCalls:
         return {name for call in calls for name in (call.ticket.resource, *call.branches)}
 
     def check_unused(self, name: str) -> None:
-        """Raise LocalProtocolError if a service call has used the branch name.
+        """Raise LocalProtocolError if a service call has already used ``name`` as a branch name.
 
-        Declined calls count too, because a duplicate of the request can still prepare.
+        The name stays in use even if the service declined the call, because a duplicate of the HTTP request can still
+        prepare that branch.
         """
         if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
             raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
@@ -164,9 +165,10 @@ class ServiceCalls:
             call.state = state
 
     def _fail_call(self, call: ServiceCall, reason: str, cause: AbortCause = AbortCause.REFUSED) -> Aborted:
-        """Mark ``call`` as failed and the transaction as rollback-only, and return the Aborted error to raise.
+        """Mark ``call`` as failed and the transaction as rollback-only. Return the Aborted error to raise.
 
-        A separate instance is stored, because a raised exception keeps its frames alive.
+        The transaction stores a second Aborted instance that is not raised here. Storing the raised instance would keep
+        the stack frames in its traceback alive.
         """
         if not cause.retryable:  # `|=` could overwrite another thread's True
             self.forbids_retry = True

@@ -83,7 +83,10 @@ class Join:
 
     @contextmanager
     def track_view(self) -> Iterator[None]:
-        """Record an exception from the application's code. Only such an exception can decline the request."""
+        """Record any exception that the application's view raises inside the ``with`` block.
+
+        The receipt can report the request as declined only if the exception came from the view.
+        """
         try:
             yield
         except Exception as error:

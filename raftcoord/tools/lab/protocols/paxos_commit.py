@@ -91,7 +91,7 @@ LEADER: Final[Transitions] = {
 
 
 class AcceptedVote(NamedTuple):
-    """The vote that an acceptor has accepted in the instance of one participant."""
+    """A participant's vote that an acceptor has accepted. Each participant has its own Paxos instance."""
 
     ballot: int
     vote: str
@@ -154,9 +154,10 @@ class PaxosSite:
     # -- the acceptor -------------------------------------------------------------------------------------------------
 
     def _handle_vote(self, participant: str, vote: str) -> list[SiteEffect]:
-        """Accept a participant's vote (message 2a of ballot 0), unless a later ballot has been promised.
+        """Accept a participant's vote, unless this acceptor has promised a later ballot.
 
-        The 2b reply goes to the coordinator on a no vote, or once all participants have voted yes.
+        The vote is Paxos message 2a of ballot 0. The acceptor sends its 2b reply to the coordinator as soon as one
+        participant has voted no or all participants have voted yes.
         """
         if self._disk.promised > 0:
             return []
@@ -196,9 +197,9 @@ class PaxosSite:
             yield effect
 
     def _open_ballot(self) -> None:
-        """Start a ballot with a higher number than any that this site has seen.
+        """Start a ballot whose number is higher than any that this site has used or promised.
 
-        Each acceptor uses different numbers.
+        No two acceptors use the same ballot number.
         """
         count = len(self._acceptors)
         rounds = max(self._ballot, self._disk.promised) // count + 1
@@ -206,7 +207,11 @@ class PaxosSite:
         self._promises, self._votes = {}, {}
 
     def _choose_votes_to_propose(self) -> dict[str, str]:
-        """Return each instance's vote from the highest accepted ballot, or "no" if none was accepted."""
+        """Return the vote to propose for each participant, based on the acceptors' promises.
+
+        The vote that was accepted in the highest ballot is chosen. If no promise contains a vote from a participant,
+        "no" is chosen for that participant.
+        """
         nothing = AcceptedVote(-1, "no")
         return {
             name: max(accepted.get(name, nothing) for accepted in self._promises.values()).vote
