@@ -40,6 +40,7 @@ def test_up_command_starts_nothing_if_nodes_are_running(site: Site) -> None:
     assert "(3 ran already)" in stdout
 
 
+@pytest.mark.nightly
 def test_up_explains_non_voting_nodes(site: Site) -> None:
     directory = site.cluster.config.node("n3").data_dir
     kept = directory.with_name("kept")

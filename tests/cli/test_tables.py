@@ -226,6 +226,7 @@ def assert_table_fits(table: PrintedTable, width: int, terminal: bool) -> None:
                 assert strip_whitespace(cells[number]) in text, (column.name, width)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("make", TABLES, ids=lambda make: make.__name__)
 def test_every_table_fits_every_width(make: Callable[[], PrintedTable]) -> None:
     table = make()

@@ -161,7 +161,7 @@ def test_all_entry_points_read_environment(stack: ExitStack, tmp_path: Path, mon
         until(lambda: len(client.node_info()["reports"]) == 2)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("a node restarts")
 @pytest.mark.cluster
 def test_local_client_reloads_tls_but_keeps_cluster_id(stack: ExitStack, tmp_path: Path) -> None:
     client = stack.enter_context(Client.local("local"))

@@ -19,7 +19,7 @@ from tests.support.shell import PROGRAM
 from tests.support.until import until
 
 
-@pytest.mark.slow("it starts a node three times")
+@pytest.mark.nightly
 def test_local_unit_recovers_crashed_order(tmp_path: Path) -> None:
     for name, code in re.findall(r"```python (\S+)\n(.*?)```", (ROOT / "docs/guides/quickstart.md").read_text(), re.S):
         (tmp_path / name).write_text(code)

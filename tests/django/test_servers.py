@@ -251,6 +251,7 @@ def test_migrate_command_starts_no_worker_outside_its_signals(shop: Example) -> 
     shop.run("-c", PRELUDE + program, "migrate")
 
 
+@pytest.mark.nightly
 def test_flush_deletes_keys_and_runs_projects_own_flush_command(shop: Example) -> None:
     (commands := shop.path / "shop" / "management" / "commands").mkdir(parents=True, exist_ok=True)
     (commands / "flush.py").write_text("""

@@ -39,6 +39,7 @@ locks, urlpatterns = client(), []
 """
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize(
     ("options", "command", "threads"),
     [

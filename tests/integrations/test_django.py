@@ -19,7 +19,7 @@ from raftcoord.databases.fences import ensure_table
 from tests.databases.prepared_branches import stranded
 from tests.integrations.site import BRANCHES, Site, atomic
 from tests.integrations.stop_points import STOPS
-from tests.integrations.world import HookedClient
+from tests.integrations.world import HookedClient, kill_case
 
 pytest.importorskip("django")
 
@@ -575,11 +575,10 @@ def test_sync_view_returning_coroutine_is_rejected(client: Client, site: Site) -
         atomic(client)(lambda: view())()
 
 
-KILLS = [(stop, "", second) for second in ("orders", "cache") for stop in STOPS]
-KILLS += [("first commit", "psycopg2,pymysql", "orders")]
+KILLS = [kill_case(stop, "", second) for second in ("orders", "cache") for stop in STOPS]
+KILLS += [kill_case("first commit", "psycopg2,pymysql", "orders")]
 
 
-@pytest.mark.nightly
 @pytest.mark.parametrize(("stop", "drivers", "second"), KILLS)
 def test_commit_is_atomic_at_every_kill_point(client: Client, site: Site, stop: str, drivers: str, second: str) -> None:
     txid = site.kill_at(

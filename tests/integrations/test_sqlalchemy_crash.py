@@ -8,15 +8,14 @@ from raftcoord import Client, State
 from tests.integrations.shop import Shop
 from tests.integrations.sqlalchemy_program import PLAIN_STOPS
 from tests.integrations.stop_points import STOPS
+from tests.integrations.world import kill_case
 from tests.support.until import until
-
-pytestmark = pytest.mark.nightly
 
 COMMITS = {*STOPS[STOPS.index("first commit") :], "end"}
 """The stop points after the decision."""
 
 
-@pytest.mark.parametrize("stop", ["flush", *STOPS, "end"])
+@pytest.mark.parametrize("stop", [kill_case(stop) for stop in ("flush", *STOPS, "end")])
 def test_commit_is_atomic_at_every_kill_point(shop: Shop, client: Client, stop: str) -> None:
     txid = shop.kill_at("tests.integrations.sqlalchemy_program", "ours", stop)
     shop.resolve(client)
@@ -52,6 +51,7 @@ def roll_back_blindly(shop: Shop) -> None:
     until(finish)
 
 
+@pytest.mark.nightly
 def test_native_twophase_is_not_atomic_if_killed_between_commits(shop: Shop, client: Client) -> None:
     """The program is killed between the two commits. One side has the row, and the other side's is rolled back."""
     diverged = []

@@ -17,7 +17,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import SqliteBank
 from tests.databases.stale_lock import StaleLock
 from tests.integrations.stop_points import STOPS
-from tests.integrations.world import Banks, HookedClient
+from tests.integrations.world import Banks, HookedClient, kill_case
 
 transaction = pytest.importorskip("transaction")
 
@@ -330,8 +330,7 @@ def test_savepoint_works_in_sqlite(client: Client, world: World, tmp_path: Path)
     bank.close()
 
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("stop", STOPS)
+@pytest.mark.parametrize("stop", [kill_case(stop) for stop in STOPS])
 def test_commit_is_atomic_at_every_kill_point(client: Client, world: World, stop: str) -> None:
     txid = world.kill_at("tests.integrations.zope_program", stop)
     world.resolve(client)

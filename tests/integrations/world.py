@@ -9,6 +9,8 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from raftcoord import Client, Outcome, TxId, Verdict
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
@@ -92,3 +94,11 @@ class Banks:
             child.kill()
             child.wait()
             child.stdout.close()
+
+
+def kill_case(stop: str, *values: str) -> Any:
+    """Return test parameters for a kill at ``stop``.
+
+    The default run kills just before the decision and between the two commits. The other points run nightly.
+    """
+    return pytest.param(stop, *values, marks=() if stop in ("decision", "second commit") else pytest.mark.nightly)

@@ -92,6 +92,7 @@ def test_joined_host_cannot_create_certificate_authority(grown: Hosts) -> None:
     assert grown.call(grown.directory("host1"), "certs issue node:n2").code == 0
 
 
+@pytest.mark.nightly
 def test_expiring_certificates_are_reported(grown: Hosts) -> None:
     first = grown.directory("host1")
     certs, late = first / "certs", {"resolver:stock", "client:local", "client:shop"}
@@ -127,6 +128,7 @@ def test_running_program_warns_of_expiry_daily(
             assert "node:n2 connected with" in caplog.text
 
 
+@pytest.mark.nightly
 def test_revocation_reports_nodes_it_missed(grown: Hosts) -> None:
     first = grown.directory("host1")
     grown.call(first, "certs issue --token observer:grafana")
@@ -163,6 +165,7 @@ def test_node_invite_does_not_reuse_name_of_removed_node(grown: Hosts) -> None:
     assert "waiting for node n4" in grown.call(first, "node invite --minutes 0.01").stderr
 
 
+@pytest.mark.nightly
 def test_usage_errors_name_program(grown: Hosts) -> None:
     assert "see raftcoord status" in grown.start("host2", "raftcoord status --bogus").output()
     assert "see manage.py raftcoord job" in grown.start("host2", "python manage.py raftcoord job --bogus").output()

@@ -79,18 +79,17 @@ OF_ONE_HOST = (stopped, wiped, rebuilt_with_old_certificates, expired, only_surv
 IN_EVERY_RUN = [
     (wiped, "host1"),
     (rebuilt_with_old_certificates, "host1"),
-    (expired, "host1"),
     (only_survivor, "host2"),
     (all_wiped, "host2"),
-    (authority_lost, "host1"),
 ]
-"""Each mishap that loses data or credentials, on one host."""
+"""Each mishap that loses data, on one host."""
 MISHAPS = IN_EVERY_RUN + [
     pytest.param(mishap, host, marks=pytest.mark.nightly)
     for mishap in OF_ONE_HOST
     for host in ("host1", "host2")
     if (mishap, host) not in IN_EVERY_RUN
 ]
+MISHAPS.append(pytest.param(authority_lost, "host1", marks=pytest.mark.nightly))
 
 
 def repair(hosts: Hosts, mishap: Mishap, host: str) -> None:

@@ -134,7 +134,7 @@ def test_put_async_accepts_async_sqlalchemy_objects(scheme: str, url: str) -> No
     assert bodies(url) == ['"commit"'] * 2
 
 
-@pytest.mark.parametrize("scheme", nightly("sqlite", "postgresql+psycopg", "mariadb+pymysql"))
+@pytest.mark.parametrize("scheme", ["sqlite", "postgresql+psycopg", "mariadb+pymysql"])
 def test_put_accepts_session_with_enlisted_engine(scheme: str, url: str) -> None:
     engine = atomic.attach(create_engine(scheme + url[url.index(":") :]), "shop")
     with raftcoord.testing.cluster(resources={"shop": url}) as cluster, cluster.client() as client:
@@ -187,7 +187,7 @@ with raftcoord.testing.cluster(resources={"shop": sys.argv[1]}) as cluster, clus
 """
 
 
-@pytest.mark.parametrize("scheme", nightly("sqlite", "postgresql"))
+@pytest.mark.parametrize("scheme", ["postgresql", *nightly("sqlite")])
 def test_put_accepts_django_connections(url: str) -> None:
     subprocess.run([sys.executable, "-c", DJANGO, url], check=True, timeout=120)
     assert bodies(url) == ["1", "2", "3"]

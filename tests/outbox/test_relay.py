@@ -22,6 +22,7 @@ from raftcoord.outbox.interface import BatchAdapter
 from raftcoord.outbox.messages import read_unsent_messages
 from raftcoord.outbox.pages import MessagePager
 from raftcoord.outbox.sender import THREADS
+from tests.databases.connections import nightly
 from tests.databases.proxy import Proxy
 from tests.outbox.brokers import Nats, Redis
 from tests.outbox.programs import made, write
@@ -29,8 +30,6 @@ from tests.outbox.targets import Remembering, relaying, speaking
 from tests.support.kill_harness import RAFTCOORD
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import until
-
-SERVERS = ["postgresql", "mariadb", "mysql"]
 
 
 @pytest.fixture
@@ -210,9 +209,9 @@ def behind(proxy: Proxy, url: str) -> str:
     return url.replace(f":{urlsplit(url).port}/", f":{proxy.port}/")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("the old relay must time out")
 @pytest.mark.parametrize("fault", [Proxy.silence, Proxy.close])
-@pytest.mark.parametrize("url", SERVERS, indirect=True)
+@pytest.mark.parametrize("url", ["postgresql", *nightly("mariadb", "mysql")], indirect=True)
 def test_standby_takes_over_and_old_relay_stops(url: str, fault: Any, caplog: pytest.LogCaptureFixture) -> None:
     first, second, began = Remembering(), Remembering(), threading.Event()
 

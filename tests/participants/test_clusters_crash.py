@@ -120,7 +120,6 @@ def is_paid_in_east(clusters: Clusters) -> bool:
 
 @pytest.mark.cluster
 @pytest.mark.slow("participants and a node are killed and started again, under load")
-@pytest.mark.nightly
 def test_payments_in_both_clusters_are_atomic(running: list[LocalCluster], tmp_path: Path) -> None:
     files = [str(cluster.config.path) for cluster in running]
     options = [word for file in files for word in ("--config", file)]

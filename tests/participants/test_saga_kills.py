@@ -7,7 +7,7 @@ import pytest
 from tests.participants.saga_kills import kill_everybody
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("processes are killed under load")
 @pytest.mark.cluster
 def test_sagas_are_atomic_despite_kills(tmp_path: Path) -> None:
     books = kill_everybody(tmp_path, 7)

@@ -172,7 +172,7 @@ def test_database_step_is_atomic_despite_kill_9(kind: str, tmp_path: Path) -> No
     raise AssertionError("it was killed every time")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("a process is killed at each point")
 def test_remote_step_is_atomic_despite_kill_9(tmp_path: Path) -> None:
     for moments in range(1, 100):
         directory = tmp_path / str(moments)

@@ -32,6 +32,7 @@ from raftcoord_cli.main import main
 from tests.support.command_page import command_page
 from tests.support.pages import API_PAGES, GENERATED, PAGES, README, check_generated
 from tests.support.paths import ROOT
+from tests.support.sources import tree_of
 from tests.support.until import until
 
 DOCS = [*PAGES, *GENERATED, *sorted((ROOT / "tests").glob("*.md"))]
@@ -85,11 +86,23 @@ def test_every_named_test_and_file_exists(path: Path) -> None:
         assert (ROOT / file).exists(), file
 
 
-def test_every_promise_names_a_test() -> None:
+def is_nightly(path: str, name: str) -> bool:
+    """Return whether a test, its class or its file has the ``nightly`` marker."""
+    markers: list[ast.expr] = []
+    for node in tree_of(ROOT / path).body:
+        if isinstance(node, ast.Assign) and ast.unparse(node.targets[0]) == "pytestmark":
+            markers += getattr(node.value, "elts", [node.value])
+        elif getattr(node, "name", None) == name:
+            markers += node.decorator_list
+    return "pytest.mark.nightly" in map(ast.unparse, markers)
+
+
+def test_every_promise_names_a_default_test() -> None:
     promises = re.findall(r"^- \*\*(.*?)(?=^- \*\*|^#|\Z)", PROMISES, re.MULTILINE | re.DOTALL)
     assert len(promises) > 70
     for promise in promises:
-        assert ".py" in promise, promise.splitlines()[0]
+        tests = re.findall(r"(tests/\S+\.py)(?:::(\w+))?", promise)
+        assert not all(is_nightly(*each) for each in tests), promise.splitlines()[0]
 
 
 def test_hazard_table_matches_hazard_tests() -> None:

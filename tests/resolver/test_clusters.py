@@ -62,6 +62,7 @@ def options(sites: list[Site]) -> list[str]:
     return [word for site in sites for word in ("-c", site.file)]
 
 
+@pytest.mark.nightly
 def test_cluster_outage_does_not_block_other_clusters(sites: list[Site], pg: PostgreSqlBank, tmp_path: Path) -> None:
     with (tmp_path / "log").open("w") as log:
         command = [*PROGRAM, "resolver", "run", "-o", "json", *options(sites)]

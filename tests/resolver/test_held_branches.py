@@ -250,7 +250,7 @@ def test_doctor_finds_transaction_missing_from_xa_recover(own_server: DatabaseSe
     bank.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it closes many large sessions")
 @pytest.mark.parametrize("verdict", [COMMIT, ABORT])
 def test_slow_disconnect_loses_no_branch(
     own_server: DatabaseServer, nodes: Nodes, looking: Look, verdict: Verdict

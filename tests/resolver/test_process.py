@@ -262,7 +262,7 @@ def test_running_program_can_finish_its_own_branches(shop: Shop) -> None:
     pytest.skip("the machine is too slow to look within the safety interval")
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("the resolver restarts several times")
 def test_repeated_resolver_kills_lose_nothing(shop: Shop) -> None:
     """It has no state. Wherever it is killed, the next one continues from the databases and the ledger."""
     shop.pg.sql("CREATE TABLE payments (number INT PRIMARY KEY)")
@@ -355,7 +355,7 @@ def test_up_restarts_resolver_after_config_change(shop: Shop) -> None:
     assert shop.cluster.resolver.pid not in (None, before)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it starts a second cluster")
 def test_clusters_sharing_server_are_isolated(shop: Shop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     other = Shop(tmp_path, shop.pg, shop.my)
     try:
@@ -393,7 +393,7 @@ def test_down_stops_resolver_first(tmp_path: Path, shop: Shop) -> None:
 # -- servers ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("two database servers restart")
 def test_branches_are_finished_after_database_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MY_USER", "root")
     postgresql, mariadb = DatabaseServer("postgresql", durable=True), DatabaseServer("mariadb", durable=True)

@@ -17,11 +17,18 @@ from tests.steps.shop import Shop
 from tests.support.paths import ROOT
 from tests.support.until import until
 
+AT_EVERY_POINT = [
+    pytest.param(driver, customer, 1, marks=pytest.mark.nightly)
+    for driver in ("psycopg", "pymysql", "sqlite3")
+    for customer in ("retries", "leaves")
+]
 
-@pytest.mark.nightly
-@pytest.mark.parametrize("driver", ["psycopg", "pymysql", "sqlite3"], indirect=True)
-@pytest.mark.parametrize("customer", ["retries", "leaves"])
-def test_charges_match_orders_after_kill_at_any_point(shop: Shop, tmp_path: Path, customer: str) -> None:
+
+@pytest.mark.slow("a process is killed at each point")
+@pytest.mark.parametrize(
+    ("driver", "customer", "stride"), [("psycopg", "leaves", 7), *AT_EVERY_POINT], indirect=["driver"]
+)
+def test_charges_match_orders_after_kill_at_any_point(shop: Shop, tmp_path: Path, customer: str, stride: int) -> None:
     def is_settled() -> bool:
         try:
             cluster.settle()
@@ -32,7 +39,7 @@ def test_charges_match_orders_after_kill_at_any_point(shop: Shop, tmp_path: Path
     provider = tmp_path / "provider"
     provider.mkdir()
     with testing.cluster(shop.resources) as cluster:
-        for point in itertools.count():
+        for point in itertools.count(0, stride):
             key, before = f"order-{point}", shop.spent[0]
             arguments = [str(cluster.config.path), str(provider), key, str(point)]
             ended = subprocess.run([sys.executable, "-m", killed_shop.__name__, *arguments], cwd=ROOT, timeout=60)

@@ -121,8 +121,8 @@ def test_retry_does_not_reuse_concurrently_undone_step(shop: Shop, provider: Pro
     assert (shop.run_worker(), provider.refunded) == ([], ["charge-2"])
 
 
+@pytest.mark.slow("the worker waits for a lock timeout")
 @EACH
-@pytest.mark.nightly
 def test_worker_cannot_undo_step_of_open_transaction(shop: Shop, provider: Provider) -> None:
     with shop.client.transaction(timeout=60) as tx, ThreadPoolExecutor(1) as thread:
         tx.step(charge, "visa", 500)

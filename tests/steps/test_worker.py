@@ -84,6 +84,7 @@ def test_prefetched_tasks_move_to_another_worker(shop: Shop, provider: Provider,
     assert shop.store.tasks.select("failures > 0") == []
 
 
+@pytest.mark.nightly
 @SQLITE
 @pytest.mark.parametrize("is_retried", [False, True])
 def test_function_backoff_does_not_delay_new_jobs(shop: Shop, provider: Provider, is_retried: bool) -> None:

@@ -121,6 +121,7 @@ def test_crash_test_detects_swallowed_provider_timeout(crash_test: CrashTest, mi
         crash_test(mistake, run)
 
 
+@pytest.mark.nightly
 def test_crash_test_warns_if_nothing_commits(crash_test: CrashTest) -> None:
     with pytest.warns(RuntimeWarning, match="no run of this crash test committed"):
         crash_test("setup")

@@ -42,7 +42,7 @@ def all_accept_each_other(directory: Path) -> None:
             handshake(dialing, accepting)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("the rotation is repeated for each write")
 def test_rotation_resumes_after_interruption_at_any_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     made = Authority.init(tmp_path / "certs", "demo")
     directory, write = tmp_path / "certs", permissions.replace_file

@@ -167,7 +167,7 @@ def test_lost_commit_is_not_treated_as_abort(town: Town) -> None:
         assert town.audit(0)[0] == []
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it recovers a cluster of real nodes")
 def test_recovery_does_not_apply_old_leaders_uncommitted_proposal(town: Town) -> None:
     """The other nodes have aborted the transaction, and bank-a has the outcome. Then they are lost, and only the disk
     of the old leader remains.
@@ -204,7 +204,7 @@ def test_recovery_does_not_apply_old_leaders_uncommitted_proposal(town: Town) ->
     assert (town.balance("bank-a"), town.balance("bank-b")) == (OPENED, OPENED)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it recovers a cluster of real nodes")
 def test_old_nodes_halt_after_recovery(town: Town) -> None:
     """The old nodes restart when power returns. Two of the three could otherwise continue the old cluster."""
     town.cluster.start_all()
@@ -268,7 +268,7 @@ def test_restore_keeps_backed_up_decisions_and_forgets_later_ones(town: Town, tm
     assert (town.balance("bank-a"), town.balance("bank-b")) == (OPENED, OPENED)
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it recovers a cluster of real nodes")
 def test_backup_under_load_keeps_acknowledged_outcomes(town: Town, tmp_path: Path) -> None:
     """Every node is lost, and every bank has worked for a while after the backup. The audit reports only transactions
     that need an operator.

@@ -52,6 +52,7 @@ def test_failed_restart_restores_old_config(tmp_path: Path, monkeypatch: pytest.
             assert client.resolve(site.txid).state is State.COMMITTED
 
 
+@pytest.mark.nightly
 def test_corrected_address_options_are_applied(tmp_path: Path) -> None:
     first_http, second_http = map(str, find_free_ports(2))
     with running(tmp_path) as site:

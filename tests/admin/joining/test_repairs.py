@@ -63,6 +63,7 @@ def test_wiped_node_votes_only_after_it_is_replaced(tmp_path: Path, monkeypatch:
         assert "used before" in run(*site.invite("n2", "--minutes", "0.01"), ok=False)
 
 
+@pytest.mark.nightly
 def test_stalled_join_is_reported_and_can_be_abandoned(tmp_path: Path) -> None:
     with running(tmp_path) as site:
         first, log = ["-c", str(site.first)], tmp_path / "invite.log"

@@ -50,6 +50,7 @@ def ids(clusters: tuple[LocalCluster, LocalCluster]) -> tuple[str, str]:
     return find_founded_cluster([first.config.node("n1").data_dir])[0], running
 
 
+@pytest.mark.nightly
 def test_wrong_cluster_error_shows_both_ids(clusters: tuple[LocalCluster, LocalCluster]) -> None:
     first, _ = clusters
     stored, running = ids(clusters)

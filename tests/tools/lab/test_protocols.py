@@ -175,6 +175,7 @@ def test_late_and_duplicate_messages_are_ignored() -> None:
     assert coordinator.handle(TimeIsUp())[0] == Tell("commit", "p2"), "only who is silent is told again"
 
 
+@pytest.mark.nightly
 def test_recipient_groups_have_unique_descriptions() -> None:
     assert len({group.value for group in Whom}) == len(Whom)
 
