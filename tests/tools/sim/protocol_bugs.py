@@ -356,7 +356,7 @@ table(
 
 def _expire_prepared_branches(self: Any, batch: Any, now_ms: int) -> None:
     for txid in [txid for txid in self._prepared if txid.ms < now_ms - 1_500]:
-        self._end(txid, Verdict.ABORT, now_ms)
+        self._mark_finished(txid, Verdict.ABORT, now_ms)
     _serve_batch(self, batch, now_ms)
 
 

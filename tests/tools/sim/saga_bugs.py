@@ -16,7 +16,7 @@ from tests.consensus.injected_bugs import Plant, replacing
 def _prepare_all_steps(self: Any) -> Any:
     waiting = [step for step, ballot in self.ballots.items() if ballot is Ballot.WAITING]
     for step in waiting:
-        self._store_branch(step, BallotEvent.CONNECTED)
+        self._update_ballot(step, BallotEvent.CONNECTED)
     return [SendPrepare(step) for step in waiting]
 
 
