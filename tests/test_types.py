@@ -74,7 +74,7 @@ def test_txids_sort_by_time(one_ms: int, other_ms: int, one: bytes, other: bytes
 
 
 @given(times, tails)
-def test_first_txid_of_is_lower_bound_for_millisecond(ms: int, tail: bytes) -> None:
+def test_txid_lower_bound_separates_consecutive_milliseconds(ms: int, tail: bytes) -> None:
     assert txid_lower_bound(ms) <= TxId.new(ms, tail)
     assert ms == 0 or TxId.new(ms - 1, b"\xff" * 10) < txid_lower_bound(ms)
 

@@ -318,7 +318,7 @@ class Worker:
         self._wake.set()
 
     async def _load_identity(self, executor: Executor) -> bool:
-        """Add the participant's identity and cluster to the hello. Return False during an outage of its store."""
+        """Add the participant's identity and cluster to the hello message. Return False if the store is unavailable."""
         loop = asyncio.get_running_loop()
         try:
             self._hello["cluster"] = await loop.run_in_executor(executor, call_in_new_loop, self._participant.cluster)

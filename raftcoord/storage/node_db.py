@@ -258,7 +258,7 @@ class NodeDb:
         return self._state.fields[ClusterVersion.name]  # type: ignore[no-any-return]
 
     def _has_table(self, table: type[Table]) -> bool:
-        """Return whether ``table`` exists in the cluster's version."""
+        """Return whether the schema for the current cluster version includes ``table``."""
         return table.rows is None or table.rows.since <= self._version
 
     def _read_item(self, table: type[Table], key: Any) -> Any:

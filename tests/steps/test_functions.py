@@ -280,7 +280,7 @@ def test_importable_name_contains_no_memory_address() -> None:
     assert values.importable_name(Gateway("")) == f"{__name__}.Gateway"
 
 
-def test_definitions_differ_by_a_captured_frozenset() -> None:
+def test_task_lookup_distinguishes_closures_by_captured_frozenset() -> None:
     europe, america = by_closure(frozenset({"de", "fr"})), by_closure(frozenset({"us", "ca"}))
     assert (found(europe), found(america)) == (europe, america)
 

@@ -125,7 +125,7 @@ def test_task_waits_for_the_commit_in_the_other_database(
 
 
 @SQLITE
-def test_worker_reports_a_renamed_function_at_its_start(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
+def test_worker_reports_renamed_task_at_startup(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
     shop.client.run(lambda tx: tx.after_commit(confirm, 1))
     shop.store.tasks.update("1 = 1", "due_ms = due_ms + 3600000", name="renamed")
     shop.new_client(worker=True)

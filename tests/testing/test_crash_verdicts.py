@@ -61,7 +61,7 @@ def test_empty_lookup_is_not_repeated_in_later_runs(shop: Shop) -> None:
         assert len(seen) == 1
 
 
-def test_earlier_jobs_are_excluded_from_runs(shop: Shop) -> None:
+def test_crash_test_ignores_preexisting_jobs(shop: Shop) -> None:
     shop.buy("earlier")
     shop.crash(shop.buy, "no fault")
 

@@ -40,7 +40,7 @@ _SHARED_SAVEPOINT_MESSAGE: Final = (
 
 @dataclass(eq=False)
 class Operation:
-    """One awaited call of a transaction's method."""
+    """The state of one async operation in a transaction, such as a step, participant call or enlistment."""
 
     owner: object
     follows: int

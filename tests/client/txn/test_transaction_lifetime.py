@@ -202,7 +202,7 @@ def test_committed_call_cannot_be_rolled_back(client: Client, seats: Seats) -> N
 
 @pytest.mark.parametrize("error", [None, KeyError])
 @pytest.mark.parametrize("first", ["resolve", "decide"])
-def test_external_abort_releases_call(client: Client, seats: Seats, first: str, error: Any) -> None:
+def test_external_abort_rolls_back_participant_branch(client: Client, seats: Seats, first: str, error: Any) -> None:
     with suppress(Aborted, KeyError), client.transaction(timeout=LONG_S) as tx:
         tx.call("seats", "A1")
         assert not (client.resolve(tx.txid) if first == "resolve" else client.decide(tx.txid, Verdict.ABORT))
