@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import subprocess
 import sys
@@ -110,7 +111,8 @@ SERVERS = {
     "hypercorn": "hypercorn --bind 127.0.0.1:{} shop.asgi:application",
     "daphne": "daphne --bind 127.0.0.1 --port {} shop.asgi:application",
     "waitress": "waitress-serve --listen 127.0.0.1:{} shop.wsgi:application",
-    "uwsgi": "pyuwsgi --http-socket 127.0.0.1:{} --master --enable-threads --lazy-apps --die-on-term -w shop.hooks",
+    "uwsgi": "pyuwsgi --http-socket 127.0.0.1:{} --master --enable-threads --lazy-apps -w shop.hooks "
+    "--hook-master-start 'unix_signal:15 gracefully_kill_them_all'",
     "runserver": "python manage.py runserver {}",
     "runserver-noreload": "python manage.py runserver --noreload {}",
 }
@@ -137,7 +139,7 @@ def shop(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Example]:
 @contextmanager
 def serving(shop: Example, name: str) -> Iterator[tuple[subprocess.Popen[bytes], int]]:
     (port,) = find_free_ports(1)
-    program, *arguments = SERVERS[name].format(port).split()
+    program, *arguments = shlex.split(SERVERS[name].format(port))
     environment = {**shop.environment, "HOME": str(shop.path)}  # gunicorn writes there
     with subprocess.Popen([BIN / program, *arguments], cwd=shop.path, env=environment, process_group=0) as server:
         try:
