@@ -234,7 +234,7 @@ def test_query_yields_expected_steps_and_result(asked: Asked) -> None:
 CLOCKS = limits.ClockBounds()
 
 
-def test_check_new_rejects_used_old_and_future_txids() -> None:
+def test_check_new_txid_rejects_used_old_and_future_txids() -> None:
     here = Here()
     outcome_queries.check_new_txid(here, T, (), NOW_MS, CLOCKS)
     outcome_queries.check_new_txid(here, T, (), NOW_MS - limits.ClockBounds.future_ms_max, CLOCKS)

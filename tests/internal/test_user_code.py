@@ -109,7 +109,7 @@ def test_async_user_functions_share_one_thread_and_event_loop() -> None:
     assert call(thread_and_loop) == call(thread_and_loop)
 
 
-def test_run_to_end_uses_new_loop_in_calling_thread() -> None:
+def test_call_in_new_loop_runs_in_calling_thread() -> None:
     thread, loop = call_in_new_loop(thread_and_loop)
     assert thread is threading.current_thread()
     assert loop.is_closed()

@@ -73,7 +73,7 @@ def test_unclog_all_clears_nested_clogs() -> None:
     assert line.ear.heard == b"x"
 
 
-def test_sent_since_accounts_for_delayed_data() -> None:
+def test_earliest_send_time_accounts_for_delayed_data() -> None:
     line = Line()
     line.say(b"x")
     line.network.clog("a", "b")
