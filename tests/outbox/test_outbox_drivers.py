@@ -47,7 +47,7 @@ def parameters(drivers: list[Driver]) -> list[Any]:
 
 def installed(driver: Driver) -> Driver:
     if not driver.installed:
-        pytest.skip(f"NOT TESTED: the driver {driver.called}, which is not installed")
+        pytest.skip(f"NOT TESTED: the driver {driver.display_name}, which is not installed")
     return driver
 
 
