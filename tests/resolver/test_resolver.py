@@ -258,7 +258,7 @@ def test_missing_branch_without_markers_is_only_reported(
     assert nodes.outstanding(gid.txid) == (gid.branch,)
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
     bank.other.run(bank.dialect.create_marker_table())  # as resource init does, according to the message
-    (left,) = resolver.until(lambda: "younger" in resolver.look().left[0].why).left
+    (left,) = resolver.until(lambda: "newer" in resolver.look().left[0].why).left
     assert not [each for each in nodes.damages() if each.txid == gid.txid]
     assert nodes.client.close_branches({gid.txid: [gid.branch]}, "ann", "compared: it was committed") == 1
     assert nodes.outstanding(gid.txid) == ()
@@ -276,7 +276,7 @@ def test_commit_older_than_marker_table_is_not_damage(
         gid = leave(bank, nodes.gid(name), -1)
         nodes.client.decide(gid.txid, COMMIT, [name])
         bank.commit_by_hand(gid)
-    time.sleep(0.005)  # a younger table must differ by at least a millisecond
+    time.sleep(0.005)  # a newer table must differ by at least a millisecond
     if how == "emptied":
         bank.sql(f"DELETE FROM {table}")
     else:
@@ -288,7 +288,7 @@ def test_commit_older_than_marker_table_is_not_damage(
     for _ in range(limits.RESOLVER_DAMAGE_CHECKS + 3):
         time.sleep(0.04)
         assert not resolver.look().damaged
-    assert {each.why for each in seen.left} == {each.why for each in seen.left if "younger" in each.why}
+    assert {each.why for each in seen.left} == {each.why for each in seen.left if "newer" in each.why}
     assert len([line for line in caplog.messages if "left alone" in line]) == 1
     assert f"and {count - 1} more" in "".join(caplog.messages)
     assert not [each for each in nodes.damages() if each.branch == name]

@@ -324,7 +324,13 @@ def test_outcome_after_timeout_is_returned_within_grace_period(on_nodes: OnNodes
 # -- what it is called ------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture
+def _retry_until_deadline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "CLIENT_OVERLOAD_RETRIES_MAX", 10**6)
+
+
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
+@pytest.mark.usefixtures("_retry_until_deadline")
 def test_error_with_txid_states_only_that_this_request_changed_nothing(
     on_nodes: OnNodes, code: str, error: type[Exception]
 ) -> None:
@@ -357,6 +363,7 @@ def test_error_without_txid_does_not_claim_that_nothing_changed(
     on_nodes(script)
 
 
+@pytest.mark.usefixtures("_retry_until_deadline")
 def test_persistent_overload_raises_overloaded(on_nodes: OnNodes) -> None:
     async def script(nodes: list[Clocked], client: AsyncClient) -> None:
         for node in nodes:

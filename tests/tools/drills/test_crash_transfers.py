@@ -124,11 +124,13 @@ def test_ctrl_c_leaves_nothing_behind(
         start_new_session=True,
     )
     assert process.stdout is not None
+    output = ""
     for line in process.stdout:
+        output += line
         if " paid, " in line or " of " in line:
             break
     os.killpg(process.pid, signal.SIGINT)
-    output, _ = process.communicate()
+    output += process.communicate()[0]
     assert (process.returncode, "rror" in output) == (130, False), output
     assert not [path for path in tmp_path.iterdir() if path.name.startswith("raftcoord")]
     assert not [pid for pid in _pids() if str(tmp_path) in _command_of(pid)]
