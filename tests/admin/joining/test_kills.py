@@ -17,7 +17,7 @@ WRITE = "_internal.permissions.replace_file"
 INVITER = "admin.joining.inviter._Inviter"
 STAGES: dict[str, Kill] = {
     "invite: authority half created": (WRITE, 3),
-    "invite: certificates half issued": ("processes.certificates.prepare", 1),
+    "invite: certificates half issued": ("processes.certificates.ensure_certificates", 1),
     "invite: first node stopping": ("processes.local_process.LocalProcess.wait_stopped", 1),
     "invite: configuration rewritten": ("processes.local_cluster.LocalCluster.start_all", 1),
     "invite: first node starting": ("processes.readiness.wait_ready", 1),
@@ -28,7 +28,7 @@ STAGES: dict[str, Kill] = {
     "invite: certificate signed": ("admin.joining.invitation.store", 2),
     "invite: token used": (f"{INVITER}._record", 2),
     "invite: node not added": ("client.asynchronous.AsyncClient.add_node", 1),
-    "invite: node votes": ("admin.joining.invitation.close", 1),
+    "invite: node votes": ("admin.joining.invitation.delete", 1),
     "join: token checked": (WRITE, 1),
     "join: key stored": ("admin.joining.joiner._exchange", 2),
     "join: request sent": ("admin.joining.joiner._receive", 4),
@@ -37,7 +37,7 @@ STAGES: dict[str, Kill] = {
     "join: certificate stored": (WRITE, 6),
     "join: node not started": ("node.main.run", 1),
     "join: data created": ("node.main._serve", 1),
-    "join: node is a learner": ("consensus.identity.Identities.follow", 1),
+    "join: node is a learner": ("consensus.identity.Identities.set_members", 1),
     "join: node catches up": ("core.tables.members.ClusterMembers.change", 1),
     "join: node votes": ("core.tables.members.ClusterMembers.change", 3),
 }

@@ -350,6 +350,7 @@ def test_error_with_txid_states_only_that_this_request_changed_nothing(
 
 
 @pytest.mark.parametrize(("code", "error"), [("unavailable", Unavailable), ("overloaded", Overloaded)])
+@pytest.mark.usefixtures("_retry_until_deadline")
 def test_error_without_txid_does_not_claim_that_nothing_changed(
     on_nodes: OnNodes, code: str, error: type[Exception]
 ) -> None:
