@@ -10,6 +10,7 @@ When the process is killed, its blocking code never continues; it is cleaned up 
 
 from __future__ import annotations
 
+import asyncio
 import threading
 from collections.abc import Callable, Coroutine
 from importlib import import_module
@@ -95,6 +96,8 @@ class BlockingRunner:
                 try:
                     self._result = await wanted
                 except Exception as error:
+                    if asyncio.get_running_loop().is_closed():  # the simulation is over and is closing its coroutines
+                        raise
                     self._error = error
             if self._error is not None:
                 raise self._error

@@ -291,7 +291,7 @@ class SimLoop(asyncio.AbstractEventLoop):
 
     def time(self) -> float:
         """Return the monotonic clock of the current process (s)."""
-        process = self.current  # Process.local, inlined because this is the hottest path
+        process = self.current  # Process.to_local_time, inlined because this is the hottest path
         return process.clock_offset_s + self.now * process.clock_rate
 
     def call_soon(  # type: ignore[override]

@@ -31,6 +31,7 @@ FOUND = {
     51002185: ("tests/consensus/test_membership_storms.py::test_proposal_made_before_node_has_id_completes"),
     54000528: "an alarm of the simulator's own: it overlooked members that were stored by a write that failed",
     66005731: "the same: it tried to flip a bit in a segment of the journal that had no batch yet",
+    356: "the same: after the run, it passed an error from closing a coroutine to a resolver",
 }
 
 
