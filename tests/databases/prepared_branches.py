@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -13,8 +14,10 @@ from raftcoord import TxId
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid, make
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import Occupied
 from raftcoord.databases.session import DriverSession
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.support.until import Stopwatch
 
 KINDS = ("postgresql", "mariadb", "sqlite")
 
@@ -31,11 +34,24 @@ def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
     session = drivers.session(bank.connect(), gid.branch)
     session.enter()
     marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.read_owners()) is not None
-    session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite"))
+    _begin(session, gid, checked=bank.kind != "sqlite")
     if amount:
         bank.add(session.given, amount)
     session.run(session.dialect.prepare(gid, marks=marks))
     return session
+
+
+def _begin(session: DriverSession, gid: Gid, *, checked: bool) -> None:
+    """Begin a branch. Like the client, retry while another connection, such as a resolver's, locks the SQLite file."""
+    watch = Stopwatch()
+    while True:
+        try:
+            session.run(session.dialect.begin(gid, checked=checked))
+            return
+        except Occupied:
+            if watch.is_past(10):
+                raise
+        time.sleep(watch.pause_s())
 
 
 def leave(bank: Bank, gid: Gid, amount: int = -10) -> Gid:
