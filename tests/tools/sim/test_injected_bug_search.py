@@ -1,6 +1,6 @@
 """The simulator finds every injected bug, and nothing in the same seed without it.
 
-These hunts run at night. In every run, test_injected_bugs.py has one bug for each invariant. ``python -m
+These hunts run at night. test_injected_bugs.py has a quicker search for each invariant. ``python -m
 tests.tools.sim.bug_table`` prints how many seeds each bug takes.
 """
 
@@ -45,7 +45,7 @@ FIRST_SEEDS = {
     "a peer's term is believed, however far ahead": 43,
     "what a leader sends is appended unread": 14,
     "what a dead process has left in memory is taken to be on disk": 38,
-    "damage is taken for a torn end": 249,
+    "damage is taken for a torn end": 391,
     "the whole log is acknowledged, an unverified tail included": 22,
     "learners count for a majority": 157,
     "an overdue delivery keeps its place": 9,

@@ -7,6 +7,7 @@ injected bugs in simulations of the usual length, with drawn faults (test_inject
 from __future__ import annotations
 
 import ast
+import asyncio
 from collections.abc import Sequence
 from contextlib import nullcontext
 from dataclasses import replace
@@ -18,10 +19,11 @@ import pytest
 import raftcoord.tools.sim
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.client.txn.calls import ParticipantCalls
+from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.tools.sim import sagas
-from raftcoord.tools.sim.fault import SERVERS, Fault
+from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.models import LocksModel, TicketModel
 from raftcoord.tools.sim.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
@@ -65,16 +67,26 @@ def _lower_each_time(self: Any, index: int) -> int:
     return int(self.number)
 
 
+async def _prepare_slowly(self: ClientCoordinator) -> None:
+    await _prepare_all(self)
+    await asyncio.sleep(self.remaining_s() * 0.9)
+
+
+_prepare_all = ClientCoordinator._prepare_all
+
+
 class InjectedBug(NamedTuple):
     """An injected bug with the ``faults`` that expose it.
 
-    ``first`` is the first seed to try, for bugs that need rarely drawn limits (small_limits.py).
+    ``first`` is the first seed to try, for bugs that need rarely drawn limits (small_limits.py). ``scenario``
+    is a harmless change that makes a rare situation common. It also applies to the control run without the bug.
     """
 
     bug: Plant
     faults: Sequence[Fault] = ()
     settings: Settings = SHORT
     first: int = 1
+    scenario: Plant = nullcontext
 
 
 BUGS: dict[str, InjectedBug] = {
@@ -134,9 +146,8 @@ BUGS: dict[str, InjectedBug] = {
     ),
     "kept": InjectedBug(
         replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),
-        [Fault(0.6, 3.0, "database-silent", (SERVERS[0],), 4)],
-        BLOCKS,
-        121,
+        settings=BLOCKS,
+        scenario=replacing((ClientCoordinator, "_prepare_all", _prepare_slowly)),
     ),
     "released": InjectedBug(replacing((ParticipantCalls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(
@@ -164,14 +175,15 @@ _held: set[tuple[Any, ...]] = set()
 @pytest.mark.parametrize("invariant", BUGS)
 @pytest.mark.nightly
 def test_each_invariant_catches_its_injected_bug(invariant: str) -> None:
-    bug, faults, settings, first = BUGS[invariant]
+    bug, faults, settings, first, scenario = BUGS[invariant]
     seeds = range(first, first + SEEDS)
-    seed = next((seed for seed in seeds if run(bug, seed, settings, faults)[0] == invariant), None)
-    assert seed is not None, f"{invariant!r} did not find its bug in {seeds}"
-    same = (seed, id(settings), *faults)
-    if same not in _held:
-        assert run(nullcontext, seed, settings, faults) == ("", "")
-        _held.add(same)
+    with scenario():
+        seed = next((seed for seed in seeds if run(bug, seed, settings, faults)[0] == invariant), None)
+        assert seed is not None, f"{invariant!r} did not find its bug in {seeds}"
+        same = (seed, id(settings), scenario, *faults)
+        if same not in _held:
+            assert run(nullcontext, seed, settings, faults) == ("", "")
+            _held.add(same)
 
 
 @pytest.mark.parametrize(
@@ -192,7 +204,7 @@ def test_unanswered_applied_proposal_is_detected() -> None:
 
 
 def test_every_invariant_has_an_injected_bug() -> None:
-    """Invariant names are collected from the first string literal in each ``must`` or ``violate`` call."""
+    """Invariant names are collected from the first string literal in each ``require`` or ``violate`` call."""
     found = set()
     for source in Path(raftcoord.tools.sim.__file__).parent.rglob("*.py"):
         for node in ast.walk(ast.parse(source.read_text(encoding="utf-8"))):
