@@ -40,6 +40,23 @@ def test_unknown_home_is_refused(shop: Shop) -> None:
         shop.new_client(home="order")
 
 
+@SQLITE
+def test_retry_of_first_publish_succeeds_on_sqlite(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A program without steps or tasks locks the file before it needs raftcoord's tables."""
+    monkeypatch.setattr("raftcoord.steps.home.STEPS", ())
+    monkeypatch.setattr("raftcoord.steps.home.TASKS", ())
+
+    def run_program() -> None:
+        with shop.new_client(resources={"orders": f"{shop.orders.url}?timeout=0.1"}).transaction() as tx:
+            shop.spend(tx)
+            tx.publish("orders", "alice", 1)
+
+    with pytest.raises(Unavailable, match="try again"):
+        run_program()
+    run_program()
+    assert (shop.spent, shop.orders.sql("SELECT count(*) FROM rc_outbox")) == ((1, 0), [(1,)])
+
+
 def test_missing_resources_error_suggests_fix(config: Config) -> None:
     with Client.from_config(config) as client, pytest.raises(ConfigError, match="pass resources="):
         client.run(lambda tx: 1, key="k")

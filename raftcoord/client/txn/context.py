@@ -183,6 +183,8 @@ class TransactionBlock:
                 request.on_committed()
             elif is_ok and (hook := request.on_prepared()) is not None:
                 self._coordinator.defer(hook)
+            if isinstance(error, Exception | None):  # do not delay Ctrl-C or a cancellation
+                await home.create_blocked_tables()
         except BaseException as raised:
             failure = raised
             raise

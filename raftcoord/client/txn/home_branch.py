@@ -121,6 +121,7 @@ class HomeBranch:
         self._own: tuple[DriverSession, EnlistedBranch] | None = None
         self._result = values.dump(None, "", 1)
         self._outbox: list[str] | None = None
+        self._may_block_tables = False
         request.begin_attempt(coordinator.internal_txid, coordinator.timeout)
 
     @property
@@ -337,8 +338,21 @@ class HomeBranch:
 
     async def _open_store(self) -> Store:
         home = self.request.home
-        store: Store = home.opened or await self.request.call(home.open)
+        try:
+            store: Store = home.opened or await self.request.call(home.open)
+        except Unavailable:
+            branches = map(self._coordinator.find_branch, self._coordinator.branch_names)
+            self._may_block_tables = any(each is not None and each.session.freezes for each in branches)
+            raise
         return store
+
+    async def create_blocked_tables(self) -> None:
+        """Create raftcoord's tables if this transaction's own lock on a SQLite file may have prevented that.
+
+        Call this after the transaction has ended. Otherwise every retry would lock the file first, and fail again.
+        """
+        if self._may_block_tables:
+            await self.request.call(self.request.home.open_early)
 
     @property
     def _store(self) -> Store:
