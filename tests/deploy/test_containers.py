@@ -184,7 +184,8 @@ from raftcoord.node import main
 
 def read(*given, **more):
     print("reading", flush=True)
-    time.sleep(600)
+    for _ in range(12_000):  # a signal that arrives just before a sleep is handled only after it
+        time.sleep(0.05)
 
 main.NodeDb.open = read
 sys.exit(main.main(sys.argv[1:]))

@@ -20,6 +20,7 @@ from raftcoord._internal import logs
 from raftcoord._internal.sanitize import LOG_RECORD_LENGTH_MAX, JsonFormatter, OneLineFormatter
 from raftcoord.processes import readiness
 from raftcoord.processes.local_process import LocalProcess
+from tests.support.until import until
 
 SMALL = 4_000
 
@@ -120,10 +121,12 @@ def test_full_log_is_rotated_before_start(tmp_path: Path, size: int, rotated: bo
 @pytest.fixture
 def process(tmp_path: Path) -> Iterator[LocalProcess]:
     program = (
-        "import logging, signal; from raftcoord._internal import logs; logs.log_to_stderr('%(name)s: %(message)s')\n"
-        "signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(lambda: exit(3)))\n"
+        "import logging, signal, time; from raftcoord._internal import logs\n"
+        "logs.log_to_stderr('%(name)s: %(message)s'); hangups = []\n"
+        "signal.signal(signal.SIGHUP, lambda *_: hangups.append(logs.on_hangup(lambda: exit(3))))\n"
         "print('raftcoord node x ready: here', flush=True)\n"
-        "while True: signal.pause(); logging.getLogger('x').info('woken')\n"
+        "while not hangups: time.sleep(0.01)\n"
+        "logging.getLogger('x').info('woken'); signal.pause()\n"
     )
     made = LocalProcess("node x", [sys.executable, "-c", program], tmp_path / "x.log", tmp_path / "x.pid")
     made.start()
@@ -138,8 +141,8 @@ def test_sighup_reopens_log_without_stopping(process: LocalProcess) -> None:
     pid = process.pid
     assert pid is not None
     os.kill(pid, signal.SIGHUP)
-    while not (process.log_path.exists() and "woken" in process.log_path.read_text()):
-        assert process.pid == pid
+    until(lambda: "woken" in process.log_path.read_text())
+    assert process.pid == pid
     assert "SIGHUP: this process keeps running" in process.log_path.read_text()
     assert "woken" not in old.read_text()
 

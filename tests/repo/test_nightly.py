@@ -15,7 +15,8 @@ INTERRUPTS = """
 import os, signal, time
 try:
     os.kill(os.getppid(), signal.SIGINT)
-    time.sleep(600)
+    for _ in range(12_000):  # a signal that arrives just before a sleep is handled only after it
+        time.sleep(0.05)
 except KeyboardInterrupt:
     print("ended in order")
 """
