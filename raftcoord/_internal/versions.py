@@ -9,7 +9,7 @@ from typing import Final
 
 TESTED: Final = {
     "Django": ("4.2", "6.2"),
-    "fastapi": ("0.121", "0.170"),
+    "fastapi": ("0.121", "0.171"),
     "SQLAlchemy": ("2.0", "2.2"),
     "psycopg": ("3.1.8", "3.4"),
 }
