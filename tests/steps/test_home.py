@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ from raftcoord.config import Config
 from raftcoord.databases.session import execute
 from raftcoord.steps.worker import StepWorker
 from tests.databases.connections import sync_drivers
-from tests.steps.provider import Provider, confirm
+from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
 
 SQLITE = pytest.mark.parametrize("driver", ["sqlite3"], indirect=True)
@@ -55,6 +56,27 @@ def test_retry_of_first_publish_succeeds_on_sqlite(shop: Shop, monkeypatch: pyte
         run_program()
     run_program()
     assert (shop.spent, shop.orders.sql("SELECT count(*) FROM rc_outbox")) == ((1, 0), [(1,)])
+
+
+@SQLITE
+@pytest.mark.parametrize("is_two_phase", [False, True])
+def test_raftcoord_rows_do_not_change_last_insert_rowid(shop: Shop, provider: Provider, is_two_phase: bool) -> None:
+    shop.orders.sql("CREATE TABLE orders (id INTEGER PRIMARY KEY)")
+    shop.orders.sql("CREATE TABLE lines (order_id)")
+    with shop.client.transaction() as tx:
+        if is_two_phase:
+            shop.spend(tx, "stock")
+        orders = shop.spend(tx)
+        assert orders.execute("SELECT last_insert_rowid()").fetchone() == (0,)
+        orders.execute("INSERT INTO orders VALUES (4711)")
+        with suppress(KeyError), tx.savepoint():
+            tx.publish("orders", "alice", "rolled back")
+            raise KeyError
+        tx.after_commit(confirm, tx.step(charge, "visa", 500))
+        tx.publish("orders", "alice", "paid")
+        orders.execute("INSERT INTO lines VALUES (last_insert_rowid())")
+    assert shop.orders.sql("SELECT order_id FROM lines") == [(4711,)]
+    assert shop.orders.sql("SELECT * FROM raftcoord_open") == []
 
 
 def test_missing_resources_error_suggests_fix(config: Config) -> None:

@@ -157,7 +157,8 @@ class SqliteSession(DriverSession):
     def execute(self, statement: Statement) -> Result:
         try:
             if statement.given:
-                with closing(self.given.execute(statement.sql)) as recorded:
+                assert self._recorder is not None
+                with self._recorder.keep_last_rowid(), closing(self.given.execute(statement.sql)) as recorded:
                     return Result([], None, recorded.rowcount)
             conn = self._second_connection() if statement.apart else self.connection
             text_factory = conn.text_factory

@@ -2,7 +2,7 @@
 
     raftcoord_prepared    the prepared branch, if there is one, with its changes
     raftcoord_marks       the marker table
-    raftcoord_open        one row while a branch is open. Only its own transaction sees the row
+    raftcoord_open        not empty while a branch is open. Only its own transaction sees the rows
     raftcoord_touched     the keys of the rows that this branch touched, likewise
 
     raftcoord_freeze_*    trigger BEFORE each change: rejects it while a branch is prepared

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Any, Final, Self
 
 from raftcoord.databases.programs import CannotPrepare, to_text
@@ -80,6 +80,22 @@ class Recorder:
                 "the branch changed rows that triggers cannot record, either in an internal SQLite or raftcoord table "
                 "or after a trigger with RAISE(IGNORE). Such changes cannot be prepared"
             )
+
+    @contextmanager
+    def keep_last_rowid(self) -> Iterator[None]:
+        """Restore ``last_insert_rowid()`` after raftcoord's own statement, since the application may still need it.
+
+        Only an insert can set that value, so this inserts a copy of the row in raftcoord_open.
+        """
+        (rowid,) = self._fetch_one("SELECT last_insert_rowid()")
+        yield
+        before = self._connection.total_changes
+        self._connection.execute(
+            "REPLACE INTO raftcoord_open (rowid, changes, schema) "
+            "SELECT :id, changes, schema FROM raftcoord_open WHERE last_insert_rowid() != :id LIMIT 1",
+            {"id": rowid},
+        ).close()
+        self._changes += self._connection.total_changes - before
 
     def cursor(self, factory: Any = None) -> RecorderCursor:
         """Return a new cursor. A ``factory`` is refused, because its cursors could bypass the recorder."""
