@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import sqlite3
-from contextlib import closing
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from urllib.parse import unquote
@@ -157,8 +157,8 @@ class SqliteSession(DriverSession):
     def execute(self, statement: Statement) -> Result:
         try:
             if statement.given:
-                assert self._recorder is not None
-                with self._recorder.keep_last_rowid(), closing(self.given.execute(statement.sql)) as recorded:
+                keep_rowid = nullcontext() if self._recorder is None else self._recorder.keep_last_rowid()
+                with keep_rowid, closing(self.given.execute(statement.sql)) as recorded:
                     return Result([], None, recorded.rowcount)
             conn = self._second_connection() if statement.apart else self.connection
             text_factory = conn.text_factory
