@@ -138,7 +138,7 @@ def test_slow_link_delays_both_directions(tmp_path: Path) -> None:
         await connection.send(b"far")
         await connection.expect(b"far")
         await connection.reply(b"away")
-        assert asyncio.get_running_loop().time() - began_s > 0.39
+        assert round(asyncio.get_running_loop().time() - began_s, 6) >= 0.4
 
     run_with_proxy(tmp_path, scene)
 

@@ -172,7 +172,7 @@ def test_failover_time_ends_at_first_commit_in_new_term(world: FakeCluster) -> N
     (record,) = trial.faults
     assert record.first_commit_s is not None
     assert record.healed_at_s is not None
-    assert record.first_commit_s > 0.015  # 0.02 s, less the rounding of the event loop's clock
+    assert round(record.first_commit_s, 6) >= 0.02
 
 
 def test_failed_node_restart_is_violation(world: FakeCluster) -> None:
