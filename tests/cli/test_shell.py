@@ -65,7 +65,7 @@ def test_shell_handles_tab_ctrl_c_and_ctrl_d(tmp_path: Path) -> None:
             terminal.shows(b">>> ")
             terminal.types(b"rc.submit_m\t")
             terminal.shows(b"submit_many(")
-            terminal.types(b"\x15import time; print('now'); time.sleep(100)\n")
+            terminal.types(b"\x15import time; print('now'); [time.sleep(0.05) for _ in range(2000)]\n")
             terminal.shows(b"\r\nnow")
             shell.send_signal(2)
             terminal.shows(b"interrupted")
