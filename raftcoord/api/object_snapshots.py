@@ -132,7 +132,7 @@ class SnapshotEncoder:
         self._reusable: dict[int, tuple[object, Payload, int, int]] = {}
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
-        """Whether a Detail.DATA snapshot differs from the release 0.3.0 snapshot."""
+        """Whether a DetailLevel.DATA snapshot differs from the release 0.3.0 snapshot."""
 
     def encode(self, value: Any) -> Payload:
         """Return a snapshot of ``value``.

@@ -179,7 +179,7 @@ class DecideHandler:
         outcome_queries.check_decidable(txid, now_ms)
         deadline = self._loop.time() + timeout_ms / 1000
         command = make_decide((txid, verdict, branches, reason, "", now_ms, None, None, None))
-        # Without its cause, a branch would make every abort look like a no vote (abort_reasons.cause_of).
+        # Without its cause, a branch would make every abort look like a no vote (abort_reasons.infer_cause).
         if (cause or branch or code) and ledger.version >= CAUSES:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
         self._pauses.propose(command, deadline, on_result)

@@ -8,9 +8,10 @@ Record these calls for every transaction that is judged:
 
     submit, decide    all of them, including those of killed clients, because any of them can have committed
                       the transaction
-    resolve           all of them, unless ``judge`` gets ``unseen_resolves=True``. That includes `raftcoord txn resolve`
-                      and the queries of participants. Leave the resolves of participants open: a participant gets the
-                      outcome for its branch, which is ABORTED if a COMMIT does not contain the branch
+    resolve           all of them, unless ``verify_history`` gets ``unseen_resolves=True``. That includes
+                      `raftcoord txn resolve` and the queries of participants. Leave the resolves of participants open:
+                      a participant gets the outcome for its branch, which is ABORTED if a COMMIT does not contain the
+                      branch
     status            any number; each one is a further check
 
 A client's ``submit`` can send a resolve; that belongs to the submit. Errors end a call as follows:
