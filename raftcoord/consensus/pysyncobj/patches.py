@@ -5,10 +5,10 @@
     H3   _on_acknowledgement  accept acknowledgements of the current term only
     H4   _on_append_entries   never commit entries that no leader has verified
     H10  _on_vote             count each voter once per term
-    H12  _start_election      ask for pre-votes
+    H12  _maybe_campaign      ask for pre-votes
          _on_pre_vote         give no vote while there is a leader
     H16  receive              ignore messages before this node takes part (identity.py)
-         _start_election      start no election before then
+         _maybe_campaign      start no election before then
 
 The other known defects are corrected elsewhere.
 
