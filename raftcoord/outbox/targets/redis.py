@@ -178,8 +178,10 @@ class RedisStream(BatchAdapter):
         self._has_checked_eviction, info = True, self._fetch_server_info(client)
         if info.get("maxmemory") and str(info.get("maxmemory_policy")).startswith("allkeys-"):
             log.warning(
-                "Redis can evict the stream with all accepted messages when its memory is full: set maxmemory-policy "
-                "to noeviction"
+                "Redis can evict the stream with all accepted messages when its memory is full. Without eviction, a "
+                "full server refuses writes, so first move any cache or raise maxmemory. Run `CONFIG SET "
+                "maxmemory-policy noeviction`. Then run `CONFIG REWRITE`, or change the start command if it has no "
+                "configuration file"
             )
 
 

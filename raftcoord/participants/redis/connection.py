@@ -7,7 +7,7 @@ connections, and never reuses one that has failed.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
 from urllib.parse import urlsplit
 
@@ -147,7 +147,10 @@ class RedisConnections:
             kind = "replica" if "role" in info else "sentinel"
             raise ConfigError(f"{self.name} is a {kind}; use the address of the primary")
         if int(str(info["redis_version"]).partition(".")[0]) < _VERSION_MIN:
-            raise ConfigError(f"{self.name} has version {info['redis_version']}; upgrade it to {_VERSION_MIN} or later")
+            raise ConfigError(
+                f"{self.name} has version {info['redis_version']}; upgrade it to {_VERSION_MIN} or later. To keep its "
+                "data, stop its clients and run `SAVE` first, and keep its directory and its appendonly setting"
+            )
         if not self._check_durability:
             return
         try:
@@ -161,11 +164,32 @@ class RedisConnections:
         if not found.get("maxmemory-policy", "").startswith(("noeviction", "volatile-")):  # our keys never expire
             wrong["maxmemory-policy"] = "noeviction"
         if wrong:
-            fixes = ", ".join(f"`{name} {value}` (now {found.get(name)})" for name, value in wrong.items())
+            current = ", ".join(f"{name} is {found.get(name)}" for name in wrong)
             raise ConfigError(
-                f"{self.name} can lose a vote; set {fixes} in its configuration, or {_ACCEPT_RISK_ADVICE}"
+                f"{self.name} can lose a vote ({current}). {_settings_advice(wrong)}. Alternatively, "
+                f"{_ACCEPT_RISK_ADVICE}"
             )
         # After `CONFIG SET appendonly yes`, no write is durable until the first rewrite has succeeded.
         is_rewriting = info.get("aof_rewrite_in_progress") or info.get("aof_rewrite_scheduled")
         if not info.get("aof_base_size") and (is_rewriting or info.get("aof_last_bgrewrite_status") == "err"):
             raise StorageError(f"{self.name} has not finished writing its first append-only file")
+
+
+def _settings_advice(settings: Mapping[str, str]) -> str:
+    """Return the steps that change ``settings`` without losing data.
+
+    Each warning precedes its command, because logs and status reports shorten long messages.
+    """
+    steps = []
+    if "appendonly" in settings:  # Redis then loads only the append-only file, and ignores its snapshot
+        steps.append("Do not restart it yet: a restart with appendonly yes empties the server")
+    if "maxmemory-policy" in settings:
+        steps.append("Without eviction, a full server refuses writes, so first move any cache or raise maxmemory")
+    steps.append(f"Run `CONFIG SET {' '.join(f'{name} {value}' for name, value in settings.items())}`")
+    if "appendonly" in settings:
+        steps.append(
+            "Wait until `INFO` shows aof_rewrite_scheduled:0, aof_rewrite_in_progress:0 and "
+            "aof_last_bgrewrite_status:ok"
+        )
+    steps.append("Then run `CONFIG REWRITE`, or change the start command if it has no configuration file")
+    return ". ".join(steps)

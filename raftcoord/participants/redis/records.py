@@ -131,7 +131,7 @@ class RedisRecords:
         if (found := response[0].decode()) != self._identity:
             raise ConfigError(
                 f"Redis was flushed or replaced: the identity is {found[:8] or 'missing'}, but was "
-                f"{self._identity[:8]}. Restore the data, or restart the participant and run "
-                f"`raftcoord participant replace {self._name}`"
+                f"{self._identity[:8]}. Restore the data (with appendonly yes, Redis ignores dump.rdb). If it is lost, "
+                f"restart the participant and run `raftcoord participant replace {self._name}`"
             )
         return response[1]

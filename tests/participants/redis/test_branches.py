@@ -139,17 +139,18 @@ def test_durability_is_checked_at_each_connection(
     name: str, value: str, server: Server, scripted: Scripted, caplog: pytest.LogCaptureFixture
 ) -> None:
     with configured(server, name, value):
-        with pytest.raises(ConfigError, match=f"set `{name} .*now {value}"):
+        with pytest.raises(ConfigError, match=f"{name} is {value}.*`CONFIG SET {name} "):
             Scripted("stock", server.url)
         server.db.client_kill_filter(_type="normal")
         with pytest.raises(StorageError, match=name):
             scripted.prepare(TxId.new(), None)
-    assert caplog.text.count(f"set `{name}") == 1
+    assert caplog.text.count(f"`CONFIG SET {name}") == 1
     assert scripted.prepare(TxId.new(), None) == Vote.yes()
 
 
 @pytest.mark.parametrize(
-    ("arguments", "message"), [("--appendonly no", "`appendonly yes`"), ("--rename-command CONFIG x", "refuses CONFIG")]
+    ("arguments", "message"),
+    [("--appendonly no", "CONFIG SET appendonly yes"), ("--rename-command CONFIG x", "refuses CONFIG")],
 )
 def test_durability_check_can_be_disabled(arguments: str, message: str, tmp_path: Path) -> None:
     with running(tmp_path, *arguments.split()) as server:

@@ -1,0 +1,261 @@
+"""A Redis with data keeps it when its operator follows the participant's errors and the manual."""
+
+from __future__ import annotations
+
+import re
+import shlex
+import shutil
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+import redis
+
+from raftcoord import ConfigError, StorageError, TxId, VoteKind, limits, testing
+from raftcoord.outbox.adapters import broker_for
+from raftcoord.participants.redis import connection
+from raftcoord.participants.serve import serve_in_thread
+from tests.outbox.targets import message
+from tests.participants.redis.support import Seats, Server
+from tests.support.pages import block
+from tests.support.paths import ROOT
+from tests.support.until import until
+
+DATA = {f"stock:{number}": 5 for number in range(100)}
+DURABLE = "appendonly yes\nappendfsync always\n"
+PAGE = ROOT / "docs" / "reference" / "redis.md"
+
+
+class UserServer(Server):
+    """A server with Redis's default settings, and optionally a configuration file."""
+
+    def command(self) -> tuple[list[str], dict[str, str]]:
+        file = ["./redis.conf"] if (self.directory / "redis.conf").exists() else []
+        return [self.program, *file, "--bind", "127.0.0.1", "--port", str(self.port)], {}
+
+    def stop(self) -> None:
+        """Stop the server as a service manager does."""
+        assert self._process is not None
+        self._process.terminate()
+        self._process.wait(60)
+        self._process = None
+        self.db.connection_pool.disconnect()
+
+    def restart(self) -> None:
+        self.stop()
+        self.start()
+
+    def crash(self) -> None:
+        self.kill()
+        self.db.connection_pool.disconnect()
+        self.start()
+
+    def has_data(self) -> bool:
+        return bool(self.db.mget(list(DATA)) == [b"5"] * len(DATA))
+
+
+Start = Callable[..., UserServer]
+
+
+@pytest.fixture(params=["redis-server", "valkey-server"])
+def start(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
+    if not shutil.which(request.param):
+        pytest.skip(f"NOT TESTED: {request.param} is missing. RAFTCOORD_INSTALL_SERVERS=1 scripts/test installs it")
+
+    def start_with_data(configuration: str | None = None) -> UserServer:
+        server = UserServer(tmp_path_factory.mktemp("redis"), request.param)
+        if configuration is not None:
+            (server.directory / "redis.conf").write_text(configuration)
+        stack.callback(server.kill)
+        stack.callback(server.db.close)
+        server.start()
+        server.db.mset(DATA)
+        return server
+
+    with ExitStack() as stack:
+        yield start_with_data
+
+
+def refusal(server: Server) -> str:
+    with pytest.raises(ConfigError) as raised:
+        Seats("seats", server.url)
+    return str(raised.value)
+
+
+def section(heading: str) -> str:
+    return PAGE.read_text().partition(f"# {heading}\n")[2].partition("\n#")[0]
+
+
+def follow(advice: str, server: UserServer) -> None:
+    """Run the Redis commands in the advice, and wait for the INFO fields that it names, in their order."""
+    for command, field, value in re.findall(r"`((?:CONFIG|SAVE)[^`]*)`|\b(aof_\w+):(\w+)", advice):
+        if field:
+            until(lambda field=field, value=value: str(server.db.info("persistence")[field]) == value)
+        elif command == "CONFIG REWRITE" and not server.db.info()["config_file"]:
+            assert "start command" in advice
+            server.arguments = tuple(
+                word
+                for name, setting in server.db.config_get("appendonly", "appendfsync").items()
+                for word in (f"--{name}", setting)
+            )
+        else:
+            server.db.execute_command(*command.split())
+
+
+def sell(url: str, seat: str) -> None:
+    with closing(Seats("seats", url)) as seats:
+        txid = TxId.new()
+        assert seats.prepare(txid, seat).kind is VoteKind.YES
+        seats.commit(txid)
+
+
+def sold(server: Server) -> list[str]:
+    return [seat.decode() for seat in server.db.lrange("seats:sold", 0, -1)]
+
+
+@pytest.mark.parametrize(("source", "configuration"), [("error", None), ("error", ""), ("page", "")])
+def test_switching_on_append_only_file_keeps_data(start: Start, source: str, configuration: str | None) -> None:
+    server = start(configuration)
+    server.db.config_set("rdb-key-save-delay", 1000)  # a restart that does not wait would interrupt the rewrite
+    advice = refusal(server) if source == "error" else section("Change a server that has data")
+    assert "empties the server" in advice
+    assert source == "page" or "CONFIG REWRITE" in advice[: limits.REASON_LENGTH_MAX], "a status shortens the error"
+    follow(advice, server)
+    server.crash()
+    sell(server.url, "a1")
+    server.crash()
+    assert (server.has_data(), sold(server)) == (True, ["a1"])
+
+
+def test_guide_does_not_overwrite_snapshot_in_current_directory(start: Start) -> None:
+    server = start()
+    server.stop()
+    guide = (ROOT / "docs" / "guides" / "redis.md").read_text()
+    (setup, options), *_ = re.findall(r"```sh\n((?:mkdir .*\n)?)redis-server (.*) &\n", guide)
+    subprocess.run(["sh", "-c", setup], cwd=server.directory, check=True)
+    server.arguments = tuple(shlex.split(options))
+    server.start()
+    sell(server.url, "a1")
+    server.stop()
+    server.arguments = ()
+    server.start()
+    assert server.has_data()
+
+
+def test_upgrade_keeps_data_of_server_without_persistence(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    server = start('save ""\n')
+    monkeypatch.setattr(connection, "_VERSION_MIN", 99)
+    follow(refusal(server), server)
+    server.restart()
+    assert server.has_data()
+
+
+@pytest.mark.parametrize("source", ["participant", "relay"])
+def test_full_cache_stays_writable_without_eviction(
+    start: Start, source: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    server = start(f"{DURABLE}maxmemory-policy allkeys-lru\n")
+    server.db.set("cached", bytes(1_000_000))
+    server.db.config_set("maxmemory", limit := server.db.info()["used_memory"] + 500_000)
+    if source == "relay":
+        with closing(broker_for(server.url)) as relay:
+            relay.send(message())
+    advice = caplog.text if source == "relay" else refusal(server)
+    if re.search(r"raise maxmemory.*noeviction`", advice):
+        server.db.config_set("maxmemory", limit * 4)
+    follow(advice, server)
+    server.crash()
+    assert server.db.config_get("maxmemory-policy") == {"maxmemory-policy": "noeviction"}
+    for number in range(3):
+        server.db.set(f"cached:{number}", bytes(1_000_000))
+    sell(server.url, "a1")
+    assert server.has_data()
+
+
+def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None:
+    server = start(DURABLE)
+    for line in block("text", "ACL SETUSER").replace("~stock:*", "~seats:*").splitlines():
+        server.db.execute_command(*line.split())
+    server.restart()
+    url = server.url.replace("//", "//stock:PASSWORD@")
+    sell(url, "a1")
+    with closing(Seats("seats", url, retention_ms=1)) as seats:
+        seats.join("00000000000000aa")
+        txid = TxId.new()
+        assert seats.prepare(txid, "a2").kind is VoteKind.YES
+        assert set(seats.prepared()) == {txid}
+        seats.abort(txid)
+    with closing(redis.Redis.from_url(url)) as restricted:
+        for command in ("FLUSHALL", "FLUSHDB", "SWAPDB 0 1", "CONFIG SET appendonly no"):
+            with pytest.raises(redis.exceptions.NoPermissionError):
+                restricted.execute_command(*command.split())
+    assert (server.has_data(), sold(server)) == (True, ["a1"])
+    assert server.db.acl_whoami() == "default"
+    assert server.db.config_rewrite(), "the existing user keeps its rights"
+
+
+def test_planned_failover_keeps_branches_through_restarts(start: Start) -> None:
+    old, new = start(f"{DURABLE}repl-diskless-sync-delay 0\n"), start("")
+    new.db.replicaof("127.0.0.1", old.port)
+    new.db.config_rewrite()
+    until(lambda: new.db.info()["master_link_status"] == "up")
+    with closing(Seats("seats", old.url)) as seats:
+        txid = TxId.new()
+        assert seats.prepare(txid, "a1").kind is VoteKind.YES
+        before, _, after = section("Switch to a replica").partition("`FAILOVER`")
+        assert "(#change-a-server-that-has-data)" in before
+        follow(section("Change a server that has data"), new)
+        old.db.execute_command("FAILOVER")
+        until(lambda: new.db.info()["role"] == "master" and old.db.info()["master_failover_state"] == "no-failover")
+        with pytest.raises(StorageError):
+            seats.commit(txid)
+    for server in (old, new):
+        follow(after, server)
+    assert "URL" in after
+    with closing(Seats("seats", new.url)) as seats:
+        seats.commit(txid)
+    for server in (old, new):
+        server.crash()
+    sell(new.url, "a2")
+    assert (new.has_data(), sold(new), old.db.info()["role"]) == (True, ["a1", "a2"], "slave")
+
+
+def test_snapshot_is_restored_after_flush(start: Start, tmp_path: Path) -> None:
+    server = start(DURABLE)
+    with closing(Seats("seats", server.url)) as seats:
+        txid = TxId.new()
+        assert seats.prepare(txid, "a1").kind is VoteKind.YES
+        server.db.save()
+        backup = shutil.copy(server.directory / "dump.rdb", tmp_path)
+        server.db.flushall()
+        with pytest.raises(StorageError, match=r"Restore the data.*ignores dump.rdb"):
+            seats.prepared()
+        server.stop()
+        advice = section("Restore a snapshot")
+        for name in re.findall(r"move `(\w+)`", advice):
+            shutil.move(server.directory / name, tmp_path)
+        shutil.copy(backup, server.directory)
+        server.arguments = tuple(" ".join(re.findall(r"`(--[^`]*)`", advice)).split())
+        server.start()
+        assert "(#change-a-server-that-has-data)" in advice
+        follow(section("Change a server that has data"), server)
+        server.arguments = ()
+        server.crash()
+        seats.commit(txid)
+    assert (server.has_data(), sold(server)) == (True, ["a1"])
+
+
+def test_participant_is_replaced_after_its_records_are_lost(start: Start) -> None:
+    server = start(DURABLE)
+    with testing.cluster() as cluster, cluster.client() as client, ExitStack() as stack:
+        stop = stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats", cluster.config))
+        until(lambda: client.submit({"seats": "a1"}, wait="completed").committed)
+        server.db.delete(*server.db.keys("raftcoord:*"))
+        stop()
+        stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats", cluster.config))
+        until(lambda: client.admin.participants()[0].refused)
+        client.admin.replace_participant("seats", "ann")
+        until(lambda: client.submit({"seats": "a2"}, wait="completed").committed)
+    assert (server.has_data(), sold(server)) == (True, ["a1", "a2"])
