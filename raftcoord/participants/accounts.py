@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
+import shlex
 import shutil
 import sqlite3
 import threading
@@ -235,12 +236,12 @@ class AccountsFile:
             )
         txid, cluster = raw[:16].hex(), raw[16:].hex() or self.read_meta("cluster").decode("ascii", "replace")
         return (
-            f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). Restore the file "
-            f"from a backup. Alternatively, get the outcome from "
-            f"{describe_cluster(self.read_cluster_name(cluster), cluster)}, "
+            f"the prepared branch of transaction {txid} in {self.path} is damaged (CRC mismatch). To repair it, get "
+            f"the outcome from {describe_cluster(self.read_cluster_name(cluster), cluster)}, "
             f"because no other cluster has it: `raftcoord txn resolve {txid} -c FILE`, with the cluster.yaml of that "
-            f'cluster. Apply the branch by hand if it is COMMITTED, and then remove it: sqlite3 {self.path} "DELETE '
-            f"FROM prepared WHERE txid = x'{raw.hex()}'\""
+            "cluster. Apply the branch by hand if it is COMMITTED, and then remove it: sqlite3 "
+            f"{shlex.quote(str(self.path))} \"DELETE FROM prepared WHERE txid = x'{raw.hex()}'\". If the cluster then "
+            "reports the branch as damage, acknowledge that, and do not apply it again"
         )
 
     def _read_value(self, sql: str, key: str | bytes, kind: type[T], what: str) -> T | None:
@@ -433,8 +434,8 @@ def _is_text(path: Path) -> bool:
 
 def _corruption_message(path: Path, what: str) -> str:
     return (
-        f"{path} is damaged ({what}); nothing was changed. Restore it from a backup, or repair it with "
-        "`sqlite3 .recover`"
+        f"{path} is damaged ({what}); nothing was changed. Move it and its -wal file to another directory, and then "
+        "restore a backup. The backup lacks later commits: `sqlite3 FILE .dump` prints the moved file's readable rows"
     )
 
 

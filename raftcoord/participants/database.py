@@ -327,8 +327,9 @@ class DatabaseBacked(ManagedParticipant):
         own = self._sessions.retry(self._records.read_state)
         if own is None:
             raise StorageError(
-                f"the table raftcoord_participants has no row for participant {self._name}; stop the participant, and "
-                "restore the database from a backup"
+                f"the table raftcoord_participants has no row for participant {self._name}; stop the participant. If "
+                "your own tables are intact, copy only that table's rows from a backup. Otherwise, restore the "
+                "database, which discards its later commits"
             )
         return own
 

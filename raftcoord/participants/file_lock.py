@@ -62,8 +62,8 @@ class FileLock:
             return
         if names > 1 and self.path.is_file():
             raise ConfigError(
-                f"{path} has {names} hard links, so two processes could use it at once; remove the other links, or "
-                "choose another file with --db"
+                f"{path} has {names} hard links, so two processes could use it at once; keep the name that has a "
+                "-wal file, if any, because that file holds the latest commits, and remove the other links"
             )
 
     def _lock_file(self) -> None:

@@ -196,8 +196,6 @@ def test_service_in_real_cluster_is_not_checked(tmp_path: Path) -> None:
     result = CliRunner().invoke(main, ["participant", "check", shop.url, "--payload", TEA])
     shop.stop()
     assert (result.exit_code, result.stdout) == (2, "")
-    assert (
-        "belongs to cluster 00000000000000aa and was not tested; start the service with an empty state" in result.stderr
-    )
+    assert "belongs to cluster 00000000000000aa and was not tested; keep its data" in result.stderr
     with shop.branches:
         assert not shop.branches.db.execute("SELECT * FROM branches").fetchall()

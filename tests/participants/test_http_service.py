@@ -21,7 +21,7 @@ import raftcoord.testing
 from raftcoord.errors import AbortCause, ConfigError, Unavailable
 from raftcoord.participants.conformance import ParticipantConformance
 from raftcoord.participants.http.participant import AnotherState, HttpParticipant
-from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request
+from raftcoord.participants.interface import Abort, Commit, Participant, Prepare, Request, WrongCluster
 from raftcoord.rpc.http_service import (
     ANSWER_BYTES_MAX,
     SECRET_ENV_VAR,
@@ -358,6 +358,17 @@ def test_expired_prepare_is_not_sent(tmp_path: Path) -> None:
 
 
 # -- the state
+
+
+def test_service_of_another_cluster_is_not_told_to_discard_its_data(tmp_path: Path) -> None:
+    with closing(Served(tmp_path / "stock.db")) as participant:
+        participant.join("00000000000000aa")
+        txid = TxId.new()
+        assert participant.prepare(txid, TEA) == Vote.yes()
+        with pytest.raises(WrongCluster, match="a second service with its own data"):
+            participant.join("00000000000000bb")
+        assert list(participant.prepared()) == [txid]
+    participant.shop.stop()
 
 
 def test_participant_stops_if_service_loses_state(tmp_path: Path) -> None:

@@ -100,7 +100,8 @@ class HttpParticipant(Participant):
         if known != cluster:
             raise WrongCluster(
                 f"the state of {self._service.url} belongs to cluster {sanitize(known) or '(none)'}, not to "
-                f"{cluster}; connect the service to its original cluster, or start it with an empty state"
+                f"{cluster}; connect the service to its original cluster, or run a second service with its own "
+                "data"
             )
 
     def prepare(self, txid: TxId, payload: Payload) -> Vote:

@@ -130,8 +130,8 @@ class ServiceUnderTest:
                 time.sleep(_POLL_S)
         if reply.cluster not in ("", CLUSTER):
             raise ConfigError(
-                f"the service belongs to cluster {sanitize(reply.cluster)} and was not tested; start the service with "
-                "an empty state"
+                f"the service belongs to cluster {sanitize(reply.cluster)} and was not tested; keep its data, and "
+                "check a second service that has its own empty state"
             )
 
     def restart(self) -> str:
