@@ -25,7 +25,8 @@ if TYPE_CHECKING:
 
 LOST_OR_ROLLED_BACK_MESSAGE: Final = (
     "the ledger records its transaction as committed, but this database has no commit of the step. A program of "
-    "release 0.3 may have taken the step back. Undo the call by hand if it is unused, and use `raftcoord job give-up`"
+    "release 0.3 may have taken the step back. Undo the call by hand if it is unused, and use `raftcoord job give-up "
+    "ID`. If the commit was lost, a retry of the request runs it again"
 )
 _UNKNOWN_COMMIT_MESSAGE: Final = (
     "raftcoord 0.3 used this database through a symbolic link, and may have lost the record of this step's commit. "

@@ -30,7 +30,9 @@ A copied job gets this origin when it is held, and keeps it until its next attem
 cannot set the real origin, because it lacks the workers' environment.
 """
 
-_ADVICE: Final = "If the original database takes care of it, use `raftcoord job give-up`, else `raftcoord job release`"
+_ADVICE: Final = (
+    "If the original database takes care of it, use `raftcoord job give-up ID`, else `raftcoord job release ID`"
+)
 DUMPED_MESSAGE: Final = f"it was restored from a dump. {_ADVICE}"
 _COPIED_MESSAGE: Final = f"it was copied from another database. {_ADVICE}"
 _LABEL_CHANGED_MESSAGE: Final = f"it was not stored with this value of {COPY_ENV_VAR}. {_ADVICE}"

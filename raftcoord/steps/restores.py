@@ -18,7 +18,7 @@ from raftcoord.types import State
 
 _LOST_COMMIT_MESSAGE: Final = (
     "the ledger records its transaction as committed, but this database lacks the commit. Enter the lost changes or "
-    "undo the call by hand, and use `raftcoord job give-up`"
+    "undo the call by hand, and use `raftcoord job give-up ID`. After that, a retry of the request runs it again"
 )
 _WAITING_MESSAGE: Final = "waits for the cluster, to check that its transaction was not committed"
 

@@ -25,7 +25,7 @@ _ERROR_LOG_THRESHOLD: Final = 3
 """The failure count at which a job's log level rises to ERROR."""
 _CRASH_LOOP_MESSAGE: Final = (
     f"its process ended during {limits.JOB_DEATHS_MAX} tries in a row; it may use too much memory, or run longer than "
-    "the process lives. Correct the cause, and use `raftcoord job release`"
+    "the process lives. Correct the cause, and use `raftcoord job release ID`"
 )
 
 

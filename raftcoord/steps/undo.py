@@ -248,8 +248,8 @@ class Undoer:
         if first_ms is not None and not is_forced and not may_repeat(step, self._store.now_ms() - first_ms):
             raise _NeedsOperator(
                 "the undo may have taken effect, and cannot be repeated safely because its key has expired. Look for "
-                f"the key {key} in the provider's records. If the undo took effect, run `raftcoord job give-up`; "
-                "otherwise, run `raftcoord job retry`"
+                f"the key {key} in the provider's records. If the undo took effect, run `raftcoord job give-up "
+                "ID`; otherwise, run `raftcoord job retry ID`"
             )
         if (current := self._steps.get(job.id)) is None or current.state not in UNFINISHED:
             self._steps.end_held_lease(job)
@@ -266,8 +266,8 @@ class Undoer:
         if current.was_called_twice:
             raise _NeedsOperator(
                 "the step was called a second time after its key had expired. The second call was undone, but the "
-                f"first call may still be in effect. Look for the key {job.id} in the provider's records, and then "
-                "run `raftcoord job give-up`"
+                f"first call may still be in effect. Look for the key {job.id} in the provider's records, undo "
+                "that call by hand if it took effect, and then run `raftcoord job give-up ID`"
             )
         self._steps.finish([job.id], JobState.UNDONE)
 
@@ -293,7 +293,8 @@ class Undoer:
             if not is_forced:
                 raise _NeedsOperator(
                     f"the result of the step's call is unknown, and its key has expired. Look for the key {job.id} in "
-                    "the provider's records, undo the call by hand, and use `raftcoord job give-up`"
+                    "the provider's records, undo the call by hand if it took effect, and use `raftcoord job give-up "
+                    "ID`"
                 )
             self._steps.apply(Transition.REPEAT_EXPIRED_KEY, self._steps.table.where(id=job.id))
         if hook := failure_points.hook:
@@ -322,7 +323,9 @@ class Undoer:
         if not _is_result_key_specific(step, job, result, others):
             raise _NeedsOperator(
                 f"the lookup also finds a result for other keys, so it may belong to {whose}. Make the lookup search "
-                "by key and use `raftcoord job retry`, or check the provider's records and use `raftcoord job give-up`"
+                "by key in every worker, and only then use `raftcoord job retry ID`. Alternatively, look for the key "
+                f"{job.id} in the provider's records, undo the call by hand if it took effect, and use `raftcoord job "
+                "give-up ID`"
             )
 
     def _find_similar_step(self, job: Job) -> Job | None:

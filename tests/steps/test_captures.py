@@ -18,7 +18,7 @@ import raftcoord
 from raftcoord.steps import captures
 from raftcoord.steps.functions import STEPS, TASKS
 from tests.steps.provider import throw
-from tests.steps.shop import SQLITE, Crash, Shop
+from tests.steps.shop import SQLITE, Cli, Crash, Shop
 
 RELEASED = {
     "module": "tests.steps.test_captures",
@@ -94,6 +94,19 @@ def test_adding_name_unblocks_pending_refund(shop: Shop) -> None:
     restart()
     define("new key", refunds=refunds, name="bill")
     assert (shop.run_worker(), refunds) == ([], ["new key"])
+
+
+@SQLITE
+def test_retry_by_name_refunds_only_through_the_named_definition(shop: Shop, cli: Cli) -> None:
+    step, refunds = define("former ann"), list[str]()
+    with suppress(Crash):
+        shop.client.run(lambda tx: (tx.step(step), throw(Crash)), key="order")
+    restart()
+    define("ann", refunds=refunds, name="bill_ann", former_names="bill")
+    define("bob", refunds=refunds, name="bill_bob")
+    (job,) = shop.run_worker()
+    cli("job", "retry", job.id, "--by-name")
+    assert (shop.run_worker(), refunds) == ([], ["ann"])
 
 
 def test_named_step_skips_jobs_of_other_account() -> None:
