@@ -18,7 +18,7 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, Declined, testing
+from raftcoord import Client, Declined, Participant, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord_cli.main import main
 from tests.support.pages import block, blocks
@@ -44,7 +44,7 @@ class Project:
         cluster = self.stack.enter_context(testing.cluster(urls))
         assert cluster.config.path is not None
         Path("raftcoord-data").symlink_to(cluster.config.path.parent)
-        Path("cluster.yaml").symlink_to(cluster.config.path)
+        self.patch.setenv("RAFTCOORD_URL", f"raftcoord://{cluster.addresses[0]}")  # as on the recommended cluster
 
         def local(directory: str, resources: object = None, **options: str) -> Client:
             client = cluster.client(**options)
@@ -52,10 +52,11 @@ class Project:
             client._settings.home.open()  # like Client.local
             return client
 
+        def serve(made: Participant, name: str, config: object = None) -> None:
+            cluster.serve(lambda: made, name)
+
         self.patch.setattr(Client, "local", local)
-        self.patch.setattr(
-            "raftcoord.participants.serve.serve", lambda made, name, _: cluster.serve(lambda: made, name)
-        )
+        self.patch.setattr("raftcoord.participants.serve.serve", serve)
         return programs(guide)
 
     def run(self, code: str, name: str = "guide_program") -> str:
@@ -111,6 +112,36 @@ def test_saga_guide_books_flight_once(project: Project) -> None:
         project.run(files["run_step"])
     (saga,) = [code for code in blocks("python", "from raftcoord import Client") if "LH400" in code]
     assert [project.run(saga) for _ in range(2)] == ["COMMITTED \n", "ABORTED flight LH400 is full\n"]
+
+
+MODEL = """
+from sqlalchemy import Column, Integer, Text
+from sqlalchemy.orm import declarative_base, relationship
+
+Base = declarative_base()
+
+class User(Base):
+    __tablename__ = "users"
+    id, name = Column(Integer, primary_key=True), Column(Text)
+    addresses = relationship("Address", primaryjoin="User.id == foreign(Address.user_id)")
+
+class Address(Base):
+    __tablename__ = "addresses"
+    id, user_id, email_address = Column(Integer, primary_key=True), Column(Integer), Column(Text)
+"""
+
+
+def test_sqlalchemy_guide_commits_with_only_a_cluster_url(project: Project) -> None:
+    tables = {"billing": "users (id INTEGER PRIMARY KEY, name)"}
+    tables["orders"] = "addresses (id INTEGER PRIMARY KEY, user_id, email_address)"
+    for name, table in tables.items():
+        with closing(sqlite3.connect(f"{name}.db")) as database:
+            database.execute(f"CREATE TABLE {table}")
+        project.patch.setenv(f"{name.upper()}_URL", f"sqlite:///{Path.cwd() / name}.db")
+    project.start("sqlalchemy", *tables)
+    project.run(MODEL, "model")
+    code = block("python", "import os\n\nfrom model import")
+    assert "committed=True" in project.run(code + "client.close(), billing.dispose(), orders.dispose()")
 
 
 def test_locks_guide_ships_once(project: Project) -> None:

@@ -1,0 +1,127 @@
+"""The guides' code and install commands work in a project that has its framework's default settings."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+import tomllib
+from pathlib import Path
+
+import pytest
+
+from tests.support.pages import README, block
+from tests.support.paths import ROOT, program_environment
+
+GUIDES = ROOT / "docs" / "guides"
+
+SETTINGS = """
+INSTALLED_APPS += ["raftcoord.django", "shop"]
+RAFTCOORD = {"DATABASES": {"default": "orders"}}
+"""
+MODELS = """
+from django.db import models
+
+class Item(models.Model):
+    name, amount = models.TextField(), models.IntegerField()
+
+class Order(models.Model):
+    item, charge = models.TextField(), models.TextField()
+"""
+URLS = """
+from django.urls import path
+import orders.views, readme, shop.views, stock.views
+
+urlpatterns = [
+    path("take", stock.views.take),
+    path("checkout", orders.views.checkout),
+    path("readme/take", readme.take),
+    path("readme/checkout", readme.checkout),
+    path("buy", shop.views.buy),
+    path("form", shop.views.checkout),
+]
+"""
+TESTS = """
+import re
+from django.contrib.auth.models import User
+from django.test import Client, TestCase
+from shop.models import Item, Order
+
+KEY = {"Idempotency-Key": "1"}
+
+class Guides(TestCase):
+    def setUp(self):
+        self.client = Client(enforce_csrf_checks=True)  # like a real server
+
+    def test_joined_views(self):
+        Item.objects.create(name="tea", amount=5)
+        sent = [self.client.post(path, {"item": "tea"}) for path in ("/take", "/readme/take")]
+        self.assertEqual(([each.status_code for each in sent], Item.objects.get().amount), ([200, 200], 3))
+
+    def test_callers(self):
+        for path, status in ("/checkout", 201), ("/readme/checkout", 200):
+            names = {"self": self}
+            exec(CALL_WITH_MOCK.replace("/checkout", path).replace('"1"', repr(path)), names)
+            self.assertEqual(names["response"].status_code, status)
+            self.assertEqual(self.client.get(path).status_code, 405)
+        self.assertEqual(Order.objects.count(), 2)
+
+    def test_checkout_needs_the_csrf_token(self):
+        self.client.force_login(User.objects.create())
+        self.client.get("/form")
+        token = {"X-CSRFToken": self.client.cookies["csrftoken"].value}
+        sent = [self.client.post("/buy", {"item": "tea", "card": "visa"}, headers=KEY | each) for each in ({}, token)]
+        self.assertEqual([each.status_code for each in sent], [403, 201])
+
+    def test_form(self):
+        hidden = dict(re.findall(r'name="(.+?)" value="(.+?)"', self.client.get("/form").content.decode()))
+        sent = [self.client.post("/form", hidden | {"card": "visa"}) for _ in range(2)]
+        self.assertEqual(([each.status_code for each in sent], Order.objects.count()), ([302, 302], 1))
+"""
+
+
+@pytest.mark.slow("it starts Django twice")
+def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> None:
+    def run(*arguments: str) -> str:
+        environment = {name: value for name, value in program_environment().items() if name != "DJANGO_SETTINGS_MODULE"}
+        command = [sys.executable, *arguments]
+        done = subprocess.run(command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=120)
+        assert done.returncode == 0, done.stderr
+        return done.stderr
+
+    run("-m", "django", "startproject", "mysite", ".")
+    (readme,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.S)
+    mock = block("python", "from unittest import mock\nfrom django.http")
+    tags = re.findall(r"`(\{% .*? %\})`", (GUIDES / "django.md").read_text())
+    files = {
+        "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,
+        "mysite/urls.py": URLS,
+        "payments.py": block("python payments.py"),
+        "readme.py": f"from orders.views import *\nfrom stock.views import *\n{readme}",
+        "shop/__init__.py": "",
+        "shop/models.py": MODELS,
+        "shop/views.py": block("python django_checkout") + block("python forms"),
+        "shop/templates/checkout.html": f"<form>{''.join(tags)}</form>",
+        "shop/tests.py": f"CALL_WITH_MOCK = {mock!r}\n{TESTS}",
+    }
+    for app in "orders", "stock":
+        files[f"{app}/models.py"] = "from shop.models import Item, Order"
+        files[f"{app}/views.py"] = block("python", f"# {app}/views.py")
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(text)
+    assert "Ran 4 tests" in run("manage.py", "test", "shop")
+
+
+@pytest.mark.parametrize("guide", ["django", "tutorial", "fastapi", "flask"])
+def test_install_command_adds_no_database_driver(guide: str) -> None:
+    """Django, for example, prefers psycopg 3 to psycopg2 as soon as it is installed."""
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    first, *_ = re.findall(r"pip install '\.\[(.*?)\]'", (GUIDES / f"{guide}.md").read_text())
+    assert not [each for extra in first.split(",") for each in extras[extra] if re.search("(?i)psycopg|mysql", each)]
+
+
+def test_guides_do_not_create_clients_from_a_cluster_file() -> None:
+    """The web servers of the recommended cluster have a URL, and no cluster.yaml."""
+    pages = [README, ROOT / "raftcoord" / "__init__.py", *GUIDES.glob("*.md")]
+    assert [page.name for page in pages if "from_config(" in page.read_text()] == []
