@@ -1,13 +1,15 @@
 """raftcoord commits changes atomically across several databases and services.
 
 ```python
-with raftcoord.Client.from_config("cluster.yaml") as client:
+with raftcoord.Client.from_env(resources={"shop": SHOP_URL, "billing": BILLING_URL}, worker=True) as client:
     with client.transaction() as tx:
         tx.enlist(shop, "shop")
         tx.enlist(billing, "billing")
         shop.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
         billing.execute("INSERT INTO invoices (customer, cents) VALUES ('alice', 950)")
 ```
+
+`Client.from_env` connects to the cluster in `RAFTCOORD_URL`. `Client.local` starts a node on this machine instead.
 
 There are two ways to run a transaction:
 
@@ -22,11 +24,16 @@ the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of sever
 
 `Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call to an external
 service that is undone if the transaction does not commit, and `task` declares work that follows the commit.
+`tx.http` calls one of your own HTTP services, which then commits together with the transaction.
 
-Programs must also handle two other kinds of errors:
+Programs must also handle these errors:
 
 - `Unavailable` and `Overloaded`: the request had no effect, so it is safe to retry.
 - `InDoubt`: the transaction may have committed. Do not repeat it; call `Client.resolve` to get its outcome.
+- `ConnectionLost`: a commit in a single database was interrupted, and may have succeeded. It is not an `InDoubt`, and
+  has no txid. Check that database before you repeat the work.
+
+If the request has a key, it is safe to retry with the same key after any of them.
 """
 
 from __future__ import annotations

@@ -6,6 +6,7 @@ These exceptions report what happened to a request:
 - ``Refused``: your application refused the request, and the transaction was rolled back.
 - ``Declined``: a participant voted no, but the transaction is still open.
 - ``InDoubt``: the outcome is unknown. Call ``Client.resolve`` to get it.
+- ``raftcoord.ConnectionLost``: a commit in a single database was interrupted, and may have succeeded.
 - ``Unavailable``: the request had no effect and can be retried.
 - ``Overloaded``: the request had no effect and can be retried after a delay.
 - ``NotLocked``: a lock could not be acquired in time.
@@ -249,7 +250,8 @@ class Declined(RaftcoordError):
 class InDoubt(RaftcoordError):
     """The outcome of the transaction is not known yet, so it may have committed.
 
-    Do not repeat the transaction. Call ``Client.resolve(txid)`` to get its outcome from any node.
+    Do not repeat the transaction, except with the same idempotency key. Call ``Client.resolve(txid)`` to get its
+    outcome from any node. An interrupted commit in a single database raises ConnectionLost instead.
 
     Attributes:
         txid: The transaction id.

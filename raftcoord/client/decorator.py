@@ -74,6 +74,12 @@ def transactional(
         key: A function that computes an idempotency key from the remaining arguments, such as ``lambda order:
             order.id``. If a different function has already used the key, the call raises KeyReused.
 
+    Raises:
+        Aborted: Nothing was committed.
+        InDoubt: The outcome is unknown. Retry with the same key, or pass the txid to ``Client.resolve``.
+        ConnectionLost: A commit in a single database was interrupted, and may have succeeded. Retry with the same key,
+            or check that database.
+
     Example:
         @transactional(attempts=3)
         def buy(tx, item):

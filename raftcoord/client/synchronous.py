@@ -58,14 +58,14 @@ class Client(Admin):
     get the outcome with ``resolve``.
 
     Example:
-        with Client.from_config("cluster.yaml") as client:
+        with Client.from_env() as client:
             outcome = client.submit({"stock": {"name": "tea", "amount": 1}})
     """
 
     _client: AsyncClient
 
     def __init__(self, asynchronous: AsyncClient) -> None:
-        """Wrap an unused AsyncClient. Most programs call ``from_config`` or ``from_addresses`` instead."""
+        """Wrap an unused AsyncClient. Most programs call ``local`` or ``from_env`` instead."""
         if not isinstance(asynchronous, AsyncClient):
             raise make_constructor_error("Client")
         self._settings = asynchronous._settings
@@ -578,7 +578,7 @@ class Client(Admin):
             wait: Either "decided" or "completed", as for ``transaction``.
             key: An idempotency key of 1 to 255 printable characters, without leading or trailing spaces. The work
                 commits only once, and concurrent or later calls with this key return the stored result, even after
-                InDoubt. The result must have a type that ``tx.step`` can store.
+                InDoubt or ConnectionLost. The result must have a type that ``tx.step`` can store.
                 Reusing a key with a different function logs a warning.
             scope: A namespace for the key, such as a user id.
             fingerprint: A value that describes the request, such as its parameters. It is used to detect a key that is
@@ -588,6 +588,10 @@ class Client(Admin):
             The return value of ``work``.
 
         Raises:
+            Aborted: Nothing was committed.
+            InDoubt: The outcome is unknown. Retry with the same key, or pass the txid to ``resolve``.
+            ConnectionLost: A commit in a single database was interrupted, and may have succeeded. Retry with the same
+                key. Without a key, the client does not retry; check that database before you repeat the work.
             KeyReused: The key was already used with a different fingerprint.
 
         Example:

@@ -50,6 +50,8 @@ class atomic(Block):
     Raises:
         Aborted: Nothing was committed.
         InDoubt: The outcome is unknown. Pass the txid to Client.resolve.
+        ConnectionLost: A commit in a single database was interrupted, and may have succeeded. Check that database
+            before you repeat the work.
         LocalProtocolError: ATOMIC_REQUESTS or ``transaction.atomic`` has already started a transaction on one of the
             connections. Nothing was changed.
     """

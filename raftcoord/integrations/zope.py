@@ -21,8 +21,8 @@ tpc_vote. Its tpc_finish does nothing.
     COMMITTED                       all others are told to finish
 
 The branches commit together even if any process is killed. Other data managers are not recovered after a crash. If the
-program is killed between the decision and their tpc_finish, their work is lost. After InDoubt they have aborted, while
-the branches may still be committed.
+program is killed between the decision and their tpc_finish, their work is lost. After InDoubt or ConnectionLost they
+have aborted, while the branches may be committed.
 """
 
 from __future__ import annotations
@@ -138,7 +138,7 @@ class DataManager:
         """Do nothing, because the changes are already in the databases."""
 
     def tpc_vote(self, current: Any) -> None:
-        """Prepare, decide and commit. Raises Aborted or InDoubt."""
+        """Prepare, decide and commit. Raises Aborted, InDoubt or ConnectionLost."""
         for each in current._resources:
             if each is not self and id(each) not in current._voted:
                 raise LocalProtocolError(

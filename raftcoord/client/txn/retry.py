@@ -5,6 +5,7 @@ What happens after a failed attempt depends on the error:
 - Aborted or Declined: retry with backoff if the cause is retryable.
 - Unavailable, Overloaded, or a transient database error (databases/failures.py): retry with backoff.
 - InDoubt: resolve the transaction. Return if it committed, retry if it aborted, and otherwise raise InDoubt.
+- ConnectionLost: with a key, return the stored result if it committed, and otherwise retry. Without a key, raise.
 - The function exceeded the timeout: raise, because a retry would take as long. If it has steps whose results can be
   reused, retry once, because the time may have been spent waiting for a row lock.
 - Another attempt owns the key: return its result, or retry with backoff while it is in progress.
