@@ -135,21 +135,22 @@ def run_long_query(url: str) -> None:
 
 
 def ready_servers(tmp_path: Path, *, user: int, missing: str, apt_get: str, **settings: str) -> tuple[int, str, str]:
-    """Run scripts/servers with stub programs. Return its exit code, apt-get's arguments and its output."""
+    """Run scripts/servers with only stubs on PATH. Return its exit code, apt-get's arguments and its output."""
     python = make_stub_programs(tmp_path / "venv/bin", "python") / "python"
     python.write_text(
         f'#!/bin/sh\n[ "$1" = -m ] && {{ echo "$@" >>{tmp_path}/pip; exit 1; }}\n'
         f'case " {missing} " in *" $3 "*) exit 0;; esac\nexit 1\n'
     )
-    (make_stub_programs(tmp_path / "bin", "apt-get") / "apt-get").write_text(
-        f'#!/bin/sh\necho "$@" >>{tmp_path}/apt\n[ {apt_get} = works ]\n'
-    )
+    present = [name for name in ("redis-server", "valkey-server") if name not in missing.split()]
+    stubs = make_stub_programs(tmp_path / "bin", "apt-get", "micromamba", *present)
+    (stubs / "apt-get").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/apt\n[ {apt_get} = works ]\n')
+    (stubs / "micromamba").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/conda\n')
     script = (
         f"set -euo pipefail; venv={tmp_path}/venv; say() {{ echo \"$*\" >&2; }}; id() {{ echo {user}; }}; "
         f". {ROOT}/scripts/servers; ready_servers; echo done"
     )  # fmt: skip
-    environment = {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", **settings}
-    done = subprocess.run(["bash", "-c", script], capture_output=True, text=True, check=False, env=environment)
+    command, environment = [str(shutil.which("bash")), "-c", script], {"PATH": str(stubs), **settings}
+    done = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
     apt_log = tmp_path / "apt"
     return done.returncode, apt_log.read_text() if apt_log.exists() else "", done.stdout + done.stderr
 
@@ -179,10 +180,20 @@ def test_failed_install_does_not_fail_the_run(tmp_path: Path) -> None:
     assert output.count("could not be installed") == 2
 
 
-def test_nothing_is_installed_if_both_servers_exist(tmp_path: Path) -> None:
+def test_nothing_is_installed_if_all_servers_exist(tmp_path: Path) -> None:
     code, apt_log, output = ready_servers(tmp_path, user=0, missing="neither", apt_get="works", CI="true")
     assert (code, apt_log, output) == (0, "", "done\n")
     assert not (tmp_path / "pip").exists()
+    assert not (tmp_path / "conda").exists()
+
+
+@pytest.mark.parametrize(("settings", "packages"), [({}, []), ({"CI": "true"}, ["mysql-server=8.4", "valkey-server"])])
+def test_conda_installs_missing_servers_only_on_request(
+    tmp_path: Path, settings: dict[str, str], packages: list[str]
+) -> None:
+    (tmp_path / "conda").touch()
+    assert ready_servers(tmp_path, user=1000, missing="MySQL valkey-server", apt_get="works", **settings)[0] == 0
+    assert [line.split()[-1] for line in (tmp_path / "conda").read_text().splitlines()] == packages
 
 
 @pytest.mark.parametrize("kind", ["mariadb", pytest.param("mysql", marks=pytest.mark.nightly)])
