@@ -113,6 +113,9 @@ _with_ahead = click.option(
         "accepts new transactions. [default: 300]"
     ),
 )
+_with_trust_clock = click.option(
+    "--trust-clock", is_flag=True, help="Accept this machine's clock even if the last decisions have a later time."
+)
 
 
 @click.command()
@@ -122,9 +125,19 @@ _with_ahead = click.option(
 )
 @click.option("--check", is_flag=True, is_eager=True, help="Check FILE and show its contents without restoring it.")
 @_with_ahead
+@_with_trust_clock
 @with_yes
 @with_cluster
-def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, config: Config, output: Output) -> None:
+def restore(
+    file: Path,
+    node: str | None,
+    check: bool,
+    ahead: float,
+    trust_clock: bool,
+    yes: bool,
+    config: Config,
+    output: Output,
+) -> None:
     """Start a new cluster from the backup FILE.
 
     Use this if the data of all nodes is lost. If one node still has its data, use `raftcoord recover`.
@@ -137,7 +150,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 
     with archive.open_backup(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
-        newest_decision_ms = recovery.newest_decision_ms(copy)
+        newest_decision_ms = recovery.newest_decision_ms(copy, _now_ms())
         made_at = f"made {format_time(manifest.made_at_ms)} from node {manifest.node}"
         what = f"cluster {manifest.cluster_name} {entry}, {made_at}; {_describe_newest_decision(newest_decision_ms)}"
         if check:
@@ -167,7 +180,7 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
         guard.check_nodes_stopped(
             config, name, head.fields["members"], _warn
         )  # a node may have started during the prompt
-        now_ms = recovery.checked_now_ms(_now_ms(), copy)
+        now_ms = _now_ms() if trust_clock else recovery.checked_now_ms(_now_ms(), copy)
         until_ms = recovery.lost_range_end_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(
             config, name, copy, until_ms, _archive_path(config, name) if empty else None, now_ms=now_ms
@@ -179,12 +192,21 @@ def restore(file: Path, node: str | None, check: bool, ahead: float, yes: bool, 
 @click.argument("directories", nargs=-1, type=click.Path(path_type=Path, file_okay=False))
 @click.option("--check", is_flag=True, help="Show the state of each node's data without changing anything.")
 @_with_ahead
+@_with_trust_clock
 @with_yes
 @with_cluster
 def recover(
-    directories: tuple[Path, ...], check: bool, ahead: float, yes: bool, config: Config, output: Output
+    directories: tuple[Path, ...],
+    check: bool,
+    ahead: float,
+    trust_clock: bool,
+    yes: bool,
+    config: Config,
+    output: Output,
 ) -> None:
     """Continue after a majority of the nodes has lost its data permanently.
+
+    This includes nodes whose disks were restored from snapshots, because they have lost the later decisions.
 
     DIRECTORIES are the remaining data directories, copied to this machine. The default is the directories in
     cluster.yaml. Specify all of them, because the cluster restarts from the newest data. That data is copied to one
@@ -200,10 +222,9 @@ def recover(
     best = survivors.choose_survivor(found)
     if here := survivors.find_majority(found, best):
         click.echo(
-            f"a majority of the nodes have their data on this machine ({', '.join(here)}), so a recovery may be "
-            "unnecessary. Check that their data is unchanged, and that the cluster has not been recovered or restored "
-            "since they stopped. If both are true, start just these nodes; nothing will be lost. Otherwise, continue "
-            "with the recovery",
+            f"a majority of the nodes have their data on this machine ({', '.join(here)}). Continue with the "
+            "recovery if that data is from a snapshot or another earlier copy, or if the cluster has been recovered or "
+            "restored since they stopped. Otherwise, start just these nodes; nothing will be lost",
             err=True,
         )
     if check:
@@ -225,7 +246,7 @@ def recover(
     moved = _archive_path(config, name)
     with survivors.recovery_scratch_directory(config.node(name).data_dir) as place:
         copied = survivors.copy_ledger(best, found, place)
-        now_ms = recovery.checked_now_ms(_now_ms(), copied.ledger)
+        now_ms = _now_ms() if trust_clock else recovery.checked_now_ms(_now_ms(), copied.ledger)
         until_ms = recovery.lost_range_end_ms(now_ms, round(ahead * 1000))
         made = recovery.recover_cluster(config, name, copied.ledger, until_ms, moved, now_ms=now_ms)
     _print_recovery(made, copied.uncertain, others, config, output)

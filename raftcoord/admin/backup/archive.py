@@ -90,7 +90,8 @@ def write(directory: Path, target: Path) -> tuple[Manifest, int]:
                 raise ConfigError(
                     f"the cluster of node {owner.node} has not been created yet, so there is nothing to back up"
                 )
-            known_ms, made_at_ms = newest_decision_ms(copy), time.time_ns() // 1_000_000
+            made_at_ms = time.time_ns() // 1_000_000
+            known_ms = newest_decision_ms(copy, made_at_ms)
             manifest = Manifest(FORMAT, owner.cluster_name, head.cluster, owner.node, made_at_ms, *info)
             unfinished = place / "backup"  # next to the target, it could collide with a concurrent backup
             permissions.make_file(unfinished)

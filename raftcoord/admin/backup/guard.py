@@ -40,11 +40,11 @@ def check_nodes_stopped(config: Config, name: str, members: Members | None, warn
         repair = f"{advice.for_down_node(name, answers)}. Then " if is_down else ""
         raise ConfigError(
             f"{what}. A majority is serving, and a recovery would lose its decisions. Instead, {repair}run `raftcoord "
-            "status`"
+            "status`. If the nodes' disks were restored from snapshots, stop all nodes and try again"
         )
     raise ConfigError(
-        f"{what}. If a majority of the nodes still have their data, start them; nothing will be lost. Otherwise, stop "
-        "the running nodes and try again"
+        f"{what}. If a majority of the nodes still have their latest data, start them; nothing will be lost. "
+        "Otherwise, stop the running nodes and try again"
     )
 
 

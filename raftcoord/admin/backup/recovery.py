@@ -13,6 +13,8 @@ Existing data is never changed or deleted. A data directory gets its name only w
 from __future__ import annotations
 
 import asyncio
+import heapq
+import itertools
 import os
 import shutil
 import statistics
@@ -46,7 +48,7 @@ from raftcoord.storage.records import SnapshotHead
 from raftcoord.storage.schema import connect, sync_file
 from raftcoord.storage.snapshot import rewrite_head
 from raftcoord.storage.write import Write
-from raftcoord.types import NodeName
+from raftcoord.types import NodeName, txid_lower_bound
 
 _ENTRIES_PER_MS: Final = 64
 """An upper bound on the number of log entries written per millisecond.
@@ -172,37 +174,44 @@ def _move_data_directory(directory: Path, moved: Path) -> None:
         lock.release()
 
 
-def newest_decision_ms(ledger: Path) -> int:
-    """Return the time of the newest decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
-    return max(_newest_times_ms(ledger), default=0)
+def newest_decision_ms(ledger: Path, now_ms: int) -> int:
+    """Return the time of the last decision in a node.db or a copy of a ledger (Unix time, ms), or 0."""
+    return next(iter(_newest_times_ms(ledger, now_ms)), 0)
 
 
-def _newest_times_ms(ledger: Path) -> list[int]:
-    """Return the timestamps of the ledger's newest decisions."""
+def _newest_times_ms(ledger: Path, now_ms: int) -> list[int]:
+    """Return the timestamps of the last decisions in the log, beginning with the very last.
+
+    The rows are sorted by txid, which is a client's clock. The highest ones may be old decisions from a clock that was
+    ahead, so all rows after ``now_ms`` are read, and the newest before it.
+    """
+    select, now = f"SELECT {', '.join(ROWS.columns)} FROM decisions WHERE txid", [txid_lower_bound(now_ms)]
     with convert_open_errors(ledger), closing(connect(ledger, "mode=ro")) as connection:
-        rows = connection.execute(
-            f"SELECT {', '.join(ROWS.columns)} FROM decisions ORDER BY txid DESC LIMIT {_RECENT_DECISION_COUNT}"
-        ).fetchall()
-    decisions = sorted(decision for row in rows for decision in decode_decisions(*row))
-    return [decision.at_ms for decision in decisions[-_RECENT_DECISION_COUNT:]]
+        rows = itertools.chain(
+            connection.execute(f"{select} >= ?", now),
+            connection.execute(f"{select} < ? ORDER BY txid DESC LIMIT {_RECENT_DECISION_COUNT}", now),
+        )
+        decisions = ((each.index, each.at_ms) for row in rows for each in decode_decisions(*row))
+        return [at_ms for _, at_ms in heapq.nlargest(_RECENT_DECISION_COUNT, decisions)]
 
 
 def checked_now_ms(now_ms: int, copy: Path) -> int:
     """Validate the clock against the ledger in ``copy``, and return the time to use for the recovery.
 
-    The reference is the median time of the newest decisions, because a single node's clock may have been wrong. The
-    result is the later of that median and ``now_ms``.
+    The reference is the median time of the last decisions, because a single node's clock may have been wrong. If the
+    very last decision is earlier, a clock was corrected, and that time is the reference. The result is the later of the
+    reference and ``now_ms``.
 
-    Raises ConfigError if ``now_ms`` is far behind the median. Recovery would treat transactions decided after
+    Raises ConfigError if ``now_ms`` is far behind the reference. Recovery would treat transactions decided after
     ``now_ms`` as undecided, and abort them.
     """
-    times_ms = _newest_times_ms(copy)
-    known_ms = statistics.median_low(times_ms) if times_ms else 0
+    times_ms = _newest_times_ms(copy, now_ms)
+    known_ms = min(statistics.median_low(times_ms), times_ms[0]) if times_ms else 0
     if now_ms + ClockBounds().spread_ms_max < known_ms:
         raise ConfigError(
             f"this machine's clock shows {format_timestamp(now_ms)}, but the ledger has decisions from "
-            f"{format_timestamp(known_ms)}; nothing was changed. Correct the clock first, or "
-            f"earlier decisions could be lost"
+            f"{format_timestamp(known_ms)}; nothing was changed. Correct the clock first, or earlier decisions could "
+            "be lost. If this clock is right, and another host's was ahead, add --trust-clock"
         )
     return max(now_ms, known_ms)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import socket
 import threading
@@ -14,6 +15,7 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -643,7 +645,7 @@ def test_recover_does_not_advise_starting_old_nodes(config: Config) -> None:
         made(config, node.name, entries=3)
     assert CliRunner().invoke(main, ["recover", "-c", str(config.path), "-y"]).exit_code == 0
     done = CliRunner().invoke(main, ["recover", "-c", str(config.path), "--check"])
-    assert "have their data on this machine (n1), so" in done.stderr
+    assert "have their data on this machine (n1). Continue" in done.stderr
 
 
 def test_recovery_does_not_modify_source_disk(config: Config, tmp_path: Path) -> None:
@@ -723,31 +725,63 @@ def test_unreadable_disk_is_skipped(config: Config, monkeypatch: pytest.MonkeyPa
     assert f"left out: cannot open {broken / 'node.db'}: [Errno 5] Input/output error" in done.stderr
 
 
-def test_recover_refuses_lagging_clock(config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise every transaction after the clock's time would be aborted, even if a database has committed it."""
-    directory, file = made(config, "n1", entries=5), tmp_path / "later.backup"
-    decided_ms = T.ms + 3_600_000
+def with_decisions_at(config: Config, times_ms: list[int]) -> Path:
+    """Create node n1 with a decision from each clock reading, in this order, and return a backup of it."""
+    directory, file, end = made(config, "n1", entries=5), config.data_dir.parent / "later.backup", 7 + len(times_ms)
     with closing(NodeDb.open(directory, cluster_name="demo", node="n1")) as db:
         ledger = load_ledger(db.load())
-        for index in range(7, 207):
-            one_is_wrong = 86_400_000 if index == 206 else 0
-            decide = Decide(TxId.new(decided_ms), Verdict.COMMIT, (), "", "", decided_ms + one_is_wrong)
-            ledger.apply(decide, 1, index)
-        rows = [Entry(b"\x01", index, 1) for index in range(7, 207)]
-        db.write(Write(None, rows, None, ledger.take_changes(), (206, 1), None))
+        for index, at_ms in enumerate(times_ms, 7):
+            ledger.apply(Decide(TxId.new(at_ms), Verdict.COMMIT, (), "", "", at_ms), 1, index)
+        rows = [Entry(b"\x01", index, 1) for index in range(7, end)]
+        db.write(Write(None, rows, None, ledger.take_changes(), (end - 1, 1), None))
     archive.write(directory, file)
-    before = sorted(path.name for path in config.data_dir.iterdir())
+    return file
 
-    def run(command: list[str], now_ms: int) -> Result:
-        monkeypatch.setattr(cli_backup, "_now_ms", lambda: now_ms)
+
+def recover_at(now_ms: int, config: Config, *command: str) -> Result:
+    with mock.patch.object(cli_backup, "_now_ms", return_value=now_ms):
         return CliRunner().invoke(main, [*command, "--ahead", "0", "-y", "-o", "json", "-c", str(config.path)])
 
+
+def test_recover_refuses_lagging_clock(config: Config) -> None:
+    """Otherwise every transaction after the clock's time would be aborted, even if a database has committed it."""
+    decided_ms = T.ms + 3_600_000
+    file = with_decisions_at(config, [decided_ms] * 199 + [decided_ms + 86_400_000])
+    before = sorted(path.name for path in config.data_dir.iterdir())
     for command in (["recover"], ["restore", str(file), "--node", "n2"]):
-        done = run(command, decided_ms - 120_000)
+        done = recover_at(decided_ms - 120_000, config, *command)
         assert (done.exit_code, "Correct the clock" in done.output) == (2, True)
         assert sorted(path.name for path in config.data_dir.iterdir()) == before
-        assert json.loads(run(command, decided_ms - 30_000).stdout)["lost_until_ms"] == decided_ms
+        assert json.loads(recover_at(decided_ms - 30_000, config, *command).stdout)["lost_until_ms"] == decided_ms
         before = sorted(path.name for path in config.data_dir.iterdir())
+
+
+FAST_MS = [T.ms + 3 * 86_400_000 + 2_000 * number for number in range(300)]
+
+
+@pytest.mark.parametrize("later", [1, 110])
+def test_corrected_fast_clock_does_not_block_recovery(config: Config, later: int) -> None:
+    file = with_decisions_at(config, FAST_MS + [NOW_MS + 2_000 * number for number in range(later)])
+    last_ms = NOW_MS + 2_000 * (later - 1)
+    assert (
+        json.loads(recover_at(last_ms, config, "restore", str(file), "--check").stdout)["newest_decision_ms"] == last_ms
+    )
+    for command in (["recover"], ["restore", str(file), "--node", "n2"]):
+        assert json.loads(recover_at(last_ms + 5, config, *command).stdout)["lost_until_ms"] == last_ms + 5
+
+
+def test_earlier_fast_clock_does_not_hide_lagging_clock(config: Config) -> None:
+    with_decisions_at(config, [NOW_MS] * 200 + FAST_MS + [NOW_MS + 3_600_000] * 110)
+    assert recover_at(NOW_MS, config, "recover").exit_code == 2
+
+
+def test_operator_can_confirm_clock_if_last_decisions_came_from_fast_clock(config: Config) -> None:
+    file = with_decisions_at(config, FAST_MS)
+    for command in (["recover"], ["restore", str(file), "--node", "n2"]):
+        (option,) = re.findall(
+            r"--[a-z-]+", json.loads(recover_at(NOW_MS, config, *command).stdout)["error"]["message"]
+        )
+        assert json.loads(recover_at(NOW_MS, config, *command, option).stdout)["lost_until_ms"] == NOW_MS
 
 
 def test_disk_in_use_is_refused(config: Config) -> None:
