@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
+    from raftcoord.resolver.lost import EvidenceCollector
     from raftcoord.types import Answer, TxId
 
 _TXID_DIGITS: Final = 32
@@ -150,7 +151,10 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
         found = client.why(parsed)
-    output.print_result(found.to_json(), format_explanation(found) + _other_cluster_hint(found))
+        hint = _other_cluster_hint(found)
+        if found.state is not None and config.resources and (lost := _explain_lost_decision(config, client, parsed)):
+            found, hint = found._replace(sentences=[f"{lost}."]), ""
+    output.print_result(found.to_json(), format_explanation(found) + hint)
 
 
 def _other_cluster_hint(found: Why) -> str:
@@ -215,21 +219,22 @@ def watch(txid: str, after: int | None, timeout: float | None, config: Config, o
 def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     """Get the final outcome of a transaction; an undecided one is aborted.
 
-    The abort is permanent: the program that ran the transaction can no longer commit it.
+    The abort is permanent: the program that ran the transaction can no longer commit it. The command refuses to abort a
+    transaction that has a commit marker in a resource.
 
     Exit code 0: committed, or forgotten; 3: aborted; 4: not known yet, try again.
     """
     with connect(config, "txn") as client:
         if config.resources:
-            _check_resolvable(client, txid, timeout)
+            _check_resolvable(config, client, txid, timeout)
         return _print_outcome(client.resolve(txid, timeout=timeout), output)
 
 
-def _check_resolvable(client: Client, given: str, timeout: float) -> None:
+def _check_resolvable(config: Config, client: Client, given: str, timeout: float) -> None:
     """Raise LocalProtocolError if resolving the ID ``given`` would report a misleading abort.
 
-    This applies to the ID of a job, and to the txid of a transaction that committed directly in a single database. The
-    ledger has no decision for either kind of ID.
+    This applies to the ID of a job, to a transaction whose decision the ledger has lost, and to one that committed
+    directly in a single database. The ledger has no decision for any of them.
     """
     from raftcoord.api import lookups, operations
     from raftcoord.errors import LocalProtocolError
@@ -239,10 +244,37 @@ def _check_resolvable(client: Client, given: str, timeout: float) -> None:
     found = lookups.merge_results(client.ask_each(operations.LOOK_UP, str(txid)).values())
     if mistake := found.explain_job_id(txid):
         raise LocalProtocolError(f"{mistake} Nothing was changed")
+    if lost := _explain_lost_decision(config, client, txid, timeout):
+        raise LocalProtocolError(f"{lost}. Nothing was changed")
     if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
         raise LocalProtocolError(
             f"{txid} was committed in a single database, without involving the nodes. Nothing was changed"
         )
+
+
+def _explain_lost_decision(config: Config, client: Client, txid: TxId, timeout: float = 10.0) -> str:
+    """Return advice if a resource has a commit marker of a transaction that is undecided, and otherwise ""."""
+    from raftcoord.admin.advice import for_lost_decision
+    from raftcoord.types import State
+
+    row = client.show(txid, timeout=timeout)
+    if row is not None and row["state"] is not State.UNDECIDED:  # do not wait for a database that is down
+        return ""
+    names = _collect_evidence(config, client.cluster_id(timeout=timeout), txid).transactions[txid].committed_in
+    # The ledger is read second, because the transaction may be committing now.
+    if names and client.status(txid, timeout=timeout).state is State.UNDECIDED:
+        return f"{txid} is committed in {names}, but has no decision: {for_lost_decision(txid)}"
+    return ""
+
+
+def _collect_evidence(config: Config, cluster: str, txid: TxId) -> EvidenceCollector:
+    """Read the transaction's markers. An unreadable database causes only a warning: the operator may lack access."""
+    from raftcoord.resolver.lost import EvidenceCollector
+
+    survey = EvidenceCollector(config.resources, cluster, [txid])
+    for name, error in survey.unreadable.items():
+        click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
+    return survey
 
 
 def _print_outcome(answer: Answer, output: Output) -> int:
@@ -397,7 +429,8 @@ def record(
 
     Exit code 0: committed; 3: aborted.
     """
-    from raftcoord.types import Verdict
+    from raftcoord.resolver.lost import check_can_roll_back
+    from raftcoord.types import TxId, Verdict
 
     verdict = Verdict.COMMIT if outcome == "committed" else Verdict.ABORT
     if without and (verdict is Verdict.ABORT or set(without) & set(branches)):
@@ -406,7 +439,10 @@ def record(
         if verdict is Verdict.COMMIT:
             _check_joined_branches(config, client.cluster_id(), txid, branches, without)
         if verdict is Verdict.ABORT and config.resources:
-            _check_no_marker(config, client.cluster_id(), txid)
+            parsed = TxId.parse(txid)
+            check_can_roll_back(
+                _collect_evidence(config, client.cluster_id(), parsed), parsed, "Record it as committed"
+            )
         return _print_outcome(client.record_outcome(txid, verdict, branches, who, why), output)
 
 
@@ -441,22 +477,6 @@ def _check_joined_branches(
             "that joins transactions, and is committed otherwise",
             err=True,
         )
-
-
-def _check_no_marker(config: Config, cluster: str, given: str) -> None:
-    """Raise an error if any database has a commit marker for the transaction ``given``.
-
-    A marker proves that a branch has committed, so the transaction must not be recorded as aborted. An unreadable
-    database causes only a warning, because the operator may not have access to that database.
-    """
-    from raftcoord.resolver.lost import EvidenceCollector, check_can_roll_back
-    from raftcoord.types import TxId
-
-    txid = TxId.parse(given)
-    survey = EvidenceCollector(config.resources, cluster, [txid])
-    check_can_roll_back(survey, txid, "Record it as committed")
-    for name, error in survey.unreadable.items():
-        click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
 
 
 def _row_to_json(row: Mapping[str, Any]) -> dict[str, Any]:

@@ -1,18 +1,24 @@
-"""Repair instructions that ``status``, ``doctor`` and the recovery commands show for unavailable nodes."""
+"""Repair instructions that several commands show for unavailable nodes and lost decisions."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from typing import Any, Final
 
+from raftcoord._internal import env
 from raftcoord.api.leader import find_leader
+from raftcoord.limits import ClockBounds
+from raftcoord.types import TxId
 
 NO_DATA: Final = "the node has no data, and cannot be added or replaced until there is a leader"
 
 
 def for_down_node(name: str, answers: Mapping[str, Any]) -> str:
     """Return advice for an unreachable member. ``answers`` maps each node to its status or error."""
-    start = f"on the machine of {name}, start its service or run `raftcoord node start {name}`"
+    start = (
+        f"on the machine of {name}, run `systemctl start raftcoord`. If the node is not a service, run `raftcoord node "
+        f"start {name} -c DIRECTORY` as its user"
+    )
     if find_leader(answers) is None:
         return start
     return (
@@ -28,8 +34,23 @@ def for_no_leader(answers: Mapping[str, Any]) -> str:
     if left:
         return f"{recover} the machine of {max(left, key=lambda name: answers[name]['applied_index'])}"
     return (
-        f"check the status on a node's machine, because this directory may be outdated; {recover} one that still has "
-        "its data. If all nodes have lost their data, run `raftcoord restore FILE`"
+        "check the status on a node's machine. If the nodes run at other addresses, correct any that cluster.yaml "
+        f"lists, and copy cluster.yaml.members from a node's directory into this one; {recover} one that still has its "
+        "data. If all nodes have lost their data, run `raftcoord restore FILE`"
+    )
+
+
+def for_lost_decision(txid: TxId) -> str:
+    """Return advice for a transaction that has a committed branch but no decision."""
+    keep = "Do not abort the transaction or undo its changes"
+    if txid.ms > env.wall_ms() + ClockBounds.future_ms_max:  # beyond the lost range of any recovery
+        return (
+            f"the ledger has lost this decision, and a recovery cannot cover a txid from a clock that was ahead. "
+            f"{keep}. Check its other branches, and make any missing change manually"
+        )
+    return (
+        "a branch commits only after the decision, so the ledger has probably lost it, for example because the nodes' "
+        f"disks were restored from snapshots. {keep}. Stop the programs and all nodes, and run `raftcoord recover`"
     )
 
 

@@ -17,18 +17,10 @@ import pytest
 from tests.deploy.files import UNITS, unit_settings
 from tests.operations.buyers import Buyers
 from tests.operations.hosts import HOSTS, WITH_URL, Hosts, Started, age, with_shop
-from tests.support.paths import ROOT
+from tests.operations.manual import commands
 from tests.support.until import until
 
 pytestmark = pytest.mark.nightly
-
-
-def commands(page: str, heading: str) -> list[tuple[str, str]]:
-    """Return the lines of a section's blocks, each with the place that its block names."""
-    text = (ROOT / "docs/operations" / page).read_text().split(f"\n## {heading}\n")[1].partition("\n## ")[0]
-    blocks = re.findall(r"^```sh (\w+)\n(.*?)^```", text, re.M | re.S)
-    assert blocks
-    return [(place, line) for place, block in blocks for line in block.splitlines()]
 
 
 class Reader:

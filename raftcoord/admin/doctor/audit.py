@@ -25,6 +25,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE
+from raftcoord.admin import advice
 from raftcoord.admin.doctor.branch_readers import AccountsReader, BranchReader, ResourceReader, Unreadable
 from raftcoord.api import operations
 from raftcoord.api.answers import Row
@@ -41,9 +42,9 @@ _REREAD_DELAY_S: Final = 1.0
 """Seconds to wait before rereading a branch that is neither prepared nor committed. It may be mid-commit."""
 
 _UNDO_ADVICE: Final = "the ledger is authoritative; undo this branch's changes manually"
-_RESOLVE_ADVICE: Final = (
-    "the branch was committed manually. Decide the transaction with `raftcoord txn resolve {0}`, then correct the "
-    "branch to match the outcome"
+_ABORTED_ADVICE: Final = (
+    "if the nodes' disks were restored from snapshots, this abort may have replaced a lost commit: keep this branch's "
+    f"changes, and make the other branches match. If the branch was committed manually, {_UNDO_ADVICE}"
 )
 _COMMIT_ADVICE: Final = "to commit the branch, start its participant or the resolver (raftcoord resolver run --once)"
 _MANUAL_REPAIR_ADVICE: Final = (
@@ -197,7 +198,7 @@ class Audit:
             if row is None:  # deleted, or its decision may be lost
                 self._report.unknown += 1
             elif row["state"] is not State.COMMITTED:
-                fix = _UNDO_ADVICE if row["state"] is State.ABORTED else _RESOLVE_ADVICE.format(txid)
+                fix = _ABORTED_ADVICE if row["state"] is State.ABORTED else advice.for_lost_decision(txid)
                 self._report_contradiction(txid, name, "committed", row["state"].name, fix)
             elif (
                 name in row["branches"] or row["reason"]

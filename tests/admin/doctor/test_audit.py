@@ -99,6 +99,20 @@ def test_audit_reports_exactly_the_contradictions(bank: Bank, page: int, monkeyp
         bank.roll_back_by_hand(stuck)
 
 
+def test_marker_without_commit_decision_is_kept(tmp_path: Path, request: pytest.FixtureRequest) -> None:
+    """Another recovery would not cover a txid from a fast clock, so the audit must not advise one."""
+    name = new_name()
+    with closing(bank_of("sqlite", request, tmp_path)) as bank, running() as nodes:
+        looked = witness(bank, name)
+        lost, aborted = (committed(bank, nodes.gid(name)).txid for _ in range(2))
+        fast = committed(bank, nodes.gid(name, TxId.new(lost.ms + 3 * 86_400_000))).txid
+        nodes.client.resolve(aborted)
+        fixes = {each.txid: each.fix for each in audited(nodes, looked)[1]}
+    assert {txid for txid, fix in fixes.items() if "raftcoord recover" in fix} == {lost}
+    assert "Do not abort" in fixes[fast]
+    assert "keep this branch's changes" in fixes[aborted]
+
+
 def test_branch_older_than_marker_table_is_unknown(bank: Bank) -> None:
     name = new_name()
     with running() as nodes:
