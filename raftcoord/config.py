@@ -266,8 +266,8 @@ class Config:
             where = "" if path.is_absolute() else f" in {Path.cwd()}"
             raise ConfigError(
                 f"there is no file {path}{where}. Specify your cluster.yaml, or the data directory of Client.local or "
-                "Django. Commands take it as an option, such as -c raftcoord-data. To create a cluster here, run: "
-                "raftcoord init"
+                "Django. Commands take it as an option, such as -c raftcoord-data. If a node has run here, check "
+                "that its volume is mounted, and do not create a cluster. For a first cluster, run: raftcoord init"
             ) from None
         except OSError as error:
             raise ConfigError(

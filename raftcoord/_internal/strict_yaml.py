@@ -141,7 +141,10 @@ def read(text: str, source: str, examples: Mapping[str, str], environ: Mapping[s
             "correct or remove it"
         ) from None
     if root is None:
-        raise ConfigError(f"{source}:1: the file is empty; create a new one with: raftcoord init --force")
+        raise ConfigError(
+            f"{source}:1: the file is empty. If a cluster has used it, put back a copy. For a first cluster, run: "
+            "raftcoord init --force"
+        )
     return Value(root, Document(source, examples, os.environ if environ is None else environ), "the file")
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.operations.hosts import HOSTS, Hosts, age, with_shop
+from tests.operations.manual import move_under_systemd
 from tests.operations.operator import Operator
 from tests.releases.sources import unpack
 from tests.support.until import until
@@ -123,3 +124,4 @@ def test_expired_0_4_cluster_works_after_upgrade(tmp_path: Path) -> None:
         assert not list(hosts.root.rglob("*.members"))
         del hosts.variables["PYTHONPATH"]
         repair(hosts, all_expired, "host1")
+        move_under_systemd(hosts)
