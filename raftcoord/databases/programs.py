@@ -150,7 +150,11 @@ class NotReplicated(SqlError):
 
 
 class ConnectionLost(RaftcoordError):
-    """The connection to the database was lost, so it is not known whether the last statement was executed."""
+    """The connection to the database was lost, so it is not known whether the last statement was executed.
+
+    A transaction raises it if its commit in a single database is interrupted, so the work may have committed. Retry
+    with the same idempotency key, or check that database first.
+    """
 
 
 class LoginRefused(ConnectionLost):

@@ -38,10 +38,11 @@ def test_documented_transfer_commits(
         assert written in program
         program = program.replace(written, here)
     assert config.path is not None
+    urls = f"billing={ledger.url} orders={orders.url}"
     done = subprocess.run(
         [sys.executable, "-W", "error", "-c", program],
         cwd=config.path.parent,
-        env=os.environ.copy(),
+        env=os.environ | {"RAFTCOORD_CONFIG": str(config.path), "RAFTCOORD_RESOURCES": urls},
         capture_output=True,
         text=True,
         timeout=60,

@@ -28,6 +28,7 @@ def run(name: str, patch: pytest.MonkeyPatch, config: Config, shop: Shop, driver
     """Import and return the recipe, after setting its database URLs and changing to cluster.yaml's directory."""
     assert config.path is not None
     patch.chdir(config.path.parent)
+    patch.setenv("RAFTCOORD_CONFIG", str(config.path))
     patch.syspath_prepend(str(RECIPES))
     for variable, bank, driver in zip(("BILLING_URL", "ORDERS_URL"), shop.all(), drivers, strict=False):
         patch.setenv(variable, url(bank, driver))

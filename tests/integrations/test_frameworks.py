@@ -212,10 +212,12 @@ def visit(banks: Banks, directory: Path, framework: str, fate: str) -> str:
     urls = {"billing": banks.ledger.url, "orders": banks.orders.url}
     resources = tuple(ResourceConfig.from_url(name, url) for name, url in urls.items())
     (directory / "cluster.yaml").write_text(replace(banks.config, resources=resources).to_yaml())
+    variables = {"RAFTCOORD_RESOURCES": " ".join(f"{name}={url}" for name, url in urls.items())}
+    variables["RAFTCOORD_URL"] = "raftcoord://" + ",".join(str(node.client) for node in banks.config.nodes)
     done = subprocess.run(
         [sys.executable, "visit.py"],
         cwd=directory,
-        env={**program_environment(), "FATE": fate},
+        env={**program_environment(), **variables, "FATE": fate},
         capture_output=True,
         text=True,
         timeout=120,

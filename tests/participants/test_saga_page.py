@@ -59,7 +59,7 @@ def test_saga_example_commits_and_compensates(
     with raftcoord.testing.cluster() as cluster:
         cluster.serve(names["Trips"]("trips", f"sqlite:///{tmp_path}/trips.db"), "trips")
         cluster.serve(names["Flights"]("flights", f"sqlite:///{tmp_path}/flights.db"), "flights")
-        monkeypatch.chdir(cluster.config.path.parent)  # type: ignore[union-attr]
+        monkeypatch.setenv("RAFTCOORD_CONFIG", str(cluster.config.path))
         exec(program, {})
         assert capsys.readouterr().out == "COMMITTED \n"
         assert (trips(), list(airline.sold.values())) == ([(1, "alice")], [("LH400", 1)])

@@ -7,9 +7,10 @@ from sqlalchemy.orm import sessionmaker
 import raftcoord
 from raftcoord.integrations.sqlalchemy import Session, attach
 
-billing = attach(create_engine(os.environ["BILLING_URL"]), "billing")
-orders = attach(create_engine(os.environ["ORDERS_URL"]), "orders")
-client = raftcoord.Client.from_config("cluster.yaml")
+urls = {"billing": os.environ["BILLING_URL"], "orders": os.environ["ORDERS_URL"]}
+billing = attach(create_engine(urls["billing"]), "billing")
+orders = attach(create_engine(urls["orders"]), "orders")
+client = raftcoord.Client.from_env(resources=urls, worker=True)
 sessions = sessionmaker(class_=Session, client=client, timeout=10, binds={User: billing, Address: orders})
 
 with sessions.begin() as session:
