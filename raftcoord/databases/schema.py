@@ -19,6 +19,12 @@ from raftcoord.databases.programs import Occupied, Result, SqlError, Statement, 
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
 
+GRANT_EXPOSURE: Final = (
+    "These privileges let the user read and change the results, job arguments and messages that raftcoord stores in "
+    "those tables, for all tenants"
+)
+_LISTED_ROLES_MAX: Final = 5
+
 
 class Published(ConfigError):
     """Tables were not created or altered, because the change would break logical replication to subscribers."""
@@ -176,15 +182,45 @@ def is_denied(session: DriverSession, prefix: str, table: str) -> bool:
     return False
 
 
-def grant_statements(session: DriverSession, tables: Mapping[str, str]) -> list[str]:
-    """Return the GRANT statements that the session's user needs. ``tables`` maps names to schema prefixes."""
-    if not (query := session.database.statements.schema.user):
+def grant_statements(session: DriverSession, tables: Mapping[str, str], user: str = "") -> list[str]:
+    """Return the GRANT statements for ``user`` (default: the session's). ``tables`` maps names to schema prefixes."""
+    sql = session.database.statements.schema
+    if not sql.user:
         return []
-    user = to_text(execute(session, query, reads=True).rows[0][0])
+    user = user or to_text(execute(session, sql.user, reads=True).rows[0][0])
+    place = to_text(execute(session, sql.qualifier, reads=True).rows[0][0] or "") if sql.qualifier else ""
     return [
         *(f"GRANT USAGE ON SCHEMA {prefix[:-1]} TO {user}" for prefix in sorted(set(tables.values())) if prefix),
-        *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {prefix}{table} TO {user}" for table, prefix in tables.items()),
+        *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {at or place}{table} TO {user}" for table, at in tables.items()),
     ]
+
+
+def format_grant_advice(statements: Iterable[str]) -> str:
+    """Return the advice to run these GRANT statements, or "" if there are none."""
+    sql = "; ".join(statements)
+    return sql and f"{GRANT_EXPOSURE}. To allow that, run: {sql}"
+
+
+def advise_refused_role(session: DriverSession, login: str, tables: Mapping[str, str]) -> str:
+    """Return advice for a transaction of ``login`` that was denied access to ``tables`` on another connection.
+
+    PostgreSQL resets the role of a failed transaction, so that role cannot be read afterwards. It is one of the roles
+    that ``login`` can set and that lack the privileges.
+    """
+    statements, roles = session.database.statements, [login]
+    if query := statements.schema.denied_roles:
+        names = ", ".join(statements.literal(prefix + table) for table, prefix in tables.items())
+        found = execute(session, query.format(login=statements.literal(login), tables=names), reads=True)
+        roles = [to_text(name) for (name,) in found.rows]
+    others = [each for each in roles if each != login]
+    listed = ", ".join(others[:_LISTED_ROLES_MAX]) + ", ..." * (len(others) > _LISTED_ROLES_MAX)
+    if len(roles) == 1:
+        role, who = roles[0], f"{roles[0]} lacks privileges on raftcoord's tables"
+    elif login in roles:
+        role, who = login, f"If the transaction sets a role ({listed}), name that role below instead of {login}"
+    else:
+        role, who = "<role>", f"Replace <role> below with the role that the transaction uses ({listed or login})"
+    return f"{who}. {format_grant_advice(grant_statements(session, tables, role))}"
 
 
 def format_script(statements: Iterable[str]) -> str:

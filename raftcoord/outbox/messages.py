@@ -30,7 +30,8 @@ from raftcoord.types import Payload, TxId, validate_name
 
 TABLE: Final = "rc_outbox"
 """The message table. The key locks are in rc_outbox_keys."""
-TABLES: Final = (TABLE, f"{TABLE}_keys", f"{TABLE}_errors")
+WRITER_TABLES: Final = (TABLE, f"{TABLE}_keys")
+TABLES: Final = (*WRITER_TABLES, f"{TABLE}_errors")
 KEY_LENGTH_MAX: Final = 200
 """Maximum key length in characters. The key must fit in an index."""
 BODY_BYTES_MAX: Final = 1 << 20

@@ -224,7 +224,10 @@ class OutboxRelay:
         table = f"{first}{TABLE}"
         if others:
             self._limited_log.warning(
-                "outbox topic %s sends the messages in %s, but not those in %s. To send those too, run this SQL: %s",
+                "outbox topic %s sends the messages in %s, but not those in %s. To send those too, merge the tables, "
+                "unless they are backups or have their own relay. First give their writers SELECT, INSERT, UPDATE and "
+                "DELETE on the first table and its _keys table, and USAGE on its schema and sequence. This lets them "
+                "read each other's messages. Then run this SQL: %s",
                 self.topic,
                 table,
                 ", ".join(f"{schema}{TABLE}" for schema in others),
@@ -374,7 +377,7 @@ class OutboxRelay:
         if len(self._held) >= self._bounds.held_keys_max:
             log.warning(
                 "outbox topic %s is at its limit of %d held keys and cannot send messages with other keys. Repair the "
-                "target, or delete the messages that it refuses",
+                "target, or delete the messages that it refuses, which are then never sent",
                 self.topic,
                 self._bounds.held_keys_max,
             )

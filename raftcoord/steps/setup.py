@@ -117,5 +117,6 @@ def _make_permission_error(
     sql = schema.format_script([*statements, *schema.grant_statements(session, dict.fromkeys(names, dialect.home))])
     return ConfigError(
         f"raftcoord cannot create its tables in {resource.name!r} ({resource.shown()}): {resource.scrub(str(error))}. "
+        f"The SQL below also grants privileges. {schema.GRANT_EXPOSURE}. "
         f"Run this SQL as a user who may create tables:\n\n{sql}"
     )

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import re
 import threading
 from collections.abc import Iterator
 from typing import Any, NamedTuple
@@ -144,6 +145,24 @@ def test_messages_in_another_outbox_are_reported(bank: PostgreSqlBank, caplog: p
     bank.sql(sql)
     assert relay_messages(bank, 1) == ["second"]
     assert tables(bank, "rc_outbox") == ["public"]
+
+
+def test_writer_of_a_merged_outbox_can_still_publish(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
+    user = f"south_{bank.database}"
+    bank.sql(f"CREATE ROLE {user} LOGIN; GRANT ALL ON SCHEMA south TO {user}")
+    bank.sql("; ".join(OUTBOX_OF_2EAD508))
+    with psycopg.connect(bank.url, user=user, options="-csearch_path=south") as connection:
+        connection.execute("; ".join(OUTBOX_OF_2EAD508[:2]))
+        put(connection, "orders", "alice", "second")
+        connection.commit()
+        assert relay_messages(bank, 1) == ["first"]
+        advice, sql = next(each for each in caplog.messages if "run this SQL: " in each).split("run this SQL: ")
+        for rights in re.findall("give their writers (.*) and DELETE", advice):
+            bank.sql(f"GRANT {rights}, DELETE ON rc_outbox, rc_outbox_keys TO {user}")
+            bank.sql(f"GRANT USAGE ON SEQUENCE rc_outbox_number_seq TO {user}")
+        bank.sql(sql)
+        put(connection, "orders", "alice", "third")
+    assert relay_messages(bank, 2) == ["second", "third"]
 
 
 def test_tables_in_fallback_schema_are_found(bank: PostgreSqlBank) -> None:

@@ -6,6 +6,7 @@ The resolver waits for the end of that session, or ends it.
 from __future__ import annotations
 
 import contextlib
+import re
 import threading
 import time
 from collections.abc import Iterator
@@ -145,8 +146,9 @@ def test_session_of_another_user_is_reported_with_its_id(my: MariaDbBank, nodes:
     assert report is not None
     assert f"KILL CONNECTION {session.connection.thread_id()}" in report.left
     assert "CONNECTION ADMIN" in report.left
-    session.close()
+    my.sql(*re.findall(r"KILL CONNECTION \d+", report.left))
     resolver.until(lambda: resolver.total.committed)
+    session.close()
     assert my.balance() == 90
 
 

@@ -17,8 +17,8 @@ _WORKER_ADVICE: Final = (
     "`manage.py raftcoord_worker`; otherwise `raftcoord worker`)"
 )
 SERVER_FULL_ADVICE: Final = (
-    f". If the server has no free connection slots, {_WORKER_ADVICE}; or raise max_connections, or the limit of the "
-    "user or database; or use a connection pooler"
+    f". If the server has no free connection slots, {_WORKER_ADVICE}; or raise max_connections (on standbys first), or "
+    "the limit of the user or database; or use a connection pooler"
 )
 """Extra advice for any failed login to a database server.
 

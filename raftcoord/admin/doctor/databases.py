@@ -93,7 +93,9 @@ def _server_full_advice(resource: ResourceConfig) -> str:
 
 def unreachable_row(name: str, why: str) -> Row:
     """Return the report row for an unreachable resource."""
-    fix = "start the database (SQLite: create the file), or correct the URL in cluster.yaml"
+    fix = (
+        "start the database (SQLite: put the file back, or create it if it is new), or correct the URL in cluster.yaml"
+    )
     return Row(f"resource {name}", REACHABLE, Severity.ERROR, why, fix)
 
 
@@ -170,6 +172,9 @@ def _check_sqlite_file(subject: str, path: Path) -> list[Row]:
     """Check that a SQLite file is writable, and run the disk checks on its directory, which holds the journal."""
     rows = disks.check_directory(subject, path.parent)
     if not os.access(path, os.W_OK):
-        fix = f"use chown or chmod to give the resolver's user write access to {path}"
+        fix = (
+            f"run the resolver as the application's user, or give both users write access to {path} and its directory "
+            "through a shared group. Keep the file's owner"
+        )
         rows.append(Row(subject, "rights", Severity.ERROR, f"{path} cannot be written by this user", fix))
     return rows

@@ -16,7 +16,8 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeVar
 
 from raftcoord import limits
 from raftcoord.client.txn import own_session
@@ -25,10 +26,12 @@ from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
-from raftcoord.databases.database import read_database_identity
-from raftcoord.databases.programs import SqlError, SqlProgram, Statement
+from raftcoord.databases import schema
+from raftcoord.databases.database import Database
+from raftcoord.databases.programs import SqlError, SqlProgram, Statement, to_text
 from raftcoord.databases.session import DriverSession
-from raftcoord.errors import AbortCause, ConfigError, RaftcoordError, Unavailable
+from raftcoord.errors import AbortCause, Aborted, ConfigError, RaftcoordError, Unavailable
+from raftcoord.outbox import messages
 from raftcoord.outbox.messages import PendingMessage, find_outbox_schemas
 from raftcoord.steps import context, tables, values
 from raftcoord.steps.functions import Step, Task, dump_task_arguments
@@ -37,6 +40,8 @@ from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, is_lock_conflict
 from raftcoord.types import Payload, TxId
+
+_T = TypeVar("_T")
 
 _SEARCH_PATH_INITIAL_CHECKS: Final = 16
 _SEARCH_PATH_CHECK_INTERVAL: Final = 251
@@ -98,6 +103,13 @@ class _TaskRow(Row):
 @dataclass(eq=False, kw_only=True)
 class _MessageRow(Row):
     message: PendingMessage
+
+
+def _read_identity_and_login(database: Database) -> SqlProgram[tuple[str, str]]:
+    """Return the result of ``read_database_identity`` and the user that logged in, in one round trip."""
+    sql = f"SELECT ({database.statements.steps.identity}), ({database.statements.schema.login})"
+    ((identity, login),) = (yield Statement(sql, reads=True)).rows
+    return to_text(identity), to_text(login)
 
 
 class HomeBranch:
@@ -226,7 +238,7 @@ class HomeBranch:
             writing = claims.upsert(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
             writing = claims.insert_new(row)
-        if not await self._coordinator.run_in_branch(self.branch, writing):
+        if not await self._write(self.branch, writing):
             return None
         if older is not None:
             older.mark_rolled_back()
@@ -239,11 +251,7 @@ class HomeBranch:
     async def claim_for_undo(self, step_id: str) -> bool:
         """Claim a step for its undo, blocking other transactions. Return False if it is already claimed."""
         row = {"id": step_id, "owner": UNDO}
-        return bool(
-            await self._coordinator.run_in_branch(
-                self.branch, self._store.table_in_branch(tables.CLAIMS).insert_new(row)
-            )
-        )
+        return bool(await self._write(self.branch, self._store.table_in_branch(tables.CLAIMS).insert_new(row)))
 
     async def find_removed_claims(self) -> None:
         """Find the claims that the application has rolled back with its own SQL, and mark them as rolled back.
@@ -266,7 +274,7 @@ class HomeBranch:
         kept = {} if claim.is_rolled_back else {"owner": claim.owner}
         row, claims = {"id": claim.step_id, "owner": UNDO}, self._store.table_in_branch(tables.CLAIMS)
         writing = claims.upsert(row, ("id",), {"owner": UNDO}, unless_equal=kept)
-        return not await self._coordinator.run_in_branch(self.branch, writing) and bool(kept)
+        return not await self._write(self.branch, writing) and bool(kept)
 
     # -- the branch ---------------------------------------------------------------------------------------------------
 
@@ -300,7 +308,7 @@ class HomeBranch:
         await self._write_rows(branch, self._rows)
         for row in self._rows:
             if row.is_written and not isinstance(row, Claim):
-                await coordinator.run_in_branch(branch, self._finalize_row(row))
+                await self._write(branch, self._finalize_row(row), row)
         claims = self.claims.values()
         with_key = next(
             (each for each in claims if request.has_key and each.is_first and not each.is_rolled_back), None
@@ -310,9 +318,7 @@ class HomeBranch:
         }
         request.has_tasks = any(isinstance(row, _TaskRow) for row in self._rows)
         if request.has_key:  # a framework's savepoint may have removed the key row
-            self._record_key_ownership(
-                is_ours=await coordinator.run_in_branch(branch, self._put_result(store, with_key))
-            )
+            self._record_key_ownership(is_ours=await self._write(branch, self._put_result(store, with_key)))
 
     def _put_result(self, store: Store, claim: Claim | None) -> SqlProgram[bool]:
         """Store the result in the key row, and return whether this transaction owns the key.
@@ -401,10 +407,10 @@ class HomeBranch:
         """Verify that ``branch`` is connected to the home database, then write the key (if any) and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
-            identity = (
-                await self._coordinator.run_in_branch(branch, read_database_identity(store.database))
+            identity, branch.facts.login = (
+                await self._coordinator.run_in_branch(branch, _read_identity_and_login(store.database))
                 if is_same_kind
-                else ""
+                else ("", "")
             )
             if not identity or not await self.call_outside_transaction(store.has_identity, identity):
                 raise ConfigError(
@@ -432,12 +438,45 @@ class HomeBranch:
                 return False
 
         inserting = branch.session.dialect.with_lock_timeout(insert(), request.wait_ms)
-        self._record_key_ownership(is_ours=await self._coordinator.run_in_branch(branch, inserting))
+        self._record_key_ownership(is_ours=await self._write(branch, inserting))
 
     def _record_key_ownership(self, *, is_ours: bool) -> None:
         self.request.has_met_key, self.request.is_duplicate = True, not is_ours
         if not is_ours:
             raise self._force_rollback(self.request.make_in_progress_error())
+
+    async def _write(self, branch: EnlistedBranch, program: SqlProgram[_T], row: Row | None = None) -> _T:
+        """Run a program that writes to raftcoord's tables. If it lacks a privilege, the error shows the GRANT."""
+        is_denied = False
+
+        def observe() -> SqlProgram[_T]:
+            nonlocal is_denied
+            try:
+                return (yield from program)
+            except SqlError as error:
+                is_denied = error.code in self._store.database.statements.steps.denied
+                raise
+
+        try:
+            return await self._coordinator.run_in_branch(branch, observe())
+        except Aborted as error:
+            if not is_denied:
+                raise
+            reason = f"{error.reason}. {await self._build_grant_advice(branch, row)}"
+            raise self._coordinator.make_aborted_error(reason, error.branch, error.cause) from error.__cause__
+
+    async def _build_grant_advice(self, branch: EnlistedBranch, row: Row | None) -> str:
+        store = self._store
+        if isinstance(row, _MessageRow):
+            prefix = self._outbox[0] if self._outbox else store.database.dialect.home
+            needed = dict.fromkeys(messages.WRITER_TABLES, prefix)
+        else:
+            needed = dict.fromkeys(tables.BRANCH_NAMES, store.prefix)
+        advise = partial(schema.advise_refused_role, login=branch.facts.login, tables=needed)
+        try:
+            return str(await self.call_outside_transaction(store.run, advise))
+        except (ConfigError, Unavailable):
+            return f"The transaction's role needs privileges on {', '.join(needed)}. {schema.GRANT_EXPOSURE}"
 
     async def _write_rows(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
         """Insert the given rows unless they are already written or rolled back."""
@@ -445,7 +484,7 @@ class HomeBranch:
             if not row.is_rolled_back and not row.is_written:
                 if isinstance(row, _TaskRow):
                     await self.check_context(branch, self._store.tasks, row.job.context)
-                is_new = await self._coordinator.run_in_branch(branch, self._insert_row(self._store, row))
+                is_new = await self._write(branch, self._insert_row(self._store, row), row)
                 row.is_written = True
                 if isinstance(row, Claim):
                     await self._check_claim(self._store, row, is_new=is_new)

@@ -31,6 +31,10 @@ _MARKER_GRANT_ADVICE: Final = (
 _RECOVER_GRANT_ADVICE: Final = (
     "MySQL lists prepared branches only to privileged users: GRANT XA_RECOVER_ADMIN ON *.* TO the resource's user"
 )
+_ACCOUNT_QUERY: Final = (
+    "SELECT CONCAT(QUOTE(LEFT(name, CHAR_LENGTH(name) - CHAR_LENGTH(host) - 1)), '@', QUOTE(host)) FROM "
+    "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account"
+)
 _POOL_ADVICE: Final = "enlist a connection from acquire()"
 
 
@@ -97,8 +101,9 @@ DATABASE: Final = Database(
             "AND table_name = '{table}' ORDER BY ordinal_position",
             begin=("SET SESSION lock_wait_timeout = {s}, innodb_lock_wait_timeout = {s}",),
             add_column="ALTER TABLE {table} ADD COLUMN {column}, ALGORITHM=INSTANT",
-            user="SELECT CONCAT(QUOTE(LEFT(name, CHAR_LENGTH(name) - CHAR_LENGTH(host) - 1)), '@', QUOTE(host)) FROM "
-            "(SELECT CURRENT_USER() AS name, SUBSTRING_INDEX(CURRENT_USER(), '@', -1) AS host) AS account",
+            user=_ACCOUNT_QUERY,
+            login=_ACCOUNT_QUERY,
+            qualifier="SELECT CONCAT('`', REPLACE(DATABASE(), '`', '``'), '`.')",
             text="TEXT CHARACTER SET utf8mb4 COLLATE utf8mb4_bin",
             # A dump rounds a FLOAT to six digits. Only MariaDB can instantly add a column with an expression default.
             seal=SealSql("FLOAT", "/*M! (0 + */ 1000001 /*M! ) */", "seal <> 1000001", inserted=1000001),
@@ -186,7 +191,8 @@ DATABASE: Final = Database(
         "1227": _RECOVER_GRANT_ADVICE,
         "1401": _RECOVER_GRANT_ADVICE,
         "1665": "steps and workers need READ COMMITTED, so set the server's binlog_format to ROW or MIXED",
-        "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN",
+        "1095": "let the resolver log in as the same user as the program, or grant its user CONNECTION ADMIN, "
+        "which can end any session",
         "1044": "grant the resource's user access to that database, or correct the URL",
     },
     gone=(

@@ -8,11 +8,19 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
-from raftcoord.databases.mariadb.dialect import MISSING_TABLE_CODES, NO_MARKER_TABLE_MESSAGE
+from raftcoord.databases.mariadb.dialect import (
+    MISSING_TABLE_CODES,
+    NO_MARKER_TABLE_MESSAGE,
+    RECOVER_EXPOSURE,
+    quote_account,
+    quote_name,
+)
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
 
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
+_CONVERTIBLE_ENGINES: Final = ("myisam", "aria")
+"""Engines that only store rows. Others forward, discard or export them, which would end with a conversion to InnoDB."""
 _MARKER_WRITE_STATEMENTS: Final = (
     "INSERT INTO raftcoord_marks (gid) VALUES ('')",
     "DELETE FROM raftcoord_marks WHERE gid = ''",
@@ -54,8 +62,8 @@ class MariaDbChecks(Checks):
             found.append(Finding(what, "specify a server without Galera in the resource's URL", True))
         if _is_setting_enabled(settings, "read_only"):
             fix = (
-                "if the server is a replica, use the primary's host in the resource's URL; otherwise, run SET GLOBAL "
-                "read_only = 0"
+                "use the current primary's host in the resource's URL. Switch read_only off only if this server is "
+                "that primary: writes to a replica or a former primary are missing from the other servers"
             )
             found.append(Finding("the server is read_only, so no branch can be prepared", fix, True))
         running = yield Statement(_REPLICA_STATUS_QUERY, reads=True, outside=True)
@@ -72,7 +80,7 @@ class MariaDbChecks(Checks):
         try:
             yield Statement("XA RECOVER", reads=True, outside=True)
         except SqlError as error:
-            what = f"this user has no permission to list prepared branches: {error}"
+            what = f"this user has no permission to list prepared branches: {error}. {RECOVER_EXPOSURE}"
             found.append(Finding(what, (yield from _build_grant("XA_RECOVER_ADMIN ON *.*")), True))
         else:
             found += yield from _check_unlisted_transactions()
@@ -175,18 +183,25 @@ def _check_unlisted_transactions() -> SqlProgram[list[Finding]]:
 def _check_storage_engines() -> SqlProgram[list[Finding]]:
     """Report tables whose storage engine does not support XA transactions."""
     result = yield Statement(
-        "SELECT t.TABLE_NAME, t.ENGINE FROM information_schema.TABLES AS t JOIN information_schema.ENGINES AS e "
-        "ON e.ENGINE = t.ENGINE WHERE t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TYPE = 'BASE TABLE' AND e.XA <> 'YES' "
+        "SELECT t.TABLE_NAME, t.ENGINE, DATABASE() FROM information_schema.TABLES AS t "
+        "JOIN information_schema.ENGINES AS e ON e.ENGINE = t.ENGINE "
+        "WHERE t.TABLE_SCHEMA = DATABASE() AND t.TABLE_TYPE = 'BASE TABLE' AND e.XA <> 'YES' "
         "AND t.TABLE_NAME <> 'raftcoord_marks' ORDER BY t.TABLE_NAME",
         reads=True,
         outside=True,
     )
     if not result.rows:
         return []
-    name, engine = map(str, result.rows[0])
+    name, engine, database = map(str, result.rows[0])
     more = f", and so do {len(result.rows) - 1} more tables" if len(result.rows) > 1 else ""
     what = f"table {name} uses the engine {engine}, which keeps the changes of aborted transactions{more}"
-    return [Finding(what, f"ALTER TABLE `{name.replace('`', '``')}` ENGINE = InnoDB", False)]
+    engines = {str(row[1]).lower() for row in result.rows}
+    # A MERGE table stops working when one of its parts is converted.
+    if engine.lower() not in _CONVERTIBLE_ENGINES or "mrg_myisam" in engines:
+        fix = "do not write to such tables in a transaction; converting a MERGE, remote or special table can break it"
+        return [Finding(what, fix, False)]
+    what += ". Converting a table blocks writes to it until it is copied"
+    return [Finding(what, f"ALTER TABLE {quote_name(database)}.{quote_name(name)} ENGINE = InnoDB", False)]
 
 
 def _build_grant(what: str = "") -> SqlProgram[str]:
@@ -195,10 +210,9 @@ def _build_grant(what: str = "") -> SqlProgram[str]:
     The default is the privileges that are needed on the marker table.
     """
     result = yield Statement("SELECT CURRENT_USER(), DATABASE()", reads=True, outside=True)
-    user, _, host = str(result.rows[0][0]).rpartition("@")
-    database = str(result.rows[0][1]).replace("`", "``")
-    what = what or f"SELECT, INSERT, DELETE ON `{database}`.raftcoord_marks"
-    return f"GRANT {what} TO '{user}'@'{host}'"
+    account, database = map(str, result.rows[0])
+    what = what or f"SELECT, INSERT, DELETE ON {quote_name(database)}.raftcoord_marks"
+    return f"GRANT {what} TO {quote_account(account)}"
 
 
 def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
@@ -213,7 +227,11 @@ def _check_durability(settings: dict[str, str]) -> Iterator[Finding]:
         return
     if settings.get("binlog_storage_engine", "").lower() == "innodb":
         what = "binlog_storage_engine is innodb, which does not replicate prepared branches: a failover loses them"
-        yield Finding(what, "remove binlog_storage_engine from my.cnf and restart the server", False)
+        fix = (
+            "stop all writes and let the replicas catch up, because the server starts a new binary log; then remove "
+            "binlog_storage_engine from my.cnf and restart the server"
+        )
+        yield Finding(what, fix, False)
         return
     if (sync := settings.get("sync_binlog", "1")) != "1":
         what = f"the binary log is on and sync_binlog is {sync}: after a crash it may differ from InnoDB"
@@ -238,7 +256,11 @@ def _check_binlog_filters() -> SqlProgram[list[Finding]]:
             continue
         if any(any(row[2:4]) for row in result.rows):
             what = "the binary log has filters (binlog_do_db or binlog_ignore_db), which must not be used with XA"
-            return [Finding(what, "remove them from my.cnf and restart the server", False)]
+            fix = (
+                "copy the excluded databases to each replica, which otherwise stops at their first change; then "
+                "remove the filters from my.cnf and restart the server"
+            )
+            return [Finding(what, fix, False)]
         break
     return []
 

@@ -7,7 +7,12 @@ from typing import Final
 
 from raftcoord.databases import gid as gids
 from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
-from raftcoord.databases.postgresql.dialect import MARKER_LOOKUP, MAX_PREPARED_ADVICE
+from raftcoord.databases.postgresql.dialect import (
+    MARKER_LOOKUP,
+    MAX_PREPARED_ADVICE,
+    RAISE_MAX_PREPARED_ADVICE,
+    RESTART_ORDER,
+)
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
 
 _USE_PRIMARY_ADVICE: Final = (
@@ -46,8 +51,10 @@ _SETTINGS_QUERY: Final = f"""SELECT current_setting('server_version_num')::int, 
     current_setting('default_transaction_read_only')::bool, current_setting('max_prepared_transactions')::int,
     current_setting('max_connections')::int, (SELECT count(*) FROM pg_prepared_xacts),
     EXISTS (SELECT FROM {MARKER_LOOKUP}), current_setting('fsync')::bool,
-    current_setting('full_page_writes')::bool, current_setting('synchronous_commit'), current_user::text,
-    current_setting('synchronous_standby_names') <> ''"""
+    current_setting('full_page_writes')::bool, current_setting('synchronous_commit'), quote_ident(current_user),
+    current_setting('synchronous_standby_names') <> '',
+    format('ALTER ROLE %I IN DATABASE %I', session_user, current_database())"""
+"""Settings belong to the login, even if it has a default role. Those for one database override all others."""
 _PRIVILEGES_QUERY: Final = f"""SELECT has_schema_privilege('raftcoord', 'USAGE'), has_table_privilege(c.oid, 'SELECT'),
     has_table_privilege(c.oid, 'INSERT'), has_table_privilege(c.oid, 'DELETE')
     FROM {MARKER_LOOKUP}"""
@@ -71,7 +78,7 @@ class PostgreSqlChecks(Checks):
     def check(self) -> SqlProgram[list[Finding]]:
         result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
         version, standby, read_only, allowed, connections, prepared, marks, fsync, pages = result.rows[0][:9]
-        commits, user, has_standby = result.rows[0][9:]
+        commits, user, has_standby, alter_role = result.rows[0][9:]
         found = list(_check_version(version))
         if standby:
             found.append(
@@ -80,7 +87,7 @@ class PostgreSqlChecks(Checks):
                 )
             )
         elif read_only:
-            fix = f'ALTER ROLE "{user}" SET default_transaction_read_only = off'
+            fix = f"{alter_role} SET default_transaction_read_only = off"
             found.append(Finding("default_transaction_read_only is on for this user", fix, True))
         if not allowed:
             found.append(PREPARE_DISABLED)
@@ -88,7 +95,7 @@ class PostgreSqlChecks(Checks):
             what = (
                 f"max_prepared_transactions is {allowed}, below max_connections ({connections}); {prepared} are in use"
             )
-            found.append(Finding(what, MAX_PREPARED_ADVICE, False))
+            found.append(Finding(what, RAISE_MAX_PREPARED_ADVICE.format(connections), False))
         if marks:
             found += yield from _check_privileges(user)
         else:
@@ -102,7 +109,7 @@ class PostgreSqlChecks(Checks):
         if commits == "off" or (commits == "local" and has_standby):
             loss = "a crash" if commits == "off" else "a failover"
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"
-            found.append(Finding(what, f'ALTER ROLE "{user}" SET synchronous_commit = on', False))
+            found.append(Finding(what, f"{alter_role} SET synchronous_commit = on", False))
         return sorted(found, key=lambda finding: not finding.fatal)
 
     def read_connection_limits(self) -> SqlProgram[list[ConnectionLimit]]:
@@ -115,7 +122,7 @@ class PostgreSqlChecks(Checks):
                 f"max_connections is {most}, with {reserved} reserved",
                 most - reserved,
                 [is_ours for is_ours, _, _ in clients],
-                "raise max_connections and max_prepared_transactions, and restart the server",
+                f"raise max_connections and max_prepared_transactions, and restart the server: {RESTART_ORDER}",
             ),
             (
                 f"CONNECTION LIMIT of role {user}",
@@ -165,12 +172,13 @@ def _check_privileges(user: str) -> SqlProgram[list[Finding]]:
     missing = [name for name, has in zip(names, held, strict=True) if not has]
     if usage and not missing:
         return []
-    grants = [] if usage else [f'GRANT USAGE ON SCHEMA raftcoord TO "{user}"']
+    grants = [] if usage else [f"GRANT USAGE ON SCHEMA raftcoord TO {user}"]
     if missing:
-        grants.append(f'GRANT {", ".join(missing)} ON raftcoord.marks TO "{user}"')
+        grants.append(f"GRANT {', '.join(missing)} ON raftcoord.marks TO {user}")
     what = f"user {user} lacks privileges on raftcoord.marks: {', '.join(missing) or 'USAGE of its schema'}"
     if usage and missing == ["DELETE"]:
         what += ": old markers are never deleted"
+    what += ". The markers show only the ids and times of transactions"
     return [Finding(what, "; ".join(grants), not usage or missing != ["DELETE"])]
 
 

@@ -222,7 +222,7 @@ class SqliteSession(DriverSession):
         if names > 1:
             raise CannotPrepare(
                 f"the file {path} has {names} hard links, but crash recovery finds the journal under only one name; "
-                "remove the other links"
+                "stop the programs and remove the other links, but keep the name that has a -wal or -journal file"
             )
 
 

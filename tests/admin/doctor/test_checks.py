@@ -45,6 +45,7 @@ POSTGRESQL_SETTINGS = {
     "commits": "on",
     "user": "app",
     "has_standby": False,
+    "alter_role": "ALTER ROLE app IN DATABASE shop",
 }
 MYSQL_SETTINGS = {
     "version": "8.0.36",
@@ -593,6 +594,15 @@ def test_unsafe_mysql_and_mariadb_settings_are_reported(changed: dict[str, str],
     assert part in finding.what
     assert finding.fatal is fatal
     assert finding.fix
+
+
+def test_advice_protects_replicas_and_former_primaries() -> None:
+    (read_only,), (engine,) = mysql(read_only="ON"), mysql(binlog_storage_engine="innodb")
+    (filters,) = mysql({"STATUS": [("bin.01", 1, "shop", "")]})
+    assert "former primary" in read_only.fix
+    assert "SET GLOBAL" not in read_only.fix
+    for finding in (engine, filters):
+        assert finding.fix.index("replica") < finding.fix.index("remove")
 
 
 def test_writable_replica_is_detected() -> None:
