@@ -6,6 +6,7 @@ import ast
 import configparser
 import json
 import re
+import sqlite3
 import subprocess
 import textwrap
 from pathlib import Path
@@ -69,6 +70,8 @@ def test_code_block_has_valid_syntax(path: Path, line: int, language: str, text:
             done = subprocess.run(["bash", "-n"], input=text, capture_output=True, text=True, check=False)
             assert done.returncode == 0, done.stderr
             assert not PYTHON_WORDS.search(text)
+        case "sql":
+            assert sqlite3.complete_statement(text)
         case "json":
             json.loads(text)
         case "ini":

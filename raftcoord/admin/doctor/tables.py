@@ -35,6 +35,7 @@ def check_tables(subject: str, session: DriverSession, file: Path | None) -> Ite
         prefixes = dict.fromkeys(tables.NAMES, prefixes[tables.KEYS]) | prefixes  # MariaDB hides inaccessible tables
     if denied := {table: at for table, at in prefixes.items() if file is None and schema.is_denied(session, at, table)}:
         what = f"this user lacks privileges that programs and workers need on {', '.join(denied)}"
+        what += f". {schema.GRANT_EXPOSURE}"
         yield Row(subject, "rights", Severity.WARNING, what, "; ".join(schema.grant_statements(session, denied)))
 
 

@@ -129,11 +129,12 @@ def test_switching_on_append_only_file_keeps_data(start: Start, source: str, con
     assert (server.has_data(), sold(server)) == (True, ["a1"])
 
 
-def test_guide_does_not_overwrite_snapshot_in_current_directory(start: Start) -> None:
+@pytest.mark.parametrize("page", ["redis.md", "outbox.md"])
+def test_guide_does_not_overwrite_snapshot_in_current_directory(start: Start, page: str) -> None:
     server = start()
     server.stop()
-    guide = (ROOT / "docs" / "guides" / "redis.md").read_text()
-    (setup, options), *_ = re.findall(r"```sh\n((?:mkdir .*\n)?)redis-server (.*) &\n", guide)
+    guide = (ROOT / "docs" / "guides" / page).read_text()
+    (setup, options), *_ = re.findall(r"```sh.*\n((?:mkdir .*\n)?)redis-server (.*) &\n", guide)
     subprocess.run(["sh", "-c", setup], cwd=server.directory, check=True)
     server.arguments = tuple(shlex.split(options))
     server.start()
@@ -176,7 +177,7 @@ def test_full_cache_stays_writable_without_eviction(
 
 def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None:
     server = start(DURABLE)
-    for line in block("text", "ACL SETUSER").replace("~stock:*", "~seats:*").splitlines():
+    for line in block("", "ACL SETUSER").replace("~stock:*", "~seats:*").splitlines():
         server.db.execute_command(*line.split())
     server.restart()
     url = server.url.replace("//", "//stock:PASSWORD@")
