@@ -97,7 +97,11 @@ def test_request_without_key_is_not_retried_and_error_warns_against_repeating(sh
 
 @pytest.mark.parametrize("arrives", [True, False])
 @pytest.mark.parametrize("entry", ["client", "session"])
-def test_retry_with_key_after_connection_lost_commits_once(shop: Shop, entry: str, arrives: bool) -> None:
+@pytest.mark.parametrize("attempts", [1, 3])
+def test_retry_with_key_after_connection_lost_commits_once(
+    shop: Shop, entry: str, arrives: bool, attempts: int
+) -> None:
+    """Later attempts cannot connect. Their Unavailable would mean that the request had no effect."""
     key, runs = secrets.token_hex(4), []
 
     def buy(tx: Any) -> int:
@@ -112,7 +116,7 @@ def test_retry_with_key_after_connection_lost_commits_once(shop: Shop, entry: st
     with shop.sessions() as session:
         runner: Any = shop.client if entry == "client" else session
         with pytest.raises(ConnectionLost):
-            runner.run(buy, key=key, attempts=1)
+            runner.run(buy, key=key, attempts=attempts)
         assert len(shop.orders()) == arrives
         shop.proxy.is_down = False
         assert [runner.run(buy, key=key)] == shop.orders()

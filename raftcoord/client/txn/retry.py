@@ -302,7 +302,8 @@ async def _resolve_failure(request: Request, error: Exception) -> tuple[Exceptio
         error.add_note("This request has a key, so it is safe to repeat it with the same key.")
     if isinstance(error, ConnectionLost):
         request.doubt = error
-    elif request.has_met_key and not request.is_duplicate:  # so an earlier attempt has not committed
+    elif request.txid is not None and request.has_met_key and not request.is_duplicate:
+        # A new attempt has inserted the key, so an earlier one has not committed.
         request.doubt = None
     try:
         stored = await request.call(request.load_result_after_failure, error)
