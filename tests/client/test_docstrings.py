@@ -90,6 +90,7 @@ def test_docstring_example_runs(
 ) -> None:
     assert cluster.config.path is not None
     monkeypatch.chdir(cluster.config.path.parent)
+    monkeypatch.setenv("RAFTCOORD_CONFIG", "cluster.yaml")
     cluster.reset()
     order = SimpleNamespace(id=1, created_ms=TxId.new().ms)
     with closing(sqlite3.connect(directory / "shop")) as shop, closing(sqlite3.connect(directory / "billing")) as other:
