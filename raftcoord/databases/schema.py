@@ -20,8 +20,7 @@ from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError
 
 GRANT_EXPOSURE: Final = (
-    "These privileges let the user read and change the results, job arguments and messages that raftcoord stores in "
-    "those tables, for all tenants"
+    "These privileges let the user read and change the stored results, jobs and messages of all tenants"
 )
 _LISTED_ROLES_MAX: Final = 5
 
@@ -189,9 +188,12 @@ def grant_statements(session: DriverSession, tables: Mapping[str, str], user: st
         return []
     user = user or to_text(execute(session, sql.user, reads=True).rows[0][0])
     place = to_text(execute(session, sql.qualifier, reads=True).rows[0][0] or "") if sql.qualifier else ""
+    names = [f"{at or place}{table}" for table, at in tables.items()]
+    if names and not sql.qualifier:  # MariaDB needs one statement for each table; a short one fits into a log line
+        names = [", ".join(names)]
     return [
         *(f"GRANT USAGE ON SCHEMA {prefix[:-1]} TO {user}" for prefix in sorted(set(tables.values())) if prefix),
-        *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {at or place}{table} TO {user}" for table, at in tables.items()),
+        *(f"GRANT SELECT, INSERT, UPDATE, DELETE ON {each} TO {user}" for each in names),
     ]
 
 

@@ -27,11 +27,11 @@ from raftcoord.databases.session import execute
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.admin.doctor.rows import having, lacking
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.conftest import client, config, my, other, pg
+from tests.databases.conftest import my, other, pg
 from tests.steps.conftest import provider
 from tests.steps.provider import charge, confirm
 
-__all__ = ["client", "config", "my", "other", "pg", "provider"]
+__all__ = ["my", "other", "pg", "provider"]
 
 pytestmark = pytest.mark.usefixtures("client", "provider")
 
@@ -81,7 +81,7 @@ def refusal_and_retry(client: Client, bank: Bank, connection: Any, feature: str,
     def run() -> None:
         client.run(pay, key="order-1" if feature == "key" else None, attempts=1)
 
-    with pytest.raises(Aborted, match="for all tenants") as refusal:
+    with pytest.raises(Aborted, match="of all tenants") as refusal:
         run()
     assert bank.balance() == 100
     return str(refusal.value), run

@@ -10,6 +10,7 @@ import pytest
 
 from raftcoord import ConfigError, RaftcoordError, TxId, limits
 from raftcoord._internal.env import wall_ms
+from raftcoord._internal.sanitize import FOREIGN_LENGTH_MAX
 from raftcoord.admin.doctor import databases
 from raftcoord.admin.doctor.findings import Row, Severity
 from raftcoord.databases import drivers, fences, gid, schema
@@ -127,8 +128,11 @@ def test_error_and_doctor_show_the_missing_grant(shop: Shop, provider: Provider)
     new_home(shop).open()
     url = new_user(shop, "SELECT")
     client, (resource,) = shop.new_client(resources={"orders": url}), new_home(shop, url).resources
-    with pytest.raises(RaftcoordError, match=r"GRANT SELECT, INSERT, UPDATE, DELETE ON \S*rc_keys TO '?bank"):
+    grant = r"GRANT SELECT, INSERT, UPDATE, DELETE ON \S*rc_keys\b.* TO '?bank"
+    with pytest.raises(RaftcoordError, match=grant) as refused:
         client.run(lambda tx: 1, key="k")
+    if shop.orders.kind == "postgresql":  # the worker logs only this much
+        assert len(str(refused.value)) <= FOREIGN_LENGTH_MAX
     for sql in doctor(resource)["rights"].fix.split("; "):
         shop.orders.sql(sql)
     client.run(lambda tx: tx.after_commit(confirm, tx.step(charge, "visa", 5)), key="k")
