@@ -30,11 +30,13 @@ if TYPE_CHECKING:
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
-    from raftcoord.resolver.lost import EvidenceCollector
     from raftcoord.types import Answer, TxId
 
 _TXID_DIGITS: Final = 32
 _PAGE_ROWS: Final = 500
+
+_MARKERS_TIMEOUT_S: Final = 3.0
+"""How long a command without --timeout waits for the databases."""
 
 _LONG_POLL_S: Final = 600.0
 """Timeout for each long-poll request when the command itself has no timeout."""
@@ -151,9 +153,10 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
     with connect(config, "txn") as client:
         found = client.why(parsed)
-        hint = _other_cluster_hint(found)
-        if found.state is not None and config.resources and (lost := _explain_lost_decision(config, client, parsed)):
-            found, hint = found._replace(sentences=[f"{lost}."]), ""
+        is_known = found.state is not None
+        lost, unchecked = _check_markers(config, client, parsed, _MARKERS_TIMEOUT_S) if is_known else ("", [])
+    hint = "" if lost else _other_cluster_hint(found)
+    found = found._replace(sentences=[f"{lost}."] if lost else found.sentences, unknown=[*found.unknown, *unchecked])
     output.print_result(found.to_json(), format_explanation(found) + hint)
 
 
@@ -225,8 +228,7 @@ def resolve(txid: str, timeout: float, config: Config, output: Output) -> int:
     Exit code 0: committed, or forgotten; 3: aborted; 4: not known yet, try again.
     """
     with connect(config, "txn") as client:
-        if config.resources:
-            _check_resolvable(config, client, txid, timeout)
+        _check_resolvable(config, client, txid, timeout)
         return _print_outcome(client.resolve(txid, timeout=timeout), output)
 
 
@@ -244,37 +246,48 @@ def _check_resolvable(config: Config, client: Client, given: str, timeout: float
     found = lookups.merge_results(client.ask_each(operations.LOOK_UP, str(txid)).values())
     if mistake := found.explain_job_id(txid):
         raise LocalProtocolError(f"{mistake} Nothing was changed")
-    if lost := _explain_lost_decision(config, client, txid, timeout):
+    lost, unchecked = _check_markers(config, client, txid, timeout)
+    if lost:
         raise LocalProtocolError(f"{lost}. Nothing was changed")
     if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
+        how = "in a single database, without involving the nodes"
         raise LocalProtocolError(
-            f"{txid} was committed in a single database, without involving the nodes. Nothing was changed"
+            f"{txid} was committed{', but the ledger has no decision' if unchecked else f' {how}'}. Nothing was changed"
         )
+    _warn(unchecked)
 
 
-def _explain_lost_decision(config: Config, client: Client, txid: TxId, timeout: float = 10.0) -> str:
-    """Return advice if a resource has a commit marker of a transaction that is undecided, and otherwise ""."""
+def _check_markers(config: Config, client: Client, txid: TxId, timeout: float) -> tuple[str, list[str]]:
+    """Look for commit markers of an undecided transaction.
+
+    Returns advice if there is one, or "", and a sentence for each of the cluster's databases that was not checked.
+    """
     from raftcoord.admin.advice import for_lost_decision
+    from raftcoord.resolver.lost import find_markers
     from raftcoord.types import State
 
     row = client.show(txid, timeout=timeout)
-    if row is not None and row["state"] is not State.UNDECIDED:  # do not wait for a database that is down
-        return ""
-    names = _collect_evidence(config, client.cluster_id(timeout=timeout), txid).transactions[txid].committed_in
+    if row is not None and row["state"] is not State.UNDECIDED:
+        return "", []
+    names, unreadable = find_markers(config.resources, client.cluster_id(timeout=timeout), txid, timeout)
     # The ledger is read second, because the transaction may be committing now.
     if names and client.status(txid, timeout=timeout).state is State.UNDECIDED:
-        return f"{txid} is committed in {names}, but has no decision: {for_lost_decision(txid)}"
-    return ""
+        return f"{txid} is committed in {names}, but has no decision: {for_lost_decision(txid)}", []
+    node = client.node_info(timeout=timeout)
+    served = {report["branch"] for report in node.get("reports", ())}.difference(node["participants"])
+    missing = sorted(served - {each.name for each in config.resources})
+    return "", _describe_unchecked(dict.fromkeys(missing, "it is not configured here") | unreadable)
 
 
-def _collect_evidence(config: Config, cluster: str, txid: TxId) -> EvidenceCollector:
-    """Read the transaction's markers. An unreadable database causes only a warning: the operator may lack access."""
-    from raftcoord.resolver.lost import EvidenceCollector
+def _describe_unchecked(errors: Mapping[str, str]) -> list[str]:
+    return [
+        f"{name} could not be checked, and its branch may already be committed: {why}" for name, why in errors.items()
+    ]
 
-    survey = EvidenceCollector(config.resources, cluster, [txid])
-    for name, error in survey.unreadable.items():
-        click.echo(f"warning: {name} could not be checked, and its branch may already be committed: {error}", err=True)
-    return survey
+
+def _warn(texts: list[str]) -> None:
+    for text in texts:
+        click.echo(f"warning: {text}", err=True)
 
 
 def _print_outcome(answer: Answer, output: Output) -> int:
@@ -429,7 +442,7 @@ def record(
 
     Exit code 0: committed; 3: aborted.
     """
-    from raftcoord.resolver.lost import check_can_roll_back
+    from raftcoord.resolver.lost import check_can_roll_back, find_markers
     from raftcoord.types import TxId, Verdict
 
     verdict = Verdict.COMMIT if outcome == "committed" else Verdict.ABORT
@@ -440,9 +453,9 @@ def record(
             _check_joined_branches(config, client.cluster_id(), txid, branches, without)
         if verdict is Verdict.ABORT and config.resources:
             parsed = TxId.parse(txid)
-            check_can_roll_back(
-                _collect_evidence(config, client.cluster_id(), parsed), parsed, "Record it as committed"
-            )
+            names, unreadable = find_markers(config.resources, client.cluster_id(), parsed, _MARKERS_TIMEOUT_S)
+            check_can_roll_back(parsed, names, "Record it as committed")
+            _warn(_describe_unchecked(unreadable))
         return _print_outcome(client.record_outcome(txid, verdict, branches, who, why), output)
 
 

@@ -45,8 +45,9 @@ def for_lost_decision(txid: TxId) -> str:
     keep = "Do not abort the transaction or undo its changes"
     if txid.ms > env.wall_ms() + ClockBounds.future_ms_max:  # beyond the lost range of any recovery
         return (
-            f"the ledger has lost this decision, and a recovery cannot cover a txid from a clock that was ahead. "
-            f"{keep}. Check its other branches, and make any missing change manually"
+            f"the ledger has lost this decision, and its txid is ahead of this machine's clock. {keep}. If this clock "
+            "is behind, correct it, stop the programs and all nodes, and run `raftcoord recover`. Otherwise a recovery "
+            "cannot cover the txid: check its other branches, and make any missing change manually"
         )
     return (
         "a branch commits only after the decision, so the ledger has probably lost it, for example because the nodes' "

@@ -262,8 +262,8 @@ class _ExplanationBuilder:
             if called := self._find_called_participants():
                 yield f"Its program has called {', '.join(called)}, and is still running or has ended."
             yield (
-                "If a participant has prepared it, its request for the outcome soon aborts it. To abort it now: "
-                f"raftcoord txn resolve {self._txid}."
+                "If a participant has prepared it, its request for the outcome soon aborts it. To abort it now, run "
+                f"this where the application runs: raftcoord txn resolve {self._txid}."
             )
             yield from (problem.text for problem in self._problems)  # any of these databases may have a prepared branch
             return

@@ -17,6 +17,8 @@ from __future__ import annotations
 
 import enum
 import math
+import threading
+import time
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -192,7 +194,9 @@ def build_plans(survey: EvidenceCollector, chosen: Choices) -> list[Plan]:
         if isinstance(each, Gid):
             _check_branch_choice(survey.transactions[each.txid], each, verdict, chosen.get(each.txid))
         elif verdict is Verdict.ABORT:
-            check_can_roll_back(survey, each, "Omit --roll-back to commit the other branches")
+            check_can_roll_back(
+                each, survey.transactions[each].committed_in, "Omit --roll-back to commit the other branches"
+            )
     made = []
     for txid, found in sorted(survey.transactions.items()):
         outcome, why = _choose_verdict(survey, found, chosen.get(txid))
@@ -230,9 +234,34 @@ def _choose_joined_verdict(survey: EvidenceCollector, gid: Gid, chosen: Choices)
     return chosen[gid], "the operator has chosen this outcome"
 
 
-def check_can_roll_back(survey: EvidenceCollector, txid: TxId, advice: str) -> None:
-    """Raise LocalProtocolError if a branch of the transaction has committed."""
-    if names := survey.transactions[txid].committed_in:
+def find_markers(
+    resources: Sequence[ResourceConfig], cluster: str, txid: TxId, timeout_s: float
+) -> tuple[str, dict[str, str]]:
+    """Return the names of the branches that have a commit marker, and the error of each unreadable resource."""
+    results: dict[str, list[Gid] | str] = {each.name: f"no response in {timeout_s:g} s" for each in resources}
+
+    def read(resource: ResourceConfig) -> None:
+        try:
+            with session_of(resource) as session:
+                results[resource.name] = list(session.run(session.dialect.list_markers(cluster, txid)))
+        except (ConfigError, Unavailable) as error:
+            results[resource.name] = str(error)
+
+    # Daemon threads, so that a database that hangs does not delay the exit.
+    threads = [threading.Thread(target=read, args=(each,), daemon=True) for each in resources]
+    deadline = time.monotonic() + timeout_s
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(0.0, deadline - time.monotonic()))
+    found = dict(results)
+    names = {gid.branch for each in found.values() if isinstance(each, list) for gid in each}
+    return ", ".join(sorted(names)), {name: each for name, each in found.items() if isinstance(each, str)}
+
+
+def check_can_roll_back(txid: TxId, names: str, advice: str) -> None:
+    """Raise LocalProtocolError if ``names`` lists any committed branch of the transaction."""
+    if names:
         raise LocalProtocolError(
             f"transaction {txid} is committed in {names}, so a rollback would split it. Nothing was changed. {advice}"
         )

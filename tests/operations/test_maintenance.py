@@ -70,8 +70,8 @@ def test_steps_before_database_upgrade_finish_prepared_branches(grown: Hosts) ->
         client.decide(committed, COMMIT, ["stock"])
 
     def follow() -> bool:
-        for _, line in commands("upgrade.md", "Upgrade a database server"):
-            listed = grown.call(grown.directory("host1"), line.removeprefix("raftcoord ")).stdout
+        lines = [line.removeprefix("raftcoord ") for _, line in commands("upgrade.md", "Upgrade a database server")]
+        listed = "".join([grown.call(grown.directory("host1"), line).stdout for line in lines][1:])
         return str(committed) not in listed and str(undecided) not in listed
 
     until(follow, "no branch is listed")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import re
@@ -20,6 +21,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster
 from tests.operations.manual import blocks, commands
 from tests.support.shell import Ended, raftcoord
+from tests.support.until import until
 
 pytestmark = pytest.mark.slow("it starts a node and a resolver several times")
 
@@ -90,10 +92,16 @@ def test_advice_after_rollback_to_snapshot_keeps_committed_orders(shop: Shop) ->
     for text in advice:
         assert re.findall(r"raftcoord (recover|txn \w+)", text) == ["recover"], text
 
+    elsewhere = ["-c", str(shop.data / "without-resources.yaml")]
+    Path(elsewhere[1]).write_text(dataclasses.replace(Config.load(shop.data), resources=()).to_yaml())
+    why = ["txn", "why", str(orders[1]), "-o", "json", *elsewhere]
+    until(lambda: any(each.startswith("stock ") for each in json.loads(raftcoord(*why).stdout)["unknown"]), "it warns")
+    assert raftcoord("txn", "resolve", str(orders[2]), *elsewhere).code == 2
+
     with chdir(shop.root):
-        for _, line in commands("backup.md", "Nodes that were restored from snapshots"):
-            recovered = raftcoord(*line.replace("-y", "-y --ahead 0").split()[1:])
-    assert (recovered.code, "snapshot" in recovered.stderr) == (0, True)
+        lines = [line for _, line in commands("backup.md", "Nodes that were restored from snapshots")]
+        down, recovered, up = (raftcoord(*line.replace("--ahead 5", "--ahead 0").split()[1:]) for line in lines)
+    assert (down.code, recovered.code, up.code, "snapshot" in recovered.stderr) == (0, 0, 0, True)
     orders.append(shop.order())
     assert shop.order("order-3") == orders[2]
     assert shop.call("doctor --audit").code == 0

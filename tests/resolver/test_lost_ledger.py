@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import secrets
+import socket
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
@@ -19,6 +20,7 @@ from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.resolver import lost
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ON_MYSQL
@@ -196,6 +198,23 @@ def test_marker_prevents_manual_abort(order: Order, client: Client) -> None:
     order.commit_half()
     ended = order.run("txn", "record", str(order.txid), "aborted", "--as", "ann", "--why", "a guess")
     assert (ended.code, "is committed in orders" in ended.stderr) == (2, True)
+
+
+@with_drivers("psycopg")
+def test_resolve_sees_marker_without_listing_branches(order: Order, client: Client, monkeypatch: Any) -> None:
+    """In MySQL, listing the prepared branches needs a privilege that reading the markers does not."""
+    order.cluster = client.cluster_id()
+    order.commit_half()
+    with monkeypatch.context() as patch:
+        patch.delattr(type(order.orders.dialect), "list_prepared")
+        ended = order.run("txn", "resolve", str(order.txid))
+    assert (ended.code, "raftcoord recover" in ended.stderr) == (2, True)
+
+
+def test_search_for_markers_does_not_wait_for_hung_database() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as hung:
+        resource = ResourceConfig("orders", f"postgresql://127.0.0.1:{hung.getsockname()[1]}/orders")
+        assert lost.find_markers([resource], "0" * 16, TxId.new(), 0.05) == ("", {"orders": "no response in 0.05 s"})
 
 
 @with_drivers("psycopg")

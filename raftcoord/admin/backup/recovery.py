@@ -198,15 +198,14 @@ def _newest_times_ms(ledger: Path, now_ms: int) -> list[int]:
 def checked_now_ms(now_ms: int, copy: Path) -> int:
     """Validate the clock against the ledger in ``copy``, and return the time to use for the recovery.
 
-    The reference is the median time of the last decisions, because a single node's clock may have been wrong. If the
-    very last decision is earlier, a clock was corrected, and that time is the reference. The result is the later of the
-    reference and ``now_ms``.
+    The reference is the median time of the last decisions, because a single node's clock may have been wrong. The
+    result is the later of that median and ``now_ms``.
 
-    Raises ConfigError if ``now_ms`` is far behind the reference. Recovery would treat transactions decided after
+    Raises ConfigError if ``now_ms`` is far behind the median. Recovery would treat transactions decided after
     ``now_ms`` as undecided, and abort them.
     """
     times_ms = _newest_times_ms(copy, now_ms)
-    known_ms = min(statistics.median_low(times_ms), times_ms[0]) if times_ms else 0
+    known_ms = statistics.median_low(times_ms) if times_ms else 0
     if now_ms + ClockBounds().spread_ms_max < known_ms:
         raise ConfigError(
             f"this machine's clock shows {format_timestamp(now_ms)}, but the ledger has decisions from "

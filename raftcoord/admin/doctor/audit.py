@@ -306,7 +306,11 @@ class Audit:
                 f"each call that succeeded, and --without SERVICE for the others, to: {fix}"
             )
         if not committed:
-            fix = f"if no other branch of the transaction is committed, run: {fix}"
+            fix = (
+                "the caller may have been told that it committed, so check the application's log. If so, run "
+                f"`raftcoord txn record {txid} committed{options} --as NAME --why TEXT`. If not, and no other branch "
+                f"of the transaction is committed, run: {fix}"
+            )
         if txid.ms < horizon_ms:
             fix = _PAST_HORIZON_ADVICE
         others = f"{', '.join(committed)} committed it" if committed else "none of the checked branches has committed"

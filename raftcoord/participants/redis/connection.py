@@ -191,5 +191,7 @@ def _settings_advice(settings: Mapping[str, str]) -> str:
             "Wait until `INFO` shows aof_rewrite_scheduled:0, aof_rewrite_in_progress:0 and "
             "aof_last_bgrewrite_status:ok"
         )
-    steps.append("Then run `CONFIG REWRITE`, or change the start command if it has no configuration file")
+    steps.append(
+        "Then run `CONFIG REWRITE`, and change the start command if it has these options or no configuration file"
+    )
     return ". ".join(steps)

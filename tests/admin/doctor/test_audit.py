@@ -100,7 +100,7 @@ def test_audit_reports_exactly_the_contradictions(bank: Bank, page: int, monkeyp
 
 
 def test_marker_without_commit_decision_is_kept(tmp_path: Path, request: pytest.FixtureRequest) -> None:
-    """Another recovery would not cover a txid from a fast clock, so the audit must not advise one."""
+    """A txid from the future comes from a fast clock, or the snapshot has also set this machine's clock back."""
     name = new_name()
     with closing(bank_of("sqlite", request, tmp_path)) as bank, running() as nodes:
         looked = witness(bank, name)
@@ -108,8 +108,8 @@ def test_marker_without_commit_decision_is_kept(tmp_path: Path, request: pytest.
         fast = committed(bank, nodes.gid(name, TxId.new(lost.ms + 3 * 86_400_000))).txid
         nodes.client.resolve(aborted)
         fixes = {each.txid: each.fix for each in audited(nodes, looked)[1]}
-    assert {txid for txid, fix in fixes.items() if "raftcoord recover" in fix} == {lost}
-    assert "Do not abort" in fixes[fast]
+    assert {txid for txid, fix in fixes.items() if "raftcoord recover" in fix} == {lost, fast}
+    assert fixes[fast].index("correct it") < fixes[fast].index("raftcoord recover") < fixes[fast].index("cannot cover")
     assert "keep this branch's changes" in fixes[aborted]
 
 
@@ -201,6 +201,7 @@ def test_advice_for_lost_decision_depends_on_other_branch_states(bank: Bank, tmp
         advice = {each.txid: each.fix for each in found}
         assert advice[paid.txid].startswith(f"raftcoord txn record {paid.txid} committed --branch till")
         assert f"raftcoord txn record {nobody.txid} aborted --branch till" in advice[nobody.txid]
+        assert f"raftcoord txn record {nobody.txid} committed --branch till" in advice[nobody.txid]
         assert (report.contradictions, report.lost) == (0, 2)
 
         nodes.client.record_outcome(paid.txid, Verdict.COMMIT, ["till"], "ann", "the other has it")
