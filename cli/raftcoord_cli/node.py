@@ -138,8 +138,11 @@ def run(name: str, config: Config, output: Output) -> None:
     Use this command under a service manager or in a container. The node logs to stderr, and prints one line on stdout
     when it is ready. You can omit NAME in a directory with one node, such as that of `raftcoord node join`.
     """
-    from raftcoord.node.main import run
+    from raftcoord.node.startup import importing_node
     from raftcoord.storage.known_members import local_nodes
+
+    with importing_node():
+        from raftcoord.node.main import run
 
     names = [str(each.name) for each in local_nodes(config)]
     if not name and len(names) > 1:

@@ -2,7 +2,9 @@
 
 import sys
 
-from raftcoord.node.main import main
+from raftcoord.node.startup import importing_node
 
 if __name__ == "__main__":
+    with importing_node():
+        from raftcoord.node.main import main
     sys.exit(main(sys.argv[1:]))
