@@ -107,6 +107,29 @@ def test_resolver_pauses_only_for_healthy_peers(url: str, changes: dict[str, Any
         assert pause.is_on == (pauses and is_allowed)
 
 
+@pytest.mark.parametrize("is_paused", [False, True])
+@pytest.mark.parametrize(
+    ("changes", "pauses"),
+    [
+        ({}, True),
+        ({"branch": "stock"}, False),
+        ({"reporter": "c" + "d" * 19 + "5555" + "00000001"}, False),
+        ({"reporter": "d" * 20 + "5554" + "00000001"}, False),
+        ({"reporter": "d" * 20 + "5555" + "f0000005"}, False),
+    ],
+    ids=["peer", "another name", "another database", "another user", "own report"],
+)
+def test_each_difference_alone_keeps_resolver_active(changes: dict[str, Any], pauses: bool, is_paused: bool) -> None:
+    """The other ids are lower than this resolver's, so their order cannot be the obstacle."""
+    pause = PauseController("url", is_allowed=True)
+    own, first, second = (
+        report(pause, reporter="d" * 20 + "5555" + end) for end in ("f0000005", "00000001", "00000002")
+    )
+    pause.is_on = is_paused
+    pause.update(own, [first | changes, second], 0)
+    assert pause.is_on == pauses
+
+
 def test_paused_resolver_disconnects_and_resumes_when_others_stop(
     pg: PostgreSqlBank, config: Config, monkeypatch: pytest.MonkeyPatch
 ) -> None:

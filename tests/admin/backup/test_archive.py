@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import re
@@ -11,7 +12,7 @@ import threading
 import time
 import zipfile
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, nullcontext
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -21,7 +22,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftcoord import limits
-from raftcoord.admin.backup import archive, recovery, scratch, survivors
+from raftcoord.admin.backup import archive, guard, recovery, scratch, survivors
 from raftcoord.admin.backup.recovery import find_running_nodes
 from raftcoord.config import Address, Config
 from raftcoord.consensus.engine import REGULAR
@@ -34,11 +35,14 @@ from raftcoord.core.tables.horizon import AdvanceHorizon
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.members import make_initial_members
 from raftcoord.core.tables.table import NO_CHANGES
+from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, CorruptionError, RaftcoordError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.processes.ports import find_free_ports
 from raftcoord.storage import files
 from raftcoord.storage.directory import DirectoryLock
+from raftcoord.storage.known_members import MemberRecord, save_record
 from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import NodeName, State, TxId, Verdict
 from raftcoord_cli import backup as cli_backup
@@ -759,7 +763,7 @@ def test_recover_refuses_lagging_clock(config: Config) -> None:
 FAST_MS = [T.ms + 3 * 86_400_000 + 2_000 * number for number in range(300)]
 
 
-@pytest.mark.parametrize("later", [1, 110])
+@pytest.mark.parametrize("later", [51, 110])
 def test_corrected_fast_clock_does_not_block_recovery(config: Config, later: int) -> None:
     file = with_decisions_at(config, FAST_MS + [NOW_MS + 2_000 * number for number in range(later)])
     last_ms = NOW_MS + 2_000 * (later - 1)
@@ -772,6 +776,11 @@ def test_corrected_fast_clock_does_not_block_recovery(config: Config, later: int
 
 def test_earlier_fast_clock_does_not_hide_lagging_clock(config: Config) -> None:
     with_decisions_at(config, [NOW_MS] * 200 + FAST_MS + [NOW_MS + 3_600_000] * 110)
+    assert recover_at(NOW_MS, config, "recover").exit_code == 2
+
+
+def test_one_decision_from_slow_clock_does_not_hide_lagging_clock(config: Config) -> None:
+    with_decisions_at(config, [NOW_MS + 3_600_000] * 30 + [NOW_MS])
     assert recover_at(NOW_MS, config, "recover").exit_code == 2
 
 
@@ -795,6 +804,44 @@ def held(address: Address) -> Iterator[None]:
     """Hold the port without responding, like a node that is suspended or rejects the certificate."""
     with socket.create_server((address.host, address.port)):
         yield
+
+
+@pytest.mark.parametrize(
+    ("differences", "is_test"),
+    [
+        ("", True),
+        ("databases", False),
+        ("databases, same names", True),
+        ("an original address", False),
+        ("invitations", False),
+        ("a running node", False),
+    ],
+)
+def test_restore_next_to_running_cluster_is_allowed_only_as_a_test(
+    config: Config, differences: str, is_test: bool
+) -> None:
+    """Each refusal has one cause. A copied cluster.yaml with other addresses may keep its databases."""
+    original = {name: Address("127.0.0.2", port) for name, port in zip("abc", find_free_ports(3), strict=True)}
+    running, *_ = original.values()
+    if "same names" in differences:
+        original = dict(zip(("n1", "n2", "n3"), original.values(), strict=True))
+    if "address" in differences:
+        original["c"] = config.node("n3").peer
+    if "databases" in differences:
+        config = dataclasses.replace(config, resources=(ResourceConfig("orders", "postgresql://127.0.0.1/orders"),))
+    if "invitations" in differences:
+        save_record(config, MemberRecord(CLUSTER, 1, []))
+    members = make_initial_members(
+        {name: (number, "", str(peer), str(peer)) for number, (name, peer) in enumerate(original.items())}
+    )
+    warnings: list[str] = []
+    with (
+        held(running),
+        held(config.node("n2").peer) if "running" in differences else nullcontext(),
+        nullcontext() if is_test else pytest.raises(ConfigError, match="the cluster is running"),
+    ):
+        guard.check_nodes_stopped(config, "n1", members, warnings.append)
+    assert len(warnings) == is_test
 
 
 @pytest.mark.parametrize("port", ["client", "peer"])

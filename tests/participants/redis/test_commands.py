@@ -141,6 +141,7 @@ def test_command_count_is_independent_of_collection_size(server: Server, scripte
         (lambda db: db.set("m", db.incr("n")), "INCRBY has no result"),
         (lambda db: db.mget("x", b"first"), "already written"),
         (lambda db: (db.hset("h", 1, 2), db.hget("h", "1")), "already written"),
+        (lambda db: (db.hset("h", 1, 2), db.hmget("h", "0", "1")), "already written"),
         (lambda db: (db.hset("h", 1, 2), db.hlen("h")), "already written"),
         (lambda db: (db.delete("h"), db.hget("h", 1)), "already written"),
         (lambda db: (db.zadd("z", {"a": 1, "b": 2}, nx=True), db.zscore("z", "a")), "already written"),
@@ -200,6 +201,24 @@ def test_function_is_retried_after_concurrent_write(server: Server, scripted: Sc
 
     assert scripted.vote(add_100) == Vote.yes()
     assert server.db.get("n") == b"130"
+
+
+@pytest.mark.parametrize("changed", KEYS)
+@pytest.mark.parametrize("command", ["mget", "exists", "sdiff", "sinter", "sunion"])
+def test_function_is_retried_if_any_key_of_a_read_changes(
+    command: str, changed: str, server: Server, scripted: Scripted
+) -> None:
+    """Otherwise a cart whose items are read together could take one that another order has just sold."""
+    runs: list[Any] = []
+
+    def reserve(db: Any) -> None:
+        runs.append(getattr(db, command)(*KEYS))
+        if len(runs) == 1:
+            server.db.sadd(changed, "sold")
+        db.set("runs", len(runs))
+
+    assert scripted.vote(reserve) == Vote.yes()
+    assert server.db.get("runs") == b"2"
 
 
 def test_function_is_retried_if_it_votes_no_on_inconsistent_reads(server: Server, scripted: Scripted) -> None:
