@@ -7,7 +7,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterable
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import lru_cache
 from inspect import iscoroutinefunction
 from time import sleep
 from typing import Any, Final
@@ -188,9 +187,3 @@ def warn_if_steps_committed(status: int, committed: Request | None) -> None:
             committed.txid,
             status,
         )
-
-
-@lru_cache(maxsize=1024)
-def warn_once(message: str) -> None:
-    """Log a warning unless the same message was already logged, so that it does not repeat on every request."""
-    _log.warning("%s", message)

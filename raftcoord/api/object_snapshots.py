@@ -20,16 +20,19 @@ from contextlib import suppress
 from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag, auto
-from functools import lru_cache, partial, reduce
+from functools import partial, reduce
 from operator import or_
 from typing import Any, Final, NoReturn
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord.api import modules, subclasses
 from raftcoord.api.plain import SCALAR_TYPES, is_model, is_struct
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
+
+_log: Final = logging.getLogger("raftcoord.values")
 
 EXACT_LEAVES: Final = frozenset(SCALAR_TYPES) - {bytearray, memoryview}
 """The scalar types that keep their exact type in a MessagePack round trip."""
@@ -81,11 +84,6 @@ class DoesNotFit(Exception):
 
 class TooLarge(LocalProtocolError):
     """A value exceeds the size limit."""
-
-
-@lru_cache(maxsize=1024)
-def warn_once(message: str) -> None:
-    logging.getLogger("raftcoord.values").warning("%s", message)
 
 
 # -- taking a snapshot
@@ -274,7 +272,7 @@ class SnapshotEncoder:
         if self._detail is DetailLevel.COPY and not isinstance(value, memoryview):
             return _CopiedValue(value)
         if self._detail is DetailLevel.TYPES:
-            warn_once(f"a value of type {type(value).__module__}.{type(value).__qualname__} is stored {how}")
+            warn_once(_log, f"a value of type {type(value).__module__}.{type(value).__qualname__} is stored {how}")
         return snapshot
 
     def _encode_time(self, value: datetime | time) -> Payload:
@@ -472,7 +470,9 @@ class Restorer:
             if not members:
                 return by_value
             if _is_renamed_member(by_value, value, members):
-                warn_once(f"the enum {kind.__name__} lacks a stored name, so the member with the same value is used")
+                warn_once(
+                    _log, f"the enum {kind.__name__} lacks a stored name, so the member with the same value is used"
+                )
                 return by_value
             return reduce(or_, (kind[each] for each in members))
         except (KeyError, TypeError, ValueError):
@@ -502,7 +502,9 @@ class Restorer:
                 kind, content, state and {at: self.restore(each, None) for at, each in state.items()}
             )
         if name:  # an SDK may import its classes only when it needs them
-            warn_once(f"the class {name} was not found, so its value is restored as a built-in type; import its module")
+            warn_once(
+                _log, f"the class {name} was not found, so its value is restored as a built-in type; import its module"
+            )
         return subclasses.AttributeDict(content) if has_access else content
 
     def _resolve_class(self, name: str, fallback: _Fallback | None, attributes: dict[str, Payload] | None) -> Any:

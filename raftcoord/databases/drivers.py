@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.log_once import warn_once
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
@@ -102,7 +103,7 @@ class Connector:
         base, options = kind.place.split(url)
         self._warnings = tuple(options.remove_unsupported(self._session_class.supports_option, driver.display_name))
         for warning in self._warnings:
-            _warn_once(warning)
+            warn_once(log, f"{warning}; correct or remove it")
         self._keepalive = {name: value for name in KEEPALIVE_OPTIONS if (value := options.get_int(name)) is not None}
         self.hosts = kind.place.hosts(base, options)
 
@@ -119,11 +120,6 @@ class Connector:
         enable_keepalive(made.fileno(), self._keepalive)
         made.answer_s, made.host, made.warnings = limits.RESOURCE_ANSWER_MS / 1000, host, self._warnings
         return made
-
-
-@lru_cache(maxsize=256)
-def _warn_once(warning: str) -> None:
-    log.warning("%s; correct or remove it", warning)
 
 
 def _find_driver(connection: Any) -> Driver | None:

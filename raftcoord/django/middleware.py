@@ -22,7 +22,7 @@ from raftcoord._frameworks.http import NOT_COMMITTED, answer
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.django import private
-from raftcoord.django.block import Block, in_thread
+from raftcoord.django.block import DEFAULT_TIMEOUT_S, Block, in_thread
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
 
 _TRANSACTION_ATTRIBUTE: Final = "_raftcoord_open"
@@ -52,7 +52,7 @@ class AtomicRequests:
         client: Client | Callable[[], Client],
         branches: Mapping[str, str],
         *,
-        timeout: float = 10.0,
+        timeout: float = DEFAULT_TIMEOUT_S,
         wait: str = fields.DECIDED,
         ask: str = "",
     ) -> None:

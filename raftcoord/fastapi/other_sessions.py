@@ -22,7 +22,7 @@ from fastapi import BackgroundTasks, Request
 from sqlalchemy import event, orm
 from sqlalchemy.exc import UnboundExecutionError
 
-from raftcoord._frameworks.exchange import warn_once
+from raftcoord._internal.log_once import warn_once
 from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.fastapi.internals import dependencies_of, middleware_of
 from raftcoord.fastapi.sessions import get_sync_session
@@ -115,8 +115,9 @@ class OtherSessionWatcher(ExitStack):
                 )
             self._accepted.append(get_sync_session(other))
             warn_once(
+                _log,
                 f"{self._name} has changed objects in a second session, which must commit separately, so a crash can "
-                f"lose these changes. {_ADVICE}"
+                f"lose these changes. {_ADVICE}",
             )
 
     def watch_for_lost_changes(self) -> None:

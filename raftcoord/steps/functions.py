@@ -7,10 +7,11 @@ import logging
 import math
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import lru_cache, wraps
+from functools import wraps
 from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, Protocol, Self, TypeVar, overload
 
 from raftcoord import limits
+from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.user_code import check_signature
 from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
@@ -285,21 +286,19 @@ def _validate_refusal(kind: object) -> type[Exception]:
                 f"refused={kind.__name__} includes {unknown.__name__}, which can be raised even if the provider has "
                 "processed the request; list only exceptions that guarantee that the request had no effect"
             )
-    _warn_of_timeouts(kind)  # type: ignore[arg-type]  # a class is hashable
+    _warn_of_timeouts(kind)
     return kind
 
 
-@lru_cache
 def _warn_of_timeouts(kind: type[Exception]) -> None:
     included = [kind]
     for each in included:
         if issubclass(each, TimeoutError) or _LOST_RESPONSE_PATTERN.search(each.__name__):
-            _log.warning(
-                "refused=%s includes %s, which appears to cover timeouts or lost connections. The provider may have "
-                "processed such a request, but a refused step is not undone. List only exceptions that guarantee that "
-                "the request had no effect",
-                kind.__name__,
-                each.__name__,
+            warn_once(
+                _log,
+                f"refused={kind.__name__} includes {each.__name__}, which appears to cover timeouts or lost "
+                "connections. The provider may have processed such a request, but a refused step is not undone. List "
+                "only exceptions that guarantee that the request had no effect",
             )
             return
         included += each.__subclasses__()

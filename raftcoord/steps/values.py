@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import logging
 from functools import partial
 from hashlib import sha256
 from typing import Any, Final
 
 import msgpack
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord.api import modules
-from raftcoord.api.object_snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge, warn_once
+from raftcoord.api.object_snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
+
+_log: Final = logging.getLogger("raftcoord.values")
 
 _FINGERPRINT_BYTES_MAX: Final = 1 << 30
 """The size limit for fingerprints. It is generous because only their hash is stored."""
@@ -27,8 +31,9 @@ def dump(value: object, what: str, bytes_max: int) -> str:
         if has_more_data:
             raise
     warn_once(
+        _log,
         f"{what}: the value exceeds {bytes_max} bytes when its class names are included, so instances of subclasses "
-        "are stored as their built-in base types; use an id instead of the value"
+        "are stored as their built-in base types; use an id instead of the value",
     )
     return packed.hex()
 

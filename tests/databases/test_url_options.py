@@ -38,7 +38,6 @@ POSTGRESQL = ["psycopg", "pg8000", *nightly("psycopg2")]
 def kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Make the module of the parameter the only installed driver. Returns its kind of database."""
     import_or_skip(request.param)
-    drivers._warn_once.cache_clear()
     return the_only(request.param, monkeypatch)
 
 

@@ -27,6 +27,7 @@ from rest_framework.response import Response
 from shop.models import Item, Order
 
 from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
+from raftcoord._internal.log_once import warn_once
 from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
 from raftcoord.integrations.django_requests import AtomicRequests
@@ -86,6 +87,7 @@ def post(view: str = "plain", key: str | None = "k", **body: Any) -> Any:
 
 @pytest.fixture(autouse=True)
 def provider(monkeypatch: pytest.MonkeyPatch) -> Provider:
+    warn_once.cache_clear()
     monkeypatch.setattr(providers, "current", Provider())
     return providers.current
 

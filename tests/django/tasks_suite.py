@@ -112,7 +112,8 @@ def test_task_works_in_admin(sent: Sent, receivers: Any) -> None:
 
 @pytest.mark.usefixtures("atomic_requests")
 def test_task_under_atomic_requests_runs_only_if_request_commits(sent: Sent, monkeypatch: Any) -> None:
-    monkeypatch.setattr("raftcoord.django.tasks.warn_once", (warnings := []).append)
+    warnings: list[str] = []
+    monkeypatch.setattr("raftcoord.django.tasks.warn_once", lambda _, message: warnings.append(message))
     serve(lambda _: HttpResponse([alone("alone"), in_block("block")]))()
     assert "separate transaction on 'stock'" in warnings[0]
     with pytest.raises(ZeroDivisionError):

@@ -16,7 +16,6 @@ from fastapi import BackgroundTasks, Depends, FastAPI, Header, HTTPException, Re
 from sqlalchemy import create_engine, orm, select, text, update
 
 from raftcoord import LocalProtocolError, Refused, Unavailable
-from raftcoord._frameworks.exchange import warn_once
 from raftcoord.fastapi import AsyncSession, Session, atomic, attach
 from raftcoord.steps.home import find_homes
 from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_of, web_client
@@ -58,7 +57,6 @@ class Site:
 
 @pytest.fixture
 def site(shop: Shop, caplog: pytest.LogCaptureFixture) -> Site:
-    warn_once.cache_clear()
     caplog.set_level(logging.WARNING, "raftcoord.http")
     return Site(shop)
 

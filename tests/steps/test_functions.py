@@ -329,7 +329,6 @@ def test_older_task_definition_is_refused_unless_uniquely_named() -> None:
 def test_refused_option_covering_timeout_errors_warns_once(
     names: str, warnings: int, caplog: pytest.LogCaptureFixture
 ) -> None:
-    functions._warn_of_timeouts.cache_clear()
     for kind in map(pkgutil.resolve_name, names.split()):
         caplog.clear()
         for _ in range(2):

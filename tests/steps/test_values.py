@@ -17,7 +17,7 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 
-from raftcoord.api.object_snapshots import DoesNotFit, warn_once
+from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.api.payloads import validate_payload
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
@@ -78,11 +78,6 @@ def dump(value: object) -> str:
 def described(value: Any) -> object:
     items = list(value) if isinstance(value, list) else None
     return type(value), value, items, repr(value), getattr(value, "__dict__", None)
-
-
-@pytest.fixture(autouse=True)
-def _no_earlier_warnings() -> None:
-    warn_once.cache_clear()
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,17 @@ not run again. A second attempt is therefore only possible if they have done not
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from sqlalchemy import inspect
 from sqlalchemy.exc import DBAPIError, InvalidRequestError
 from sqlalchemy.orm import SessionTransaction
 
 from raftcoord._frameworks.common import run_with_retries
-from raftcoord._frameworks.exchange import warn_once
+from raftcoord._internal.log_once import warn_once
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
@@ -23,6 +24,8 @@ from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
+
+_log: Final = logging.getLogger("raftcoord.http")
 
 if TYPE_CHECKING:
     from raftcoord.integrations.sqlalchemy.session import Session
@@ -69,14 +72,16 @@ class SharedSession:
                 internals.redirect_block(self._block, session)
         if self._has_deferred_commit and not self._is_committed:
             warn_once(
+                _log,
                 f"{self._name} called session.commit() and then failed, so even the changes made before that call "
-                "were rolled back. Use a separate session for a change that must survive a failure"
+                "were rolled back. Use a separate session for a change that must survive a failure",
             )
         if self._has_work and not self._is_committed:
             warn_once(
+                _log,
                 f"a request to {self._name} failed or was answered with a stored response, so any uncommitted changes "
                 "made by the endpoint's dependencies were rolled back. If a dependency must write on every request, "
-                "commit in that dependency"
+                "commit in that dependency",
             )
 
     def enable_fresh_reads(self, *, can_expire: bool) -> None:
@@ -146,9 +151,10 @@ class SharedSession:
         if self._has_work and attempts > 1:
             attempts = 1
             warn_once(
+                _log,
                 f"{self._name} gets only one attempt, because its dependencies have written rows, taken locks or "
                 "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
-                "commit them in the dependency"
+                "commit them in the dependency",
             )
         loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 or join else []
 
