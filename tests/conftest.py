@@ -19,13 +19,18 @@ from typing import Any
 
 import pytest
 
+from raftcoord import Client
+from raftcoord._internal.log_once import warn_once
+from raftcoord.config import Config
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.releases import sources
 from tests.support.paths import ROOT
 from tests.support.servers import SharedServers, initialized_once
 
-pytest_plugins = ["tests.support.effort", "tests.support.markers"]
+pytest_plugins = ["tests.support.effort", "tests.support.fork_server", "tests.support.markers", "tests.support.shards"]
 
 NOT_TESTED = "NOT TESTED: "
 LEFT_OUT = pytest.StashKey[int]()
@@ -41,6 +46,7 @@ def pytest_configure() -> None:
     # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only
     # one, and its key was thrown away. No test connects to another host.
     os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")
+    os.environ["PGGSSENCMODE"] = "disable"  # or libpq looks for Kerberos credentials at every connection
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that: Ctrl-C could not be tested.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -102,9 +108,11 @@ def _skipping() -> Iterator[Any]:
 def pytest_runtest_setup() -> Iterator[Any]:
     """See ``_skipping``.
 
-    Undo the umask of a command that was called in this process: a database server reads files of a test.
+    Undo the umask of a command that was called in this process: a database server reads files of a test. Forget the
+    warnings that earlier tests have logged.
     """
     os.umask(0o022)
+    warn_once.cache_clear()
     return (yield from _skipping())
 
 
@@ -125,8 +133,9 @@ def pytest_deselected(items: list[pytest.Item]) -> None:
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Take the count of a worker of pytest-xdist. All workers have the same."""
-    node.config.stash[LEFT_OUT] = getattr(node, "workeroutput", {}).get("left_out", 0)
+    """Take the count of a worker of pytest-xdist. All workers have the same, unless each has its own files."""
+    others = node.config.stash.get(LEFT_OUT, 0) if node.workerinput["is_shard"] else 0
+    node.config.stash[LEFT_OUT] = others + getattr(node, "workeroutput", {}).get("left_out", 0)
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
@@ -155,6 +164,7 @@ def _directory_of_run(request: pytest.FixtureRequest, tmp_path_factory: pytest.T
     directory = tmp_path_factory.getbasetemp()
     if hasattr(request.config, "workerinput"):  # a worker has its own, in the directory of the run
         directory = directory.parent
+    sources.SHARED.append(directory)
     with initialized_once(directory):
         yield directory
 
@@ -185,6 +195,27 @@ def mariadb(_servers: SharedServers) -> DatabaseServer:
 def mysql(_servers: SharedServers) -> DatabaseServer:
     """A MySQL without fsync, which all workers share."""
     return _servers.use("mysql")
+
+
+@pytest.fixture(scope="session")
+def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Config]:
+    """A cluster of one node, as a process. Do not import this fixture: each import would start another node."""
+    made = write_local_config(tmp_path_factory.mktemp("cluster"), nodes=1)
+    cluster = LocalCluster(made, throwaway=True)
+    cluster.start_all()
+    try:
+        yield made
+    finally:
+        for node in made.nodes:
+            cluster.kill(node.name)
+
+
+@pytest.fixture(scope="session")
+def client(config: Config) -> Iterator[Client]:
+    """A client of that cluster, after its first leader was elected."""
+    with Client.from_config(config) as made:
+        made.cluster_id(timeout=20)
+        yield made
 
 
 def _running(server: DatabaseServer) -> Iterator[DatabaseServer]:

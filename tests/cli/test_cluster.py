@@ -22,7 +22,7 @@ from raftcoord_cli import node
 from tests.support.shell import Shell, Site
 from tests.support.until import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
 PAY = {
     "branches": {

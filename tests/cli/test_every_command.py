@@ -342,6 +342,7 @@ def test_long_running_commands_exit_130_on_ctrl_c(arguments: tuple[str, ...], fi
     assert "interrupted" in stdout + stderr
 
 
+@pytest.mark.real_start
 def test_ctrl_c_during_imports_exits_130(tmp_path: Path) -> None:
     (tmp_path / "click.py").write_text("raise KeyboardInterrupt\n")
     command = [sys.executable, "-c", "from raftcoord_cli.entry import main; main()", "status"]

@@ -23,7 +23,7 @@ from tests.support.paths import ROOT
 from tests.support.shell import raftcoord
 from tests.support.until import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
 A, B = (f"{{name: {name}, url: 'sqlite:////tmp/{name}'}}" for name in "ab")
 

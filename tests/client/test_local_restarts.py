@@ -24,7 +24,7 @@ from raftcoord.processes.supervisor import LocalSupervisor
 from tests.support.shell import raftcoord
 from tests.support.until import until
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
 READY = "echo raftcoord node n1 ready; exec sleep 60"
 FAILS = "echo the disk is full; exit 1"

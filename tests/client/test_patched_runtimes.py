@@ -19,6 +19,8 @@ from raftcoord import COMMIT, Client, TxId, Unavailable, testing
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.rpc.sockets import is_ready
 
+pytestmark = pytest.mark.real_start
+
 
 @contextmanager
 def frozen_time() -> Iterator[None]:

@@ -9,6 +9,8 @@ import pytest
 import raftcoord
 from tests.support.paths import ROOT
 
+pytestmark = pytest.mark.real_start
+
 
 def test_all_public_names_exist() -> None:
     for name in raftcoord.__all__:

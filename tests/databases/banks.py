@@ -149,8 +149,7 @@ class PostgreSqlBank(Bank):
         while marks and self.closed[server.directory]:
             self.database, self._schema = self.closed[server.directory].pop()
             self._open(server.url(self.database))
-            if self.sql(SCHEMA) == [(self._schema,)]:
-                self._empty()
+            if self._restore():
                 return
             self.other.close()
             self._drop()
@@ -163,14 +162,32 @@ class PostgreSqlBank(Bank):
             str(schema) if marks else ""
         )  # no later bank may take over this database, because new banks have a marker table
 
-    def _empty(self) -> None:
-        """Restore the rows, after ending sessions that an earlier test left open: they may hold locks."""
+    def _restore(self) -> bool:
+        """Return whether the database could be made as it was when it was new.
+
+        Sessions that an earlier test left open may hold locks, so they are ended first.
+        """
+        if self.sql("SELECT 1 FROM pg_prepared_xacts WHERE database = current_database()"):
+            return False
         self.sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity "
             "WHERE datname = current_database() AND pid <> pg_backend_pid()"
         )
+        if self.sql(SCHEMA) != [(self._schema,)] and not self._drop_added_tables():
+            return False
         self.sql("DELETE FROM accounts; DELETE FROM raftcoord.marks; INSERT INTO accounts VALUES ('alice', 100)")
         self.other.run(self.dialect.create_marker_table())
+        return True
+
+    def _drop_added_tables(self) -> bool:
+        """Return whether that has restored the schema."""
+        added = self.sql(
+            "SELECT format('%I.%I', schemaname, tablename) FROM pg_tables "
+            "WHERE schemaname IN ('public', 'raftcoord') AND tablename NOT IN ('accounts', 'marks')"
+        )
+        if added:
+            self.sql(f"DROP TABLE {', '.join(name for (name,) in added)} CASCADE")
+        return self.sql(SCHEMA) == [(self._schema,)]
 
     def _drop(self) -> None:
         """Drop the database. PostgreSQL refuses that while a branch is prepared in it."""

@@ -1,4 +1,4 @@
-"""A single node shared by the whole test run, and support for coroutine tests."""
+"""Banks in each database, and support for coroutine tests."""
 
 from __future__ import annotations
 
@@ -9,9 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Client
-from raftcoord.config import Config
-from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import ASYNC, ON_MYSQL, SYNC, Made
@@ -31,27 +28,6 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 
     asyncio.run(run())
     return True
-
-
-@pytest.fixture(scope="session")
-def config(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Config]:
-    """A cluster of one node, as a process."""
-    made = write_local_config(tmp_path_factory.mktemp("cluster"), nodes=1)
-    cluster = LocalCluster(made, throwaway=True)
-    cluster.start_all()
-    try:
-        yield made
-    finally:
-        for node in made.nodes:
-            cluster.kill(node.name)
-
-
-@pytest.fixture(scope="session")
-def client(config: Config) -> Iterator[Client]:
-    """A client of that cluster, after its first leader was elected."""
-    with Client.from_config(config) as made:
-        made.cluster_id(timeout=20)
-        yield made
 
 
 @pytest.fixture

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -14,7 +14,7 @@ from raftcoord import TxId
 from raftcoord.databases import drivers
 from raftcoord.databases.gid import Gid, make
 from raftcoord.databases.owners import Owner
-from raftcoord.databases.programs import Occupied
+from raftcoord.databases.programs import Occupied, SqlError
 from raftcoord.databases.session import DriverSession
 from tests.databases.banks import CLUSTER, OTHER_CLUSTER, Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.support.until import Stopwatch
@@ -32,24 +32,24 @@ def bank_of(kind: str, request: pytest.FixtureRequest, tmp_path: Path, *, marks:
 def prepare(bank: Bank, gid: Gid, amount: int = -10) -> DriverSession:
     """Prepare a branch that adds ``amount`` to alice's account, or locks nothing if it is 0. The session stays open."""
     session = drivers.session(bank.connect(), gid.branch)
-    session.enter()
+    _retry_while_locked(session, session.enter)
     marks = bank.kind == "sqlite" or bank.other.run(bank.dialect.read_owners()) is not None
-    _begin(session, gid, checked=bank.kind != "sqlite")
+    _retry_while_locked(session, lambda: session.run(session.dialect.begin(gid, checked=bank.kind != "sqlite")))
     if amount:
         bank.add(session.given, amount)
     session.run(session.dialect.prepare(gid, marks=marks))
     return session
 
 
-def _begin(session: DriverSession, gid: Gid, *, checked: bool) -> None:
-    """Begin a branch. Like the client, retry while another connection, such as a resolver's, locks the SQLite file."""
+def _retry_while_locked(session: DriverSession, attempt: Callable[[], object]) -> None:
+    """Like the client, retry while another connection, such as a resolver's, locks the SQLite file."""
     watch = Stopwatch()
     while True:
         try:
-            session.run(session.dialect.begin(gid, checked=checked))
+            attempt()
             return
-        except Occupied:
-            if watch.is_past(10):
+        except (Occupied, SqlError) as error:
+            if watch.is_past(10) or not (isinstance(error, Occupied) or error.code in session.database.transient):
                 raise
         time.sleep(watch.pause_s())
 

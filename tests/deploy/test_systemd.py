@@ -20,7 +20,10 @@ INSTALLED = re.compile(r"/opt/\S+/bin(?=/)")
 EXPOSURE_MAX = 15
 """Maximum `systemd-analyze security` exposure score, out of 100. An unrestricted service scores 96."""
 
-pytestmark = pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here")
+pytestmark = [
+    pytest.mark.real_start,
+    pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="there is no systemd-analyze here"),
+]
 
 
 @pytest.fixture(params=sorted(path.name for path in UNITS.glob("*.service")))

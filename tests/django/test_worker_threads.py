@@ -10,10 +10,7 @@ from typing import Any
 import pytest
 
 from raftcoord.config import Config
-from tests.databases.conftest import config
 from tests.support.paths import program_environment
-
-__all__ = ["config"]
 
 MANAGE = """
 import sys, threading

@@ -20,12 +20,9 @@ from raftcoord.databases import registry
 from raftcoord.databases.owners import Owner
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank
-from tests.databases.conftest import client, config
 from tests.footprint import entry_points
 from tests.footprint.entry_points import NAMES, Case
 from tests.footprint.serial_trips import SerialTrips
-
-__all__ = ["client", "config"]
 
 ONE_PREPARED_BRANCH = {
     "postgresql": {"psycopg": 4, "psycopg-async": 4, "asyncpg": 5, "pg8000": 5, "psycopg2": 6},

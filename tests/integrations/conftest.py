@@ -1,7 +1,4 @@
-"""The node and the client are those of tests/databases.
-
-A shop is for the tests of SQLAlchemy, a site for those of Django.
-"""
+"""A shop for the tests of SQLAlchemy, and a site for those of Django."""
 
 from __future__ import annotations
 
@@ -12,12 +9,12 @@ import pytest
 from raftcoord import Client
 from raftcoord.config import Config
 from raftcoord.tools.database_servers import DatabaseServer
-from tests.databases.conftest import client, config, pytest_pyfunc_call
+from tests.databases.conftest import pytest_pyfunc_call
 from tests.integrations.shop import Shop
 from tests.integrations.site import Site
 from tests.integrations.world import HookedClient
 
-__all__ = ["client", "config", "pytest_pyfunc_call"]
+__all__ = ["pytest_pyfunc_call"]
 
 
 @pytest.fixture(scope="session")

@@ -22,6 +22,8 @@ from raftcoord.processes import readiness
 from raftcoord.processes.local_process import LocalProcess
 from tests.support.until import until
 
+pytestmark = pytest.mark.real_start
+
 SMALL = 4_000
 
 WRITER = """

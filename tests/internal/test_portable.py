@@ -108,6 +108,7 @@ def test_macos_open_file_limit_is_raised(monkeypatch: pytest.MonkeyPatch) -> Non
     assert granted == [10_240]
 
 
+@pytest.mark.real_start
 def test_macos_enables_keepalive() -> None:
     program = f"""
 import socket

@@ -20,6 +20,8 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import NodeName
 from tests.node.process_config import write_config
 
+pytestmark = pytest.mark.real_start
+
 
 @pytest.fixture
 def config(tmp_path: Path) -> Path:
@@ -144,3 +146,15 @@ def test_exposed_port_logs_warning(caplog: pytest.LogCaptureFixture) -> None:
     (record,) = caplog.records
     assert record.levelname == "WARNING"
     assert "its client port 10.0.0.1:2 is open to other machines (allow_remote)" in record.getMessage()
+
+
+def test_node_does_not_import_unused_encryption() -> None:
+    code = """
+import gc, sys
+from raftcoord.node.startup import importing_node
+with importing_node():
+    import raftcoord.node.main
+assert gc.isenabled() and not [name for name in sys.modules if name.startswith("cryptography")]
+import cryptography
+"""
+    subprocess.run([sys.executable, "-c", code], check=True)

@@ -13,6 +13,8 @@ from raftcoord.node.main import SystemdNotifier
 from raftcoord.processes import readiness
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 
+pytestmark = pytest.mark.real_start
+
 
 @pytest.fixture
 def manager(tmp_path: Path) -> socket.socket:

@@ -23,13 +23,13 @@ from raftcoord.steps import setup
 from raftcoord.steps.worker import StepWorker
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.databases.conftest import config, other
+from tests.databases.conftest import other
 from tests.steps.conftest import provider
 from tests.steps.provider import charge, confirm
 from tests.support.pages import block
 from tests.support.paths import ROOT
 
-__all__ = ["config", "other", "provider"]
+__all__ = ["other", "provider"]
 
 pytestmark = pytest.mark.usefixtures("provider")
 

@@ -13,6 +13,8 @@ from tests.participants.fake_node import FakeNode, listening
 from tests.participants.processes import cluster_yaml, line_of, process
 from tests.support.until import async_until
 
+pytestmark = pytest.mark.real_start
+
 ADD = [{"op": "add", "key": "alice", "amount": -10, "min": 0}]
 
 

@@ -25,6 +25,8 @@ from raftcoord_cli.main import main
 from tests.support.ports import CLOSED_PORT
 from tests.support.until import Stopwatch, until
 
+pytestmark = pytest.mark.real_start
+
 READY = "import signal; print('raftcoord node x ready: here', flush=True); signal.pause()"
 
 

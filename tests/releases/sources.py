@@ -2,20 +2,36 @@
 
 from __future__ import annotations
 
+import fcntl
 import subprocess
 from pathlib import Path
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
+SHARED: list[Path] = []
+"""The directory that all workers of this run share, once conftest.py has set it."""
 
 
 def unpack(revision: str, directory: Path, *more: str) -> Path:
-    """Put that commit's package and ``more`` folders into ``directory``. Skips the test if the commit is missing."""
-    command = ["git", "-C", str(ROOT), "archive", revision, "raftcoord", *more]
+    """Link that commit's package and ``more`` folders into ``directory``. Skips the test if the commit is missing.
+
+    All tests share the files, so that Python compiles each release once.
+    """
+    place = SHARED[0] / revision
+    with place.with_suffix(".unpacking").open("w") as unpacking:
+        fcntl.flock(unpacking, fcntl.LOCK_EX)
+        for name in ("raftcoord", *more):
+            if not (place / name).exists():
+                _extract(revision, name, place)
+            (directory / name).symlink_to(place / name)
+    return directory
+
+
+def _extract(revision: str, name: str, place: Path) -> None:
     try:
-        packed = subprocess.run(command, capture_output=True, check=True).stdout
+        packed = subprocess.run(["git", "-C", ROOT, "archive", revision, name], capture_output=True, check=True).stdout
     except (OSError, subprocess.CalledProcessError):
         pytest.skip(f"NOT TESTED: the release before is commit {revision}, which is not here: git fetch --unshallow")
-    subprocess.run(["tar", "-x", "-C", str(directory)], input=packed, check=True)
-    return directory
+    place.mkdir(exist_ok=True)
+    subprocess.run(["tar", "-x", "-C", place], input=packed, check=True)

@@ -9,6 +9,8 @@ import pytest
 
 from tests.releases.sources import ROOT, unpack
 
+pytestmark = pytest.mark.real_start
+
 PROGRAM = """
 import raftcoord
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach

@@ -17,11 +17,11 @@ from raftcoord.databases import drivers, schema
 from raftcoord.databases.session import execute
 from raftcoord.steps import tables
 from tests.databases.banks import Bank
-from tests.databases.conftest import bank, config, driver
+from tests.databases.conftest import bank, driver
 from tests.releases.sources import ROOT, unpack
 from tests.support.until import until
 
-__all__ = ["bank", "config", "driver"]
+__all__ = ["bank", "driver"]
 
 BEFORE = "6362dbdb"
 PROGRAM = Path(__file__).with_name("shop_of_a_release.py")

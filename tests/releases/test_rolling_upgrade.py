@@ -29,7 +29,7 @@ from tests.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
 from tests.releases.sources import ROOT, unpack
 from tests.support.shell import process
 
-pytestmark = pytest.mark.cluster
+pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
 BEFORE = "c6556bf5"
 """The last release with an older cluster version."""

@@ -13,6 +13,8 @@ import pytest
 from tests.support.pages import README, block
 from tests.support.paths import ROOT, program_environment
 
+pytestmark = pytest.mark.real_start
+
 GUIDES = ROOT / "docs" / "guides"
 
 SETTINGS = """

@@ -35,6 +35,8 @@ from tests.support.paths import ROOT
 from tests.support.sources import tree_of
 from tests.support.until import until
 
+pytestmark = pytest.mark.real_start
+
 DOCS = [*PAGES, *GENERATED, *sorted((ROOT / "tests").glob("*.md"))]
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 PROMISES = (ROOT / "tests" / "promises.md").read_text()

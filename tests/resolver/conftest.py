@@ -8,11 +8,11 @@ from typing import Any
 import pytest
 
 from tests.databases.banks import Bank
-from tests.databases.conftest import bank, client, config, driver, my, other, pg, pytest_pyfunc_call
+from tests.databases.conftest import bank, driver, my, other, pg, pytest_pyfunc_call
 from tests.databases.nodes import Nodes, running
 from tests.resolver.sweeps import ManualResolver
 
-__all__ = ["bank", "client", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
+__all__ = ["bank", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
 
 
 @pytest.fixture(scope="module")

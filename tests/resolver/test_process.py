@@ -130,7 +130,10 @@ def test_up_starts_resolver_and_status_shows_it(shop: Shop) -> None:
     assert shop.json("up", "-d")["resolver"] == shop.json("status")["resolver"]
 
 
+@pytest.mark.real_start
 def test_resolver_hides_credentials_in_argv_and_log(shop: Shop) -> None:
+    shop.cluster.resolver.kill()  # the fixture's was forked
+    shop.cluster.start_resolver()
     pid = shop.cluster.resolver.pid
     arguments = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
     assert arguments[1:4] == ["-m", "raftcoord.resolver", str(shop.path)]

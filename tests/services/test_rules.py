@@ -42,13 +42,13 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.testing import receipt
 from tests.databases.banks import Bank
-from tests.databases.conftest import client, config, other, pg
+from tests.databases.conftest import other, pg
 from tests.databases.prepared_branches import new_name
 from tests.releases.sources import unpack
 from tests.steps.shop import SPEND
 from tests.support.until import until
 
-__all__ = ["client", "config", "other", "pg"]
+__all__ = ["other", "pg"]
 
 Start = Callable[..., Client]
 

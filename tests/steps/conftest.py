@@ -13,13 +13,13 @@ from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord_cli.main import main
 from tests.databases.banks import Bank, SqliteBank
-from tests.databases.conftest import bank, config, driver, my, other, pg, pytest_pyfunc_call
+from tests.databases.conftest import bank, driver, my, other, pg, pytest_pyfunc_call
 from tests.databases.connections import Made
 from tests.steps import provider as providers
 from tests.steps.shop import Cli, Shop
 from tests.steps.workers import Gate
 
-__all__ = ["bank", "config", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
+__all__ = ["bank", "driver", "my", "other", "pg", "pytest_pyfunc_call"]
 
 
 @pytest.fixture

@@ -20,6 +20,8 @@ from raftcoord.steps.functions import STEPS, TASKS
 from tests.steps.provider import throw
 from tests.steps.shop import SQLITE, Cli, Crash, Shop
 
+pytestmark = pytest.mark.real_start
+
 RELEASED = {
     "module": "tests.steps.test_captures",
     "function": "define.<locals>.bill",

@@ -14,7 +14,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -35,6 +35,17 @@ SETTLE_S: Final = 90.0
 """How long everything may take until it works again after a kill (seconds)."""
 
 Tell = Callable[[str], object]
+
+
+class _Program(LocalProcess):
+    """Runs in the directory of its log, and can import from ``tests``. A shell in between could not be forked."""
+
+    def start(self) -> None:
+        with chdir(self.log_path.parent):
+            super().start()
+
+    def _environment(self) -> dict[str, str]:
+        return super()._environment() | {"PYTHONPATH": program_environment()["PYTHONPATH"]}
 
 
 class Victims:
@@ -72,16 +83,14 @@ class Victims:
 
     def start(self, name: str, *command: str) -> None:
         """Start a program, which will be killed as well."""
-        files = (self.directory / f"{name}.{ending}" for ending in ("log", "pid"))
-        in_directory = ("sh", "-c", 'cd "$0" && exec "$@"', str(self.directory), *command)
-        self._programs[name] = LocalProcess(name, in_directory, *files, throwaway=True)
+        files = (self.directory.absolute() / f"{name}.{ending}" for ending in ("log", "pid"))
+        self._programs[name] = _Program(name, command, *files, throwaway=True)
         self._programs[name].start()
         self.again[name] = partial(self._program_again, name)
 
     def start_module(self, name: str, module: str, *arguments: str) -> None:
         """Start ``python -m module``, where ``module`` is in the package ``tests``."""
-        path = program_environment()["PYTHONPATH"]
-        self.start(name, "env", f"PYTHONPATH={path}", sys.executable, "-m", module, *arguments)
+        self.start(name, sys.executable, "-m", module, *arguments)
 
     def start_role(self, name: str, harness: str, role: str = "") -> None:
         """Start what the module ``harness`` runs as ``role`` (see ``main``), or as ``name``."""

@@ -68,10 +68,12 @@ def skip_after_the_end() -> None:
 def pytest_runtest_call(item: pytest.Item) -> Iterator[Any]:
     """Record the time of a slow test without the marker. The time of its fixtures does not count."""
     marked = item.get_closest_marker("slow") or item.get_closest_marker("nightly")
-    if marked or not NIGHTLY.isdisjoint(os.environ) or not stalled_s():
+    if marked or any(name in os.environ for name in NIGHTLY):
         return (yield)
     watch, worked_s = Stopwatch(), process_time()
     result = yield
+    if watch.real_s() < LIMIT_S or not stalled_s():
+        return result
     took_s = idle_s(watch.real_s(), watch.undisturbed_s(), process_time() - worked_s)
     if took_s > LIMIT_S + GRACE_S:
         item.user_properties.append(("slow_s", took_s))  # reaches the main process in the report

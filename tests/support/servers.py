@@ -15,12 +15,17 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, Final
 
 import pytest
 
 from raftcoord.databases import registry
 from raftcoord.tools.database_servers import DatabaseServer
+
+SETTINGS: Final = {"max_connections": "300"}
+"""For all workers together."""
+OWN_SETTINGS: Final = {"postgresql": {"autovacuum": "off"}}
+"""Autovacuum starts a process for each database every minute, and the tests create hundreds of databases."""
 
 
 @contextmanager
@@ -78,7 +83,7 @@ class SharedServers:
             if path.exists():
                 server = StartedElsewhere(kind, **json.loads(path.read_text()))
             else:
-                server = DatabaseServer(kind, settings={"max_connections": "300"})  # for all workers together
+                server = DatabaseServer(kind, settings=SETTINGS | OWN_SETTINGS.get(kind, {}))
                 failing.callback(server.stop)
                 server.start()
                 path.write_text(json.dumps({"port": server.port, "directory": str(server.directory)}))

@@ -23,6 +23,8 @@ from raftcoord.tools.sim.events import (
 from raftcoord.tools.sim.simulation import Report, Settings, Simulation
 from raftcoord.tools.sim.timeline import TracedRun
 
+pytestmark = pytest.mark.real_start
+
 PROGRAM = """
 import sys
 from raftcoord.tools.sim.simulation import Settings, Simulation
