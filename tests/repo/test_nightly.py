@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import re
 import sys
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tests import nightly
 from tests.nightly import Night
+from tests.support.paths import ROOT
 
 FAILS = "raise SystemExit(6)"
 INTERRUPTS = """
@@ -54,6 +57,7 @@ def test_summary_counts_checks_skipped_by_time_limit(
     assert "drills     tested: nothing; failed: 0; no time was left for 2 drills" in capfd.readouterr().out
 
 
+@pytest.mark.real_start
 def test_ctrl_c_skips_remaining_parts(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
@@ -88,3 +92,10 @@ def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
     (again,) = night.failed
     assert " -m pytest -m '' '" in again
     assert again.endswith("/test_it.py::test_it[a b]'")
+
+
+def test_workflow_schedules_every_part_and_tests_oldest_and_newest_python() -> None:
+    jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
+    supported = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
+    assert jobs["nightly"]["strategy"]["matrix"]["part"] == list(nightly.PARTS)
+    assert jobs["default"]["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]

@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 
 ROOT = Path(__file__).parents[2]
-SOURCES = (".ci", "cli", "docs", "raftcoord", "scripts", "tests")
+SOURCES = (".ci", ".github", "cli", "docs", "raftcoord", "scripts", "tests")
 TOP_FILES = (".gitignore", "LICENSE", "README.md", "cluster.yaml", "pyproject.toml")
 
 
