@@ -205,7 +205,7 @@ def dying(request: pytest.FixtureRequest, config: Config, tmp_path: Path) -> Ite
             each.close()
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it runs the program twice for each kill")
 def test_exactly_once_example_pays_once_when_killed_at_any_point(client: Client, dying: Recipe) -> None:
     kills = 0
     for stop in range(1, 40):

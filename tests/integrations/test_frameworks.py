@@ -259,7 +259,6 @@ def test_aborted_example_returns_503(banks: Banks, client: Client, tmp_path: Pat
     assert not banks.prepared(client)
 
 
-@pytest.mark.nightly
 def test_redelivered_celery_task_commits_once(banks: Banks, client: Client, tmp_path: Path) -> None:
     """The worker is killed after the commit, and the task runs again with the same id."""
     visit(banks, tmp_path, "celery", "KILL")
@@ -268,7 +267,6 @@ def test_redelivered_celery_task_commits_once(banks: Banks, client: Client, tmp_
     assert (banks.ledger.balance(), orders(banks)) == (90, [("alice", 10)])
 
 
-@pytest.mark.nightly
 def test_redelivered_celery_task_submits_once(
     banks: Banks, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -9,12 +9,13 @@ import pytest
 from tests.participants.order_kills import kill_everybody
 
 
-@pytest.mark.nightly
+@pytest.mark.slow("it kills each process once")
+@pytest.mark.parametrize("kills", [11, pytest.param(22, marks=pytest.mark.nightly)])
 @pytest.mark.cluster
-def test_each_order_has_one_parcel_despite_kills(tmp_path: Path) -> None:
+def test_each_order_has_one_parcel_despite_kills(tmp_path: Path, kills: int) -> None:
     """``python -m tests.participants.order_kills`` makes 200 kills."""
     try:
-        ordered = kill_everybody(tmp_path, 22)
+        ordered = kill_everybody(tmp_path, kills)
     except LookupError as error:
         pytest.skip(f"NOT TESTED: orders with parcels: {error}")
     assert ordered.orders > 0

@@ -19,10 +19,11 @@ pytestmark = [
 ]
 
 
-@pytest.mark.nightly
-def test_kills_neither_lose_nor_duplicate_orders(tmp_path: Path) -> None:
+@pytest.mark.slow("it kills each process once")
+@pytest.mark.parametrize("kills", [8, pytest.param(16, marks=pytest.mark.nightly)])
+def test_kills_neither_lose_nor_duplicate_orders(tmp_path: Path, kills: int) -> None:
     """``python -m tests.participants.shop_kills`` makes 200 kills of services in three languages."""
-    assert kill_everybody(tmp_path, 16, instead={}).committed > 0
+    assert kill_everybody(tmp_path, kills, instead={}).committed > 0
 
 
 @pytest.mark.nightly

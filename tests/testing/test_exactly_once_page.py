@@ -16,7 +16,11 @@ EARLY = 100_000_000_000
 
 @pytest.mark.parametrize(
     ("kind", "steps_min"),
-    [pytest.param("databases", 20, marks=pytest.mark.nightly), ("participants", 10), ("forms", 6)],
+    [
+        pytest.param("databases", 20, marks=pytest.mark.slow("it kills at 20 points")),
+        ("participants", 10),
+        ("forms", 6),
+    ],
 )
 def test_consumer_pays_once_despite_kills(tmp_path: Path, kind: str, steps_min: int) -> None:
     """``python -m tests.testing.page_kills`` makes 200 kills of each."""
