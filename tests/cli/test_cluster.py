@@ -15,6 +15,7 @@ from typing import IO
 
 import pytest
 
+from raftcoord import testing
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.types import State, TxId, Verdict
@@ -158,10 +159,19 @@ def test_watch_waits_for_one_outcome_or_follows_all(site: Site) -> None:
     assert (code, "--after cannot be combined with a complete TXID" in stderr) == (2, True)
 
 
-def test_damage_is_shown_until_acknowledged(site: Site) -> None:
+@pytest.fixture
+def undamaged() -> Iterator[Site]:
+    """A new cluster, because other tests leave damage in the shared one."""
+    with testing.cluster() as cluster:
+        yield Site(LocalCluster(cluster.config), cluster.client(), [])
+
+
+def test_damage_is_shown_until_acknowledged(undamaged: Site) -> None:
+    site = undamaged
     assert site.json("txn", "ls", "--heuristic") == {"damages": [], "pending": 0, "total": 0}
     assert "no branch is damaged" in site.run("txn", "ls", "--heuristic")[1]
-    txid = site.json("submit", "-", "--wait", "completed", stdin=PAY)["txid"]
+    txid = str(site.client.decide(TxId.new(), Verdict.COMMIT, ["bank-a", "bank-b"]).txid)
+    site.client.complete(txid)
     site.client.report_damage(txid, "bank-a", "rolled back by hand [at 9:15]")
     until(lambda: "unacknowledged damaged branches: 1" in site.run("status")[1])
     until(lambda: site.json("txn", "ls", "--heuristic")["pending"] == 1)
@@ -178,7 +188,8 @@ def test_damage_is_shown_until_acknowledged(site: Site) -> None:
     assert site.run("txn", "ls", "--heuristic", "--state", "open")[0] == 2
 
 
-def test_acknowledge_all_clears_pending_damage(site: Site) -> None:
+def test_acknowledge_all_clears_pending_damage(undamaged: Site) -> None:
+    site = undamaged
     txids = [str(site.client.decide(TxId.new(), Verdict.COMMIT, ["db", "bank-a"]).txid) for _ in range(3)]
     for txid in txids:
         site.client.complete(txid)

@@ -74,6 +74,8 @@ def views(site: Site, astray: HookedClient, monkeypatch: pytest.MonkeyPatch) -> 
 
 def visit(path: str, asynchronous: bool) -> Any:
     """Return the response of Django's own handler for WSGI or ASGI."""
+    from asgiref.sync import sync_to_async
+    from django.db import connections
     from django.test import AsyncClient as AsyncBrowser
     from django.test import Client as Browser
 
@@ -82,6 +84,7 @@ def visit(path: str, asynchronous: bool) -> Any:
     browser = AsyncBrowser(raise_request_exception=False)
 
     async def get() -> Any:
+        await sync_to_async(connections.close_all)()  # an earlier test may have killed those of asgiref's thread
         return await browser.get(path)
 
     return asyncio.run(get())

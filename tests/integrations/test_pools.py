@@ -67,6 +67,8 @@ def test_sqlalchemy_pool_recovers_after_server_kill(mortal: Any, orders: MariaDb
                 kill(mortal)
             session.execute(text(PAY), bind_arguments={"bind": first})
 
+    with first.begin() as connection:  # other tests use this bank too
+        connection.execute(text("UPDATE accounts SET amount = 100"))
     pay(False)
     kill(mortal)
     with pytest.raises(Unavailable, match="branch 'mortal' was not enlisted"):

@@ -294,7 +294,7 @@ def test_repeated_resolver_kills_lose_nothing(shop: Shop) -> None:
         for bank in (shop.pg, shop.my):
             assert sorted(n for (n,) in bank.sql("SELECT number FROM payments")) == list(range(1, 40, 2))
         assert [str(client.status(txid).state) for txid in txids] == ["ABORTED", "COMMITTED"] * 20
-        assert client.damages().total == 0
+        assert not {each.txid for each in client.damages().shown} & set(txids)
     shop.cluster.start_resolver()
 
 

@@ -294,7 +294,7 @@ def test_file_under_two_import_names_is_one_program(deploy: Deploy, monkeypatch:
     stored = dump_task_arguments(web.notify, (web.Receipt("ch_1"),), {})
     del sys.modules["src.billing"]
     (link := Path(sys.path[0], "current")).symlink_to("src")
-    monkeypatch.syspath_prepend(link)
+    monkeypatch.setattr(sys, "path", [str(link), *sys.path])  # syspath_prepend would restore the deployed path
     worker = importlib.import_module("billing")
     del worker.notify._definitions["src.billing", ""]
     assert found(web.notify) is worker.notify

@@ -111,14 +111,15 @@ def count_in_log(cluster: LocalCluster, node: str, text: str) -> int:
 
 def test_forged_node_is_rejected(cluster: LocalCluster) -> None:
     """Without the certificate of a node, nobody can send a COMMIT as that node."""
-    config = cluster.config
+    config, closed = cluster.config, "closed the connection of 127.0.0.1"
+    before = cluster.log_path("n1").read_text().count(closed)
     with skip_certificate_check("demo"), pytest.raises(NotTrusted, match="issued by another authority"):
         asyncio.run(
             send_node_hello(
                 cluster, "n1", foreign_credentials(config.data_dir / "other", "node:n2", trusting=config.tls)
             )
         )
-    assert count_in_log(cluster, "n1", "closed the connection of 127.0.0.1") == 1
+    assert until(lambda: count_in_log(cluster, "n1", closed) - before, "n1 logs the refusal") == 1
     for who in ("client:shop", "node:n3"):
         with pytest.raises(ConfigError, match=f"it says that it is node 'n2', and its certificate is of {who}"):
             asyncio.run(send_node_hello(cluster, "n1", issued_once(config, who)))
