@@ -78,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The clock of {{ $labels.peer }} is {{ $value | humanizeDuration }} off"
-          description: "The limit is 1 second for 5 minutes. Run `raftcoord doctor`: it names the machine. Correct its time synchronization (NTP). A node rejects the transactions of a program whose clock is 5 minutes ahead of its own."
+          description: "The limit is 1 second for 5 minutes. Run `raftcoord doctor`: it names the machine. Correct its time synchronization (NTP). A node rejects the transactions of a program whose clock is 5 minutes ahead of the node's."
       - alert: RaftcoordCertificate
         expr: raftcoord_certificate_expiry_timestamp_seconds - time() < 30 * 86400
         labels: {severity: warning}
