@@ -145,7 +145,7 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
     if txid is None or key is not None or scope is not None:
         raise click.UsageError("specify either TXID or --key; --scope can be used only with --key")
     from raftcoord.errors import LocalProtocolError
-    from raftcoord.types import TxId
+    from raftcoord.types import State, TxId
 
     try:
         parsed = TxId.parse(txid)
@@ -156,7 +156,10 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         is_known = found.state is not None
         lost, unchecked = _check_markers(config, client, parsed, _MARKERS_TIMEOUT_S) if is_known else ("", [])
     hint = "" if lost else _other_cluster_hint(found)
-    found = found._replace(sentences=[f"{lost}."] if lost else found.sentences, unknown=[*found.unknown, *unchecked])
+    sentences = [f"{lost}."] if lost else found.sentences
+    if unchecked and found.state is State.UNDECIDED:
+        sentences = ["A database that was not checked may have committed it, so do not abort it yet.", *sentences]
+    found = found._replace(sentences=sentences, unknown=[*found.unknown, *unchecked])
     output.print_result(found.to_json(), format_explanation(found) + hint)
 
 

@@ -96,6 +96,7 @@ def test_advice_after_rollback_to_snapshot_keeps_committed_orders(shop: Shop) ->
     Path(elsewhere[1]).write_text(dataclasses.replace(Config.load(shop.data), resources=()).to_yaml())
     why = ["txn", "why", str(orders[1]), "-o", "json", *elsewhere]
     until(lambda: any(each.startswith("stock ") for each in json.loads(raftcoord(*why).stdout)["unknown"]), "it warns")
+    assert "do not abort" in json.loads(raftcoord(*why).stdout)["why"]
     assert raftcoord("txn", "resolve", str(orders[2]), *elsewhere).code == 2
 
     with chdir(shop.root):
