@@ -180,8 +180,8 @@ class RedisStream(BatchAdapter):
             log.warning(
                 "Redis can evict the stream with all accepted messages when its memory is full. Without eviction, a "
                 "full server refuses writes, so first move any cache or raise maxmemory. Run `CONFIG SET "
-                "maxmemory-policy noeviction`. Then run `CONFIG REWRITE`, or change the start command if it has no "
-                "configuration file"
+                "maxmemory-policy noeviction`. Then run `CONFIG REWRITE`, and change the start command if it has this "
+                "option or no configuration file"
             )
 
 

@@ -164,6 +164,7 @@ def test_full_cache_stays_writable_without_eviction(
         with closing(broker_for(server.url)) as relay:
             relay.send(message())
     advice = caplog.text if source == "relay" else refusal(server)
+    assert re.search(r"start command if it has \w+ options?", advice)  # an option overrides the rewritten file
     if re.search(r"raise maxmemory.*noeviction`", advice):
         server.db.config_set("maxmemory", limit * 4)
     follow(advice, server)
