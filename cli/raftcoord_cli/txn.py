@@ -253,9 +253,10 @@ def _check_resolvable(config: Config, client: Client, given: str, timeout: float
     if lost:
         raise LocalProtocolError(f"{lost}. Nothing was changed")
     if found.is_committed(txid) and client.status(txid, timeout=timeout).state is State.UNDECIDED:
-        how = "in a single database, without involving the nodes"
+        if unchecked:
+            raise LocalProtocolError(f"{txid} was committed, but the ledger has no decision. Nothing was changed")
         raise LocalProtocolError(
-            f"{txid} was committed{', but the ledger has no decision' if unchecked else f' {how}'}. Nothing was changed"
+            f"{txid} was committed in a single database, without involving the nodes. Nothing was changed"
         )
     _warn(unchecked)
 

@@ -4,7 +4,7 @@ Importing is most of what a short-lived node, resolver or command costs. This pl
 it also covers the processes that raftcoord itself starts. The caller gets a real child process, with its own pid,
 files, environment and exit code.
 
-A process starts anew if its options, variables or module path could change what the server has imported. So does every
+A process is not forked if its options, variables or module path could change what the server has imported. Nor is a
 process of a test with the marker ``real_start`` or ``nightly``, or of a run with ``--real-starts``. Use ``real_start``
 if a test concerns imports, the hash seed, starting, signals, daemons or upgrades.
 """
@@ -87,7 +87,7 @@ class ForkServer:
     """The server of this process. It starts on first use, and exits when this process does."""
 
     def __init__(self) -> None:
-        self.is_enabled = False  # until the first test, so that the workers of pytest-xdist start anew
+        self.is_enabled = False  # until the first test, so that the workers of pytest-xdist are not forked
         self._pid = os.getpid()
         self._environment = dict(os.environ)
         self._lock = threading.Lock()

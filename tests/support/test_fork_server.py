@@ -1,4 +1,4 @@
-"""A forked program observes the same as one that is started anew."""
+"""A forked program observes the same as one that starts normally."""
 
 from __future__ import annotations
 
