@@ -163,7 +163,8 @@ def extract_code(reason: str) -> str | None:
 class Aborted(RaftcoordError):
     """The transaction was aborted. Its changes are rolled back in every database and service.
 
-    To retry, start a new transaction. If a database refused the transaction, ``__cause__`` is the driver's exception.
+    To retry, start a new transaction. If a database refused the transaction, for example because of a deferred
+    constraint, the exception is also an instance of the driver's class, and ``__cause__`` is the driver's exception.
 
     Attributes:
         txid: The transaction id.

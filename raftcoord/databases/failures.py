@@ -1,4 +1,4 @@
-"""Classifies driver exceptions as transient errors or connection failures.
+"""Classifies driver exceptions, and combines them with raftcoord's so that handlers for either class work.
 
 The classification uses the exception's type, its error code and the function that raised it, but not its message.
 """
@@ -8,11 +8,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from functools import cache
 from traceback import walk_tb
-from typing import Any, Final
+from types import GetSetDescriptorType, MemberDescriptorType
+from typing import Any, Final, TypeGuard, TypeVar, cast
 
 from raftcoord.databases import registry
-from raftcoord.errors import AbortCause, Unavailable
+from raftcoord.errors import AbortCause, Aborted, RaftcoordError, Unavailable
 
+_E = TypeVar("_E", bound=RaftcoordError)
+_C_FIELD_TYPES: Final = (GetSetDescriptorType, MemberDescriptorType)
 _CODE_ATTRIBUTES: Final = ("errno", "sqlstate", "pgcode", "sqlite_errorname")
 """Where mariadb, psycopg, asyncpg, psycopg2 and sqlite3 store the error code. Other drivers use ``args[0]``."""
 _CONNECT_FUNCTIONS: Final = frozenset({"connect", "getconn"})
@@ -55,19 +58,56 @@ def is_connect_error(error: BaseException | None) -> bool:
     return False
 
 
+def is_driver_error(error: BaseException | None) -> TypeGuard[Exception]:
+    """Return whether ``error`` is an exception of a supported driver."""
+    return any(driver.is_error_type(type(error)) for database in registry.DATABASES for driver in database.drivers)
+
+
 def as_unavailable(error: Exception) -> Exception:
     """Return a copy of ``error`` that can be caught both as Unavailable and as the driver's exception class."""
-    own: Any = type(error)
-    kind: type[Exception] = _make_unavailable_subclass(own)
-    made = kind.__new__(kind, *error.args)
-    made.args = error.args
-    made.__dict__.update(vars(error))
+    return _combine(Unavailable(str(error)), error)
+
+
+def as_aborted(aborted: Aborted, error: Exception) -> Aborted:
+    """Return a copy of ``aborted`` that can also be caught as the class of ``error``, and has its attributes."""
+    return _combine(aborted, error)
+
+
+class _Combined(Exception):
+    """A raftcoord error that is also an instance of a driver's or framework's class."""
+
+    _parts: tuple[RaftcoordError, Exception]
+
+    def __str__(self) -> str:
+        return str(self._parts[0])
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return _combine, self._parts, {"__notes__": self.__notes__} if hasattr(self, "__notes__") else None
+
+
+def _combine(ours: _E, theirs: Exception) -> _E:
+    """Return an exception with the message of ``ours``, the ``args`` of ``theirs``, and the attributes of both."""
+    ours = cast(_E, ours._parts[0]) if isinstance(ours, _Combined) else ours
+    theirs = theirs._parts[1] if isinstance(theirs, _Combined) else theirs
+    kinds: tuple[Any, Any] = type(ours), type(theirs)
+    kind = _make_combined_class(*kinds)
+    made: _E = kind.__new__(kind, *theirs.args)
+    made.args = theirs.args
+    made.__dict__.update({**vars(theirs), **vars(ours), "_parts": (ours, theirs)})
     return made
 
 
 @cache
-def _make_unavailable_subclass(kind: Any) -> Any:
-    return type(kind.__name__, (Unavailable, kind), {"__module__": kind.__module__, "__doc__": kind.__doc__})
+def _make_combined_class(ours: Any, theirs: Any) -> Any:
+    def forward(name: str) -> property:
+        return property(lambda self: getattr(self._parts[1], name))
+
+    # psycopg2 stores pgcode and diag in C fields, which cannot be copied.
+    slots = [name for name in dir(theirs) if isinstance(getattr(theirs, name, None), _C_FIELD_TYPES)]
+    forwarded = {name: forward(name) for name in slots if not name.startswith("_") and name != "args"}
+    made = type(theirs.__name__, (_Combined, ours, theirs), {"__doc__": theirs.__doc__, **forwarded})
+    made.__module__ = theirs.__module__  # afterwards, because asyncpg rejects a second class with the same name
+    return made
 
 
 @cache
