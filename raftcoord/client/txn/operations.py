@@ -262,7 +262,8 @@ class Operations:
                 "reasons. If the provider's response is lost, raftcoord repeats the step after the rollback, when the "
                 "transaction's rows no longer exist; the step then fails and cannot be undone. If a retry reuses the "
                 "step's result, the step's writes are skipped. Pass values to the step instead of ids, and store the "
-                "result after the step returns",
+                "result after the step returns. Arguments are stored, so load credentials before the step instead, and "
+                "use raftcoord.job_context to load them again for its lookup and undo",
                 RuntimeWarning,
                 stacklevel=1,  # one place, so that Python shows it once for each step
             )
