@@ -18,6 +18,7 @@ from urllib.parse import unquote
 from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import NO_BRANCH, DriverSession
 from raftcoord.databases.sqlite import DATABASE
+from raftcoord.databases.sqlite.counters import Counters
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.errors import ConfigError
 from raftcoord.types import Branch
@@ -35,6 +36,7 @@ _OPEN_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
 _BUSY_TIMEOUT_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
 _SAVED_PRAGMAS: Final = ("synchronous", "recursive_triggers", "query_only", "fullfsync")
+_WRITE_KEYWORDS: Final = ("INSERT", "UPDATE", "DELETE")
 _LEGACY_TRANSACTION_CONTROL: Final = -1
 """sqlite3.LEGACY_TRANSACTION_CONTROL, new in Python 3.12."""
 _FILE_ERROR_PATTERN: Final = re.compile(r"SQLITE_IOERR|SQLITE_CORRUPT|SQLITE_NOTADB|SQLITE_CANTOPEN")
@@ -50,7 +52,9 @@ class SqliteSession(DriverSession):
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         super().__init__(connection, branch)
         self._recorder: Recorder | None = None
-        self._saved_settings: tuple[str | None, dict[str, int]] | None = None
+        self._counters: Counters | None = None
+        """Set from ``enter`` until ``clean``."""
+        self._saved_settings: dict[str, int] | None = None
         self._second: sqlite3.Connection | None = None
         self._opened: tuple[str, tuple[int, int] | None] | None = None
         """The absolute path that ``connect`` has opened, and the device and inode of its file."""
@@ -141,9 +145,13 @@ class SqliteSession(DriverSession):
             self.execute(Statement(_FULL_SYNC))
         finally:
             self.execute(Statement(f"PRAGMA busy_timeout = {wait_ms}"))
-        self._saved_settings = (self.connection.isolation_level, settings)
+        try:
+            self._counters = Counters(self.connection)
+        except sqlite3.Error as error:
+            raise _translate_error(error, self.is_closed()) from error
+        self._recorder = self.given = Recorder(self.connection, self._counters)
+        self._saved_settings = settings
         self.connection.isolation_level = None
-        self._recorder = self.given = Recorder(self.connection)
 
     def check_changes_recorded(self) -> None:
         assert self._recorder is not None
@@ -156,38 +164,48 @@ class SqliteSession(DriverSession):
 
     def execute(self, statement: Statement) -> Result:
         try:
-            if statement.given:
-                keep_rowid = nullcontext() if self._recorder is None else self._recorder.keep_last_rowid()
-                with keep_rowid, closing(self.given.execute(statement.sql)) as recorded:
-                    return Result([], None, recorded.rowcount)
+            if statement.given and self._recorder is not None:
+                return Result([], None, self._recorder.execute_hidden(statement.sql))
+            if statement.sql in ("COMMIT", "ROLLBACK") and not statement.apart:
+                self._restore_counters(statement.sql)
             conn = self._second_connection() if statement.apart else self.connection
             text_factory = conn.text_factory
             conn.text_factory = str
-            cursor = conn.cursor()
+            counters = self._counters if not statement.apart and statement.sql.startswith(_WRITE_KEYWORDS) else None
             try:
-                cursor.row_factory = None
-                cursor.execute(statement.sql, statement.params)
-                return Result(cursor.fetchall() if cursor.description else [], None, cursor.rowcount)
+                with counters.hide_write() if counters else nullcontext(), closing(conn.cursor()) as cursor:
+                    cursor.row_factory = None
+                    cursor.execute(statement.sql, statement.params)
+                    return Result(cursor.fetchall() if cursor.description else [], None, cursor.rowcount)
             finally:
-                cursor.close()
                 conn.text_factory = text_factory
         except sqlite3.Error as error:
             raise _translate_error(error, self.is_closed()) from error
 
     def clean(self) -> None:
         self._end_branch()
+        self._restore_counters("ROLLBACK")
+        self._counters = None
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")  # rollback() does nothing with autocommit=True
-        if self._saved_settings is not None:
-            isolation_level, settings = self._saved_settings
-            self._saved_settings = None
+        if self._saved_settings is not None and self._recorder is not None:
+            settings, self._saved_settings = self._saved_settings, None
             for name, value in settings.items():
                 self.execute(Statement(f"PRAGMA {name} = {value}"))
-            self.connection.isolation_level = isolation_level
+            self.connection.isolation_level = self._recorder.isolation_level
 
     def close(self) -> None:
         self._end_branch()
         super().close()
+
+    def _restore_counters(self, ending: str) -> None:
+        """Restore the application's counters while the transaction still has the write lock, which that requires."""
+        if self._counters is not None and self.connection.in_transaction:
+            try:
+                self._counters.restore_at_end()
+            except sqlite3.Error:
+                if ending == "COMMIT":  # a rollback must continue
+                    raise
 
     def _end_branch(self) -> None:
         if self._recorder is not None:

@@ -98,7 +98,17 @@ def check_no_new_violations(checks: Sequence[ViolationCheck]) -> SqlProgram[None
             raise CannotPrepare(
                 f"FOREIGN KEY constraint failed: rows of table {foreign_key.child!r} refer to rows that do not exist "
                 f"in {foreign_key.parent!r}"
-            )
+            ) from _integrity_error()
+
+
+def _integrity_error() -> Exception:
+    """Return the exception that sqlite3 raises if COMMIT finds a violation."""
+    import sqlite3  # some Python builds lack it
+
+    error = sqlite3.IntegrityError("FOREIGN KEY constraint failed")
+    error.sqlite_errorcode = sqlite3.SQLITE_CONSTRAINT_FOREIGNKEY
+    error.sqlite_errorname = "SQLITE_CONSTRAINT_FOREIGNKEY"
+    return error
 
 
 def _build_check(

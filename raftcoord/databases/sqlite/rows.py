@@ -149,6 +149,7 @@ def read_touched_rows() -> SqlProgram[TouchedRows]:
     tables = []
     for name, more in names.rows:
         table = yield from describe_table(name)
+        yield from _check_readable(table)
         keys = yield from _read_touched_keys(table)
         rows = yield from read_rows_by_key(table, keys)
         counted = yield Statement(
@@ -314,6 +315,17 @@ def _read_touched_keys(table: SqlTable) -> SqlProgram[list[tuple[Value, ...]]]:
         f"SELECT {', '.join(map(raw_value_sql, names))} FROM ({_recorded_keys_sql(table)})", (table.name,), reads=True
     )
     return [tuple(decode_row(row)) for row in result.rows]
+
+
+def _check_readable(table: SqlTable) -> SqlProgram[None]:
+    """Raise CannotPrepare if the connection's authorizer hides a column. SQLite then compiles its name as NULL."""
+    columns = ", ".join(map(quote_name, table.columns))
+    program = yield Statement(f"EXPLAIN SELECT {columns} FROM {table.sql_name()} NOT INDEXED", reads=True)
+    if any(row[1] == "Null" for row in program.rows):
+        raise CannotPrepare(
+            f"the connection's authorizer hides a column of table {table.name!r}, so the changed rows cannot be read "
+            "back; call set_authorizer(None) before the block ends"
+        )
 
 
 def _check_all_rows_captured(table: SqlTable, is_complete: bool) -> None:

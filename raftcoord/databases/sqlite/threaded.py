@@ -97,20 +97,17 @@ class AiosqliteSession(AsyncDriverSession):
 class _RecorderProxy:
     """A proxy for the Recorder that adds the attributes aiosqlite needs."""
 
-    isolation_level = None
+    _session: SqliteSession
 
     def __init__(self, session: SqliteSession) -> None:
-        self._session = session
-        self.close = session.close  # aiosqlite ends its thread even if this fails, which would leave the file locked
-        self.interrupt = session.connection.interrupt
+        super().__setattr__("_session", session)
 
-    @property
-    def row_factory(self) -> Any:
-        return self._session.given.row_factory
-
-    @row_factory.setter
-    def row_factory(self, factory: Any) -> None:
-        self._session.given.row_factory = self._session.connection.row_factory = factory
+    def close(self) -> None:
+        """Close the real connection. aiosqlite ends its thread even after a refusal, which leaves the file locked."""
+        self._session.close()
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._session.given, name)
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._session.given, name, value)
