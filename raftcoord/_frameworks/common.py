@@ -14,7 +14,7 @@ from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import as_unavailable, transient_cause
-from raftcoord.errors import LocalProtocolError
+from raftcoord.errors import LocalProtocolError, RaftcoordError
 
 _T = TypeVar("_T")
 _JITTER: Final = random.SystemRandom()
@@ -90,7 +90,8 @@ def run_with_retries(
         except Exception as error:
             if last is not None and last._coordinator.has_committed:  # never retry a commit or report it as refused
                 raise after_commit(error) from error
-            if not isinstance(error, wrapped) or error.__cause__ is None or not transient_cause(error.__cause__):
+            is_translated = isinstance(error, RaftcoordError) or not isinstance(error, wrapped)
+            if is_translated or error.__cause__ is None or not transient_cause(error.__cause__):
                 raise
             raise as_unavailable(error) from error
         return result

@@ -23,9 +23,9 @@ SQLALCHEMY = {
     "Session": "_execute_internal _get_impl _autoflush _flushing _trans_context_manager",
     "SessionTransaction": "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state "
     "_transaction_is_active",
-    "Connection": "_transaction",
+    "Connection": "_transaction _handle_dbapi_exception",
     "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state",
-    "asyncpg": "_transaction _started",
+    "asyncpg": "_transaction _started _handle_exception",
 }
 FASTAPI = {
     "Request": "_form app.user_middleware",

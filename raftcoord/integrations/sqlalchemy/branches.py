@@ -105,6 +105,9 @@ class _PooledSessionBase(DriverSession):
     def is_failed(self) -> bool:
         return self._inner.is_failed()
 
+    def has_unfinished_result(self) -> bool:
+        return self._inner.has_unfinished_result()
+
     def check_fit(self) -> None:
         """Check that a branch can begin on the connection.
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Any
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, cast
 
 from sqlalchemy import Select, orm
-from sqlalchemy.engine import Connection, Engine, RootTransaction, Transaction, TwoPhaseTransaction
+from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
@@ -59,6 +60,20 @@ def redirect_block(block: Any, session: orm.Session) -> None:
     block.commit, block.rollback = session.commit, session.rollback
 
 
+@contextmanager
+def replace_after_begin(session: Any, listener: Callable[..., None]) -> Iterator[None]:
+    """Make ``listener`` the session's only listener for ``after_begin`` during the block."""
+    listeners, session.dispatch.after_begin = session.dispatch.after_begin, listener
+    try:
+        yield
+    finally:
+        session.dispatch.after_begin = listeners
+
+
+def fire_after_begin(transaction: SessionTransaction, connection: Connection) -> None:
+    transaction.session.dispatch.after_begin(transaction.session, transaction, connection)
+
+
 # -- statements
 
 
@@ -109,25 +124,64 @@ def is_prepared(transaction: SessionTransaction) -> bool:
     return transaction._state is SessionTransactionState.PREPARED
 
 
-def make_two_phase(transaction: SessionTransaction, connection: Connection, xid: object) -> TwoPhaseTransaction:
-    """Replace the plain transaction of the session on ``connection`` with a two-phase one. Nothing is sent."""
-    _, begun, is_committed, is_fresh = transaction._connections[connection]
-    assert isinstance(begun, RootTransaction)
-    connection._transaction = None
-    try:
-        made = TwoPhaseTransaction(connection, xid)
-    except BaseException:
-        # A listener may fail, or Ctrl-C interrupt it. Without its transaction, the session could not release
-        # the connection.
-        connection._transaction = begun
-        raise
-    begun.is_active = False  # so that the old object cannot commit
-    entry = (connection, made, is_committed, is_fresh)
+def commit_ahead(transaction: SessionTransaction, connection: Connection) -> None:
+    """Commit SQLAlchemy's transaction on ``connection`` now, so that the session's commit skips it."""
+    _, begun, _, is_fresh = transaction._connections[connection]
+    entry = (connection, begun, False, is_fresh)
     transaction._connections[connection] = transaction._connections[connection.engine] = entry
-    return made
+    begun.commit()
+
+
+def mark_commit_failed(transaction: SessionTransaction) -> None:
+    """Leave the connections of ``commit_ahead`` as a failed commit does, so that the rollback does not warn."""
+    for connection, begun, is_committed, _ in transaction._connections.values():
+        if not is_committed and connection._transaction is None:
+            connection._transaction = cast("Any", begun)
+
+
+def remove_connection(transaction: SessionTransaction, connection: Connection) -> None:
+    del transaction._connections[connection], transaction._connections[connection.engine]
+
+
+# -- connections
+
+
+def transactional_options(connection: Any) -> set[str]:
+    """Return the names of the execution options that cannot change during a transaction."""
+    return {name for name, each in connection.dialect.connection_characteristics.items() if each.transactional}
+
+
+def isolation_levels(engine: Any) -> Sequence[str]:
+    return list(engine.dialect.get_isolation_level_values(None))  # no supported dialect uses the connection
+
+
+def wrap_driver_error(connection: Any, begun: Any, error: Exception) -> Exception:
+    """Return the exception that SQLAlchemy raises if the driver raises ``error`` in the transaction ``begun``."""
+    adapted = None if connection.closed or connection.invalidated else connection.connection.dbapi_connection
+    before = connection._transaction, begun.is_active
+    connection._transaction, begun.is_active = begun, True  # outside a transaction, SQLAlchemy would roll back
+    try:
+        try:
+            _raise_through_adapter(adapted, error)
+        except Exception as raised:
+            connection._handle_dbapi_exception(raised, None, None, None, None)
+    except Exception as wrapped:
+        error = wrapped
+    finally:
+        connection._transaction, begun.is_active = before
+    return error
 
 
 # -- adapters of asynchronous drivers
+
+
+def _raise_through_adapter(adapted: Any, error: Exception) -> None:
+    try:
+        raise error
+    except Exception:
+        if hasattr(type(adapted), "_handle_exception"):
+            adapted._handle_exception(error)
+        raise
 
 
 def forget_asyncpg_transaction(adapted: Any, has_ended: Callable[[], bool]) -> None:

@@ -22,8 +22,10 @@ from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy.connecting import has_level
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -36,8 +38,9 @@ _T = TypeVar("_T")
 class SharedSession:
     """A context manager that lends a session to one endpoint call. ``name`` identifies the endpoint in warnings."""
 
-    def __init__(self, session: Session, name: str) -> None:
+    def __init__(self, session: Session, name: str, isolation_level: str | None = None) -> None:
         self.session = session
+        self._level = parse_isolation_level(isolation_level)
         self._name = name
         self._earlier = session.get_transaction()
         self._block = internals.get_block(session)
@@ -146,6 +149,13 @@ class SharedSession:
         session, last = self.session, None
         if join is not None:
             self._join_caller(request, join)
+        if (
+            self._level
+            and not self._has_work
+            and (begun := session.get_transaction())
+            and not has_level(begun, self._level)
+        ):
+            self._roll_back_dependency_transaction()
         if request.has_key:  # make later transactions create raftcoord's tables before they begin
             request.home.is_eager = True
         if self._has_work and attempts > 1:
@@ -156,13 +166,13 @@ class SharedSession:
                 "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
                 "commit them in the dependency",
             )
-        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 or join else []
+        loaded = [(each, _loaded_attributes(each)) for each in session] if attempts > 1 or join or self._level else []
 
         @contextmanager
         def attempt() -> Iterator[Transaction]:
             nonlocal last
             is_repeat = last is not None or session.get_transaction() is not self._earlier
-            with session._attempt(request) as last:
+            with session._attempt(request, self._level) as last:
                 for each, names in loaded if is_repeat else ():
                     if names and each in session:  # asynchronous code cannot load expired attributes
                         session.refresh(each, names)

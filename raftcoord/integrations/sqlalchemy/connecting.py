@@ -1,0 +1,127 @@
+"""Opens the connections of ``Session.run`` with the options that the caller and the function ask for.
+
+A keyed or joined request connects before its function runs, so that a duplicate waits there. The function must not
+notice this early connection. Its first use therefore applies ``execution_options`` and fires ``after_begin``. An option
+such as the isolation level needs a new transaction, so the branch, which contains only the key, is begun again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from sqlalchemy.engine import Connection, Engine
+from sqlalchemy.orm.session import SessionTransaction
+
+from raftcoord.errors import LocalProtocolError
+from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy.atomic import Atomic
+
+
+class Connector:
+    """Provides the connections of one session."""
+
+    def __init__(self, atomic: Atomic) -> None:
+        self._atomic = atomic
+        self._level: str | None = None
+        self._early: Connection | None = None
+        """The early connection, until the application uses it."""
+
+    def require_level(self, transaction: SessionTransaction, engines: Iterable[Any], level: str | None) -> None:
+        """Use ``level`` in all of the transaction's databases. Raises LocalProtocolError if that is impossible."""
+        if level is not None:
+            for bind in {*engines, *_open_connections(transaction)}:
+                _check_level(bind, level)
+        self._level = level
+
+    def connect_early(self, transaction: SessionTransaction, bind: Engine | Connection, begin: Any) -> None:
+        """Connect to ``bind``, and call only the listener ``begin`` for ``after_begin``."""
+        if bind not in internals.connections_of(transaction):
+            with internals.replace_after_begin(transaction.session, begin):
+                early = transaction.session.connection(bind_arguments={"bind": bind})
+            self._early = early
+
+    def end(self) -> None:
+        self._level = self._early = None
+
+    def wrap(self, transaction: SessionTransaction, connect: Callable[..., Connection]) -> Callable[..., Connection]:
+        return partial(self._connect, transaction, connect)
+
+    def _connect(
+        self,
+        transaction: SessionTransaction,
+        connect: Callable[..., Connection],
+        bind: Engine | Connection,
+        execution_options: Mapping[str, Any] | None,
+    ) -> Connection:
+        if self._level is None and self._early is None:
+            return connect(bind, execution_options)
+        options = dict(execution_options or {})
+        if self._level is not None:
+            asked = options.pop("isolation_level", self._level)
+            if str(asked).upper().replace("_", " ") != self._level:
+                raise LocalProtocolError(
+                    f"the function asks for the isolation level {asked!r}, but isolation_level={self._level!r} was "
+                    "passed; set the level in one place"
+                )
+        if (known := internals.connections_of(transaction).get(bind)) is not None:
+            if known[0] is not self._early:
+                return connect(bind, options)
+            connection = connect(bind, None)
+            if self._hand_over(transaction, connection, options):
+                return connection
+        if self._level is not None:
+            _check_level(bind, self._level)
+            if isinstance(bind, Engine) and not _is_always_serializable(bind):
+                options["isolation_level"] = self._level  # SQLAlchemy resets it when the pool gets the connection back
+        return connect(bind, options)
+
+    def _hand_over(self, transaction: SessionTransaction, connection: Connection, options: dict[str, Any]) -> bool:
+        """Apply ``options`` to the early connection. Return False if it was discarded instead."""
+        fixed = internals.transactional_options(connection).intersection(options)
+        if changed := sorted(name for name in fixed if options[name] != connection.get_execution_options().get(name)):
+            if self._atomic.has_home_rows:
+                raise LocalProtocolError(
+                    f"{', '.join(changed)} cannot be set after a step, task or message, because the transaction has "
+                    "begun. Call session.connection() first, or pass isolation_level= to run() or @atomic"
+                )
+            self._early = None
+            self._atomic.discard_connection(transaction, connection)
+            return False
+        self._early = None
+        if rest := {name: value for name, value in options.items() if name not in fixed}:
+            connection.execution_options(**rest)
+        internals.fire_after_begin(transaction, connection)
+        return True
+
+
+def has_level(transaction: SessionTransaction, level: str) -> bool:
+    """Return whether the connections that ``transaction`` already uses have this isolation level."""
+    return all(_has_level(each, level) for each in _open_connections(transaction))
+
+
+def _open_connections(transaction: SessionTransaction) -> set[Connection]:
+    return {connection for connection, *_ in internals.connections_of(transaction).values()}
+
+
+def _has_level(connection: Connection, level: str) -> bool:
+    return _is_always_serializable(connection) or connection.get_isolation_level() == level
+
+
+def _is_always_serializable(bind: Engine | Connection) -> bool:
+    return bind.dialect.name == "sqlite"
+
+
+def _check_level(bind: Engine | Connection, level: str) -> None:
+    if isinstance(bind, Connection):
+        if not _has_level(bind, level):
+            raise LocalProtocolError(
+                f"isolation_level={level!r} cannot be applied, because the session is bound to a Connection with "
+                "another level, or a dependency has already used the session for more than loading objects. Set the "
+                "level on the engine or the Connection, or commit in the dependency"
+            )
+    elif not _is_always_serializable(bind) and level not in internals.isolation_levels(bind):
+        raise LocalProtocolError(
+            f"SQLAlchemy does not support isolation_level={level!r} with {bind.dialect.driver}; choose a higher level"
+        )

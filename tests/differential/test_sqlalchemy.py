@@ -1,0 +1,280 @@
+"""Each program in sqlalchemy_programs.py observes the same in raftcoord's Session as in SQLAlchemy's."""
+
+from __future__ import annotations
+
+import asyncio
+import importlib.util
+import inspect
+import warnings
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+from uuid import uuid4
+
+import pytest
+import sqlalchemy as sa
+from sqlalchemy import orm
+from sqlalchemy.ext import asyncio as sa_asyncio
+from sqlalchemy.util import await_only, greenlet_spawn
+
+import raftcoord
+from raftcoord import testing
+from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, attach
+from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe
+
+LISTED: dict[str, str] = {
+    "pending_object": "A step or a service call flushes the session",
+    "engine_begin_follows_first_statement": "A key connects before the function runs",
+    "isolation_level_events": "A key connects before the function runs",
+}
+
+DRIVERS = {
+    "psycopg": ("postgresql+psycopg", "psycopg"),
+    "psycopg2": ("postgresql+psycopg2", "psycopg2"),
+    "pg8000": ("postgresql+pg8000", "pg8000"),
+    "psycopg_async": ("postgresql+psycopg_async", "psycopg"),
+    "asyncpg": ("postgresql+asyncpg", "asyncpg"),
+    "pymysql": ("mysql+pymysql", "pymysql"),
+    "mysqldb": ("mysql+mysqldb", "MySQLdb"),
+    "mysqlconnector": ("mysql+mysqlconnector", "mysql"),
+    "mariadbconnector": ("mariadb+mariadbconnector", "mariadb"),
+    "aiomysql": ("mysql+aiomysql", "aiomysql"),
+    "asyncmy": ("mysql+asyncmy", "asyncmy"),
+    "pysqlite": ("sqlite+pysqlite", "sqlite3"),
+    "aiosqlite": ("sqlite+aiosqlite", "aiosqlite"),
+}
+"""The URL scheme and the module of each driver."""
+EXTRAS = ("nothing", "key", "step", "task", "message", "savepoint", "second database", "joined service")
+DEFAULT = {("psycopg", "key"), ("asyncpg", "step"), ("pymysql", "task"), ("pysqlite", "second database")}
+"""The combinations that do not wait for the nightly run."""
+
+SPEND = sa.text("UPDATE accounts SET amount = amount - 1")
+REVIEWS = "CREATE TABLE reviews (author_id INT REFERENCES authors (id) DEFERRABLE INITIALLY DEFERRED)"
+SCHEMA = {
+    "postgresql": (
+        REVIEWS,
+        "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'",
+        "CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON reviews INITIALLY DEFERRED FOR EACH ROW "
+        "WHEN (NEW.author_id = 2) EXECUTE FUNCTION refuse()",
+        "CREATE SCHEMA tenant",
+        "CREATE TABLE tenant.authors (LIKE authors INCLUDING DEFAULTS)",
+    ),
+    "mariadb": ("CREATE TABLE reviews (author_id INT)",),
+    "sqlite": (REVIEWS,),
+}
+RESTART_IDS = {
+    "postgresql": ("SELECT setval('authors_id_seq', 3), setval('books_id_seq', 1)",),
+    "mariadb": ("ALTER TABLE authors AUTO_INCREMENT = 1", "ALTER TABLE books AUTO_INCREMENT = 1"),
+    "sqlite": (),
+}
+
+
+@raftcoord.step(name="differential-sqlalchemy-step")
+def charge(key: str) -> int:
+    return 1
+
+
+@charge.undo
+def refund(key: str, result: int) -> None:
+    pass
+
+
+@raftcoord.task(name="differential-sqlalchemy-task")
+def confirm(key: str) -> None:
+    pass
+
+
+def wait(result: Any) -> Any:
+    return await_only(result) if inspect.isawaitable(result) else result
+
+
+class World(ExitStack):
+    """A cluster with the programs' database ``orders``, a second database ``stock`` and a service ``points``."""
+
+    def __init__(self, orders: Bank, directory: Path) -> None:
+        super().__init__()
+        banks = {"orders": orders, **{name: SqliteBank(directory / f"{name}.db") for name in ("stock", "points")}}
+        self.banks = {name: self.enter_context(closing(each)) for name, each in banks.items()}
+        scheme = {"postgresql": "postgresql+psycopg", "mariadb": "mysql+pymysql", "sqlite": "sqlite"}[orders.kind]
+        Base.metadata.create_all(sa.create_engine(self.url("orders", scheme), poolclass=sa.NullPool))
+        for statement in SCHEMA[orders.kind]:
+            orders.sql(statement)
+        self.cluster = self.enter_context(testing.cluster(resources={name: each.url for name, each in banks.items()}))
+        self.client = self.cluster.client(home="orders")
+        self._points = attach(sa.create_engine(self.url("points", "sqlite")), "points")
+        self.callback(self._points.dispose)
+
+    def url(self, name: str, scheme: str) -> sa.URL:
+        return sa.make_url(self.banks[name].url).set(drivername=scheme)
+
+    def serve(self, headers: dict[str, str]) -> SimpleNamespace:
+        ticket = JoinTicket(headers)
+        with Session(self._points, client=self.client, timeout=60) as session:
+            session.run_joined(lambda session: session.execute(SPEND).close(), ticket)
+        return ticket.add_receipt(SimpleNamespace(status_code=200, headers={}))
+
+    def reset(self) -> None:
+        orders = self.banks["orders"]
+        for statement in (
+            *(f"DELETE FROM {table}" for table in ("reviews", "books", "authors")),
+            "INSERT INTO authors (id, name) VALUES (1, 'ann'), (2, 'bob'), (3, 'cyd')",
+            "INSERT INTO books VALUES (1, 1, 'first', 1)",
+            *RESTART_IDS[orders.kind],
+        ):
+            orders.sql(statement)
+
+    def rows(self) -> list[Any]:
+        return [
+            self.banks["orders"].sql(f"SELECT * FROM {name} ORDER BY 1") for name in ("authors", "books", "reviews")
+        ]
+
+
+class Side(ExitStack):
+    """Runs programs in raftcoord's session, or in SQLAlchemy's if ``client`` is None."""
+
+    def __init__(self, world: World, scheme: str, client: Any) -> None:
+        super().__init__()
+        self._world, self._client = world, client
+        self.is_async = world.url("orders", scheme).get_dialect().is_async
+        self._orders = self._create_engine("orders", scheme)
+        self._stock = self._create_engine("stock", "sqlite+aiosqlite" if self.is_async else "sqlite")
+
+    def _create_engine(self, name: str, scheme: str) -> Any:
+        create: Any = sa_asyncio.create_async_engine if self.is_async else sa.create_engine
+        engine = create(self._world.url(name, scheme), pool_size=1, max_overflow=0, pool_timeout=10, logging_name=name)
+        self.callback((inner := _sync_engine(engine)).dispose)
+        with inner.connect() as connection:
+            if scheme.startswith("sqlite"):
+                connection.exec_driver_sql("PRAGMA foreign_keys = ON")
+        return engine if self._client is None else attach(engine, name)
+
+    def _create_session(self, options: dict[str, Any]) -> Any:
+        if self._client is None:
+            return (sa_asyncio.AsyncSession if self.is_async else orm.Session)(self._orders, **options)
+        return (AsyncSession if self.is_async else Session)(self._orders, client=self._client, timeout=60, **options)
+
+    def _run_extra(self, p: Probe, extra: str) -> None:
+        if extra == "second database":
+            p.session.connection(bind_arguments={"bind": _sync_engine(self._stock)}).execute(SPEND)
+        elif extra == "savepoint":
+            with suppress(ZeroDivisionError), p.session.begin_nested():
+                self._run_extra(p, "task")
+                raise ZeroDivisionError
+        elif self._client is None:
+            return
+        elif extra == "step":
+            wait(p.outer.step(charge))
+        elif extra == "task":
+            wait(p.outer.after_commit(confirm))
+        elif extra == "message":
+            wait(p.outer.publish("orders", "key", {}))
+        elif extra == "joined service":
+            wait(p.outer.http("points", lambda headers: self._world.serve(headers)))
+
+    def observe(self, name: str, extra: str) -> list[Any]:
+        """Run a program, and return its observations and warnings, the pool's state and the final rows."""
+        self._world.reset()
+        session, engine = self._create_session(PROGRAMS[name].session_options), _sync_engine(self._orders)
+        p: Probe = Probe(session, engine, self._world.banks["orders"], lambda: self._run_extra(p, extra))
+        running = PROGRAMS[name].function(p)
+
+        def work(_: object) -> None:
+            if (error := next(running)) is not None:
+                raise error
+
+        with closing(p.session), p, warnings.catch_warnings(record=True) as warned:
+            warnings.simplefilter("always")
+            warnings.simplefilter("ignore", ResourceWarning)  # of earlier tests
+            if self._client is None:  # if the commit fails, one database may have committed
+                warnings.filterwarnings("ignore", "transaction already deassociated")
+            next(running)
+            with p.catch():
+                if extra == "key" and self._client is not None:
+                    function = (lambda session: session.run_sync(work)) if self.is_async else work
+                    wait(session.run(function, key=str(uuid4()), attempts=1))
+                else:
+                    with p.session.begin():
+                        work(session)
+            next(running, None)
+        return [*p.seen, [each.category for each in warned], engine.pool.checkedout(), self._world.rows()]
+
+
+def _sync_engine(engine: Any) -> Any:
+    return getattr(engine, "sync_engine", engine)
+
+
+@pytest.fixture(scope="module")
+def worlds() -> Iterator[dict[str, World]]:
+    yield (found := dict[str, World]())
+    for each in found.values():
+        each.close()
+
+
+@pytest.fixture
+def world(driver: str, worlds: dict[str, World], request: pytest.FixtureRequest, tmp_path_factory: Any) -> World:
+    scheme, module = DRIVERS[driver]
+    if importlib.util.find_spec(module) is None:
+        pytest.skip(f"{module} is not installed")
+    kind = scheme.partition("+")[0].replace("mysql", "mariadb")
+    if kind not in worlds:
+        path, on_server = tmp_path_factory.mktemp(kind), PostgreSqlBank if kind == "postgresql" else MariaDbBank
+        orders = SqliteBank(path / "orders.db") if kind == "sqlite" else on_server(request.getfixturevalue(kind))
+        worlds[kind] = World(orders, path)
+    return worlds[kind]
+
+
+def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[Any], list[Any]]]:
+    """Return what each program observes without raftcoord and with it."""
+    scheme = DRIVERS[driver][0]
+
+    def observe(client: Any) -> dict[str, tuple[list[Any], list[Any]]]:
+        with Side(world, scheme, None) as plain, Side(world, scheme, client) as ours:
+            return {
+                name: (plain.observe(name, extra), ours.observe(name, extra))
+                for name, each in PROGRAMS.items()
+                if world.banks["orders"].kind in each.databases and (plain.is_async or not each.needs_asyncio)
+            }
+
+    async def observe_in_loop() -> dict[str, tuple[list[Any], list[Any]]]:
+        async with world.cluster.async_client(home="orders") as client:
+            return await greenlet_spawn(observe, client)
+
+    is_async = world.url("orders", scheme).get_dialect().is_async
+    return asyncio.run(observe_in_loop()) if is_async else observe(world.client)
+
+
+def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
+    """Return what a program must observe in raftcoord's session, given what it observes in SQLAlchemy's."""
+    match name, extra:
+        case "pending_object", "step" | "joined service":
+            expected = [4, *plain[1:]]
+        case "engine_begin_follows_first_statement", "key":
+            expected = ["begin", "started", *plain[2:]]
+        case "isolation_level_events", "key":
+            expected = ["begin", "rollback", *plain]
+        case _:
+            return plain
+    assert name in LISTED
+    assert expected != plain
+    return expected
+
+
+@pytest.mark.parametrize(
+    ("driver", "extra"),
+    [
+        pytest.param(driver, extra, marks=() if (driver, extra) in DEFAULT else pytest.mark.nightly)
+        for driver in DRIVERS
+        for extra in EXTRAS
+    ],
+)
+def test_programs_observe_the_same(world: World, driver: str, extra: str) -> None:
+    wrong = []
+    for name, (plain, ours) in observe_all(world, driver, extra).items():
+        expected = expect(name, driver, extra, plain)
+        if ours != expected:
+            wrong.append(f"{name}\n  expected {expected}\n  observed {ours}")
+    if wrong:
+        pytest.fail("\n".join(wrong), pytrace=False)
