@@ -14,6 +14,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
 from raftcoord.client.txn.request import make_function_key_options
 from raftcoord.client.txn.retry import AsyncAttempt, Attempt
+from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -53,6 +54,7 @@ def transactional(
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
     key: Callable[..., str | int | UUID | None] | None = None,
+    isolation_level: str | None = None,
 ) -> Transactional: ...
 
 
@@ -64,11 +66,12 @@ def transactional(
     timeout: float = TIMEOUT_S,
     wait: str = DECIDED,
     key: Callable[..., str | int | UUID | None] | None = None,
+    isolation_level: str | None = None,
 ) -> Any:
     """Decorate a function so that it runs in a transaction and is retried after temporary failures.
 
     The caller passes a Client as the first argument, and the function receives the transaction instead. For a coroutine
-    function, pass an AsyncClient and await the result. See ``Client.run`` for ``attempts``, ``timeout`` and ``wait``.
+    function, pass an AsyncClient and await the result. See ``Client.run`` for the other options.
 
     Args:
         key: A function that computes an idempotency key from the remaining arguments, such as ``lambda order:
@@ -93,6 +96,8 @@ def transactional(
             "idempotency key"
         )
 
+    level = parse_isolation_level(isolation_level)
+
     def decorate(work: Callable[..., Any]) -> Callable[..., Any]:
         @wraps(work)
         def wrapper(client: Any, /, *args: Any, **kwargs: Any) -> Any:
@@ -107,7 +112,9 @@ def transactional(
 
             attempt.__qualname__ = name_of(work)  # for error messages
             options = make_function_key_options(work, None if key is None else key(*args, **kwargs))
-            return client.run(attempt, attempts=attempts, timeout=timeout, wait=wait, **options._asdict())
+            return client.run(
+                attempt, attempts=attempts, timeout=timeout, wait=wait, isolation_level=level, **options._asdict()
+            )
 
         return wrapper
 

@@ -60,7 +60,8 @@ def is_connect_error(error: BaseException | None) -> bool:
 
 def is_driver_error(error: BaseException | None) -> TypeGuard[Exception]:
     """Return whether ``error`` is an exception of a supported driver."""
-    return any(driver.is_error_type(type(error)) for database in registry.DATABASES for driver in database.drivers)
+    drivers = (driver for database in registry.DATABASES for driver in database.drivers)
+    return error is not None and any(driver.is_error_type(type(error)) for driver in drivers)
 
 
 def as_unavailable(error: Exception) -> Exception:
@@ -87,7 +88,7 @@ class _Combined(Exception):
 
 def _combine(ours: _E, theirs: Exception) -> _E:
     """Return an exception with the message of ``ours``, the ``args`` of ``theirs``, and the attributes of both."""
-    ours = cast(_E, ours._parts[0]) if isinstance(ours, _Combined) else ours
+    ours = cast("_E", ours._parts[0]) if isinstance(ours, _Combined) else ours
     theirs = theirs._parts[1] if isinstance(theirs, _Combined) else theirs
     kinds: tuple[Any, Any] = type(ours), type(theirs)
     kind = _make_combined_class(*kinds)

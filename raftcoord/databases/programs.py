@@ -28,6 +28,12 @@ NO_TABLE_CODES: Final = frozenset({"42P01", "3F000", "1146", "1046", "SQLITE_ERR
 
 SQLite only has the generic SQLITE_ERROR. In raftcoord's statements, a missing table is its only expected cause.
 """
+UNFINISHED_RESULT: Final = "unfinished result"
+"""The code of the SqlError for a statement that was not sent, because the connection is busy."""
+UNFINISHED_RESULT_MESSAGE: Final = (
+    "raftcoord must send a statement, but the connection is busy with a streamed query, COPY or pipeline. Read the "
+    "result to its end or close its cursor first, for example by collecting the rows in a list"
+)
 
 
 class Statement(NamedTuple):
@@ -61,6 +67,8 @@ class Statement(NamedTuple):
     """
     values: tuple[str | int | None, ...] = ()
     """The values for ``%s`` placeholders (PostgreSQL only). Sessions without parameter support inline them."""
+    ends: bool = False
+    """Whether the statement ends the application's work, so that its last result is not kept (MariaDB only)."""
 
 
 class Result(NamedTuple):

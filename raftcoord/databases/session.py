@@ -8,12 +8,22 @@ from __future__ import annotations
 
 import abc
 import contextlib
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.hosts import DatabaseHost
-from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement, run, run_async
+from raftcoord.databases.programs import (
+    UNFINISHED_RESULT_MESSAGE,
+    ConnectionLost,
+    Result,
+    SqlError,
+    SqlProgram,
+    Statement,
+    run,
+    run_async,
+)
 from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.types import Branch
@@ -39,6 +49,8 @@ class BaseSession(abc.ABC):
     """Whether the application may have used the transaction before it was enlisted."""
     preamble = ""
     """SQL that is prepended to a statement when no transaction is open. See ``Dialect.configure``."""
+    isolation_level: str | None = None
+    """The level at which a branch begins, or None for the connection's own."""
     lock_wait_s = 0.0
     """How long a branch waits to begin if another transaction has locked the whole database (s)."""
 
@@ -99,6 +111,15 @@ class BaseSession(abc.ABC):
     def commits_each_statement(self) -> bool:
         """Return whether the application's next statement would commit at once. This may take a round trip."""
         return self.is_autocommit() and not self.has_explicit_transaction()
+
+    def has_unfinished_result(self) -> bool:
+        """Return whether a statement would now block, fail, or discard rows that the application has yet to read."""
+        return False
+
+    def check_result_finished(self) -> None:
+        """Raise LocalProtocolError if the connection has an unfinished result."""
+        if self.has_unfinished_result():
+            raise LocalProtocolError(f"branch {self.branch!r}: {UNFINISHED_RESULT_MESSAGE}. Nothing was changed")
 
     def check_changes_recorded(self) -> None:  # noqa: B027 - only SQLite needs it
         """Raise CannotPrepare if the application made changes that prepare would miss."""
@@ -164,6 +185,10 @@ class DriverSession(BaseSession):
         Sessions that set ``at_once`` also execute ``statement.ahead`` here.
         """
 
+    def keep_result(self) -> AbstractContextManager[None]:
+        """Return a context manager in which statements leave the application's last result as it is."""
+        return contextlib.nullcontext()
+
     def is_lost(self) -> bool:
         """Return whether the connection was lost during a failed application statement. This may take a round trip."""
         return self.is_closed()
@@ -220,7 +245,7 @@ class DriverSession(BaseSession):
             if self.at_once or not statement.ahead:
                 return self.execute(statement)
             for sql in statement.ahead:
-                self.execute(Statement(sql))
+                self.execute(Statement(sql, ends=statement.ends))
             return self.execute(statement._replace(ahead=()))
         except SqlError as error:
             self.is_read_only |= self.dialect.classify_error(error) is AbortCause.UNAVAILABLE
@@ -248,7 +273,7 @@ class OverlappingSession(DriverSession):
         self._started, self._send_error = (program, first), None
         try:
             for sql in () if self.at_once else first.ahead:
-                self.execute(Statement(sql))
+                self.execute(Statement(sql, ends=first.ends))
             self.send(first)
         except (SqlError, ConnectionLost) as error:
             self._send_error = error
@@ -293,6 +318,10 @@ class AsyncDriverSession(BaseSession):
     async def close(self) -> None:
         """Close the connection, whatever its state."""
 
+    def keep_result(self) -> AbstractAsyncContextManager[None]:
+        """See DriverSession.keep_result."""
+        return contextlib.nullcontext()
+
     async def check_exclusive_use(self) -> None:
         """Raise ConnectionLost if another task is reading from the connection. Called before each protocol."""
 
@@ -307,7 +336,7 @@ class AsyncDriverSession(BaseSession):
         if self.at_once or not statement.ahead:
             return await self.execute(statement)
         for sql in statement.ahead:
-            await self.execute(Statement(sql))
+            await self.execute(Statement(sql, ends=statement.ends))
         return await self.execute(statement._replace(ahead=()))
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import sys
 import weakref
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import closing, contextmanager, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
 from typing import Any, Final, NamedTuple
 
@@ -16,8 +16,21 @@ from raftcoord.databases import drivers, registry
 from raftcoord.databases.database import Database
 from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.failures import _candidate_error_codes
-from raftcoord.databases.programs import NO_TABLE_CODES, ConnectionLost, Result, SqlError, SqlProgram, run
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.programs import (
+    NO_TABLE_CODES,
+    UNFINISHED_RESULT_MESSAGE,
+    ConnectionLost,
+    Result,
+    SqlError,
+    SqlProgram,
+    run,
+)
+from raftcoord.databases.session import (
+    NO_BRANCH,
+    AsyncDriverSession,
+    BaseSession,
+    DriverSession,
+)
 from raftcoord.databases.sqlite.recorder import Recorder
 from raftcoord.errors import LocalProtocolError
 
@@ -59,10 +72,11 @@ def insert(connection: Any, row: Row) -> bool:
         raise _sync_mismatch_error(row, is_async=False)
     _check_transaction(session is not None and session.commits_each_statement())
     inserter = _RowInserter(session, row)
-    if isinstance(session, DriverSession):
-        with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
-            session.run(inserter.locate_table())
-    return inserter.insert(partial(_execute, connection))
+    with _keep_result(session):
+        if isinstance(session, DriverSession):
+            with suppress(SqlError, ConnectionLost):  # the driver raises its own error below
+                session.run(inserter.locate_table())
+        return inserter.insert(partial(_execute, connection))
 
 
 async def insert_async(connection: Any, row: Row) -> bool:
@@ -83,17 +97,33 @@ async def insert_async(connection: Any, row: Row) -> bool:
         raise _sync_mismatch_error(row, is_async=True)
     _check_transaction(session.commits_each_statement())
     inserter = _RowInserter(session, row)
-    with suppress(SqlError, ConnectionLost):
-        await session.run(inserter.locate_table())
-    with inserter.guard_insert() as statements:
-        return _was_inserted([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
+    async with session.keep_result():
+        with suppress(SqlError, ConnectionLost):
+            await session.run(inserter.locate_table())
+        with inserter.guard_insert() as statements:
+            return _was_inserted([await _execute_async(connection, sql, reads=row.may_exist) for sql in statements][-1])
     return False
+
+
+@contextmanager
+def _keep_result(session: BaseSession | None) -> Iterator[None]:
+    """Preserve the application's last result. An asynchronous session is used from SQLAlchemy's greenlet."""
+    with ExitStack() as stack:
+        if isinstance(session, DriverSession):
+            stack.enter_context(session.keep_result())
+        elif isinstance(session, AsyncDriverSession):
+            wait, keeping = sys.modules["sqlalchemy.util"].await_only, session.keep_result()
+            wait(keeping.__aenter__())
+            stack.push(lambda *error: wait(keeping.__aexit__(*error)))
+        yield
 
 
 class _RowInserter:
     """Locates the table for ``row`` on one connection and inserts the row. ``session`` is None for a SQLite branch."""
 
     def __init__(self, session: BaseSession | None, row: Row) -> None:
+        if session is not None and session.has_unfinished_result():
+            raise LocalProtocolError(f"{UNFINISHED_RESULT_MESSAGE}. Nothing was written")
         self._row = row
         self._database = session.database if session else registry.get_database("sqlite")
         self._dialect = session.dialect if session else self._database.dialect
@@ -182,8 +212,9 @@ def _insert_with_sqlalchemy(given: Any, row: Row) -> bool:
             return list(result) if result.returns_rows else None
 
     inserter = _RowInserter(session, row)
-    run(inserter.locate_table(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
-    return inserter.insert(execute)
+    with _keep_result(session):
+        run(inserter.locate_table(), lambda statement: Result(list(execute(statement.sql) or ()), None, -1))
+        return inserter.insert(execute)
 
 
 def _is_instance(given: object, module: str, *classes: str) -> bool:

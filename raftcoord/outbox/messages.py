@@ -95,26 +95,25 @@ class PendingMessage:
         self._topic, self._key, self._json = validate_topic(topic), _validate_key(key), _encode_json(body)
         self.id = str(TxId.new())
 
-    def statements(self, database: Database, dialect: Dialect | None, table: str) -> tuple[str, ...]:
+    def statements(self, database: Database, dialect: Dialect, table: str) -> tuple[str, ...]:
         """Return the SQL statements that insert the message into ``table``.
 
-        If the database needs it, the first statement locks the message's key. A ``dialect`` may combine the lock and
+        If the database needs it, the first statement locks the message's key. The dialect may combine the lock and
         the insert into one statement.
         """
         outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
         where = f"'{self._topic}', {literal(database, self._key)}"
         into = f"{table} (id, topic, message_key, {outbox.body}, at_ms)"
         values = f"'{self.id}', {where}, {literal(database, self._json)}, {now_ms}"
-        insert = f"INSERT INTO {into} VALUES ({values})"
         if not outbox.in_turn:
-            return (insert,)
+            return (f"INSERT INTO {into} VALUES ({values})",)
         key = f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({where}, {now_ms})"
         lock = outbox.in_turn.format(key, at_ms=now_ms)
-        return (lock, insert) if dialect is None else dialect.chain_inserts_sql(lock, into, values)
+        return dialect.chain_inserts_sql(lock, into, values)
 
-    def insert(self, database: Database, schemas: list[str]) -> SqlProgram[None]:
+    def insert(self, database: Database, dialect: Dialect, schemas: list[str]) -> SqlProgram[None]:
         """Insert the message within a branch. ``schemas`` is the result of ``find_outbox_schemas``."""
-        for sql in self.statements(database, None, f"{schemas[0] if schemas else database.dialect.home}{TABLE}"):
+        for sql in self.statements(database, dialect, f"{schemas[0] if schemas else dialect.home}{TABLE}"):
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:

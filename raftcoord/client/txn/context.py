@@ -12,6 +12,7 @@ from weakref import ref
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
 
@@ -39,8 +40,14 @@ class TransactionBlock:
     """A ``with`` block around one transaction."""
 
     def __init__(
-        self, client: object, services: ClientServices, coordinator: ClientCoordinator, request: Request | None
+        self,
+        client: object,
+        services: ClientServices,
+        coordinator: ClientCoordinator,
+        request: Request | None,
+        isolation_level: str | None = None,
     ) -> None:
+        self._isolation_level = parse_isolation_level(isolation_level)
         self._coordinator = coordinator
         self._services = services
         self._request = request

@@ -484,7 +484,7 @@ class HomeBranch:
             if not row.is_rolled_back and not row.is_written:
                 if isinstance(row, _TaskRow):
                     await self.check_context(branch, self._store.tasks, row.job.context)
-                is_new = await self._write(branch, self._insert_row(self._store, row), row)
+                is_new = await self._write(branch, self._insert_row(branch, row), row)
                 row.is_written = True
                 if isinstance(row, Claim):
                     await self._check_claim(self._store, row, is_new=is_new)
@@ -518,7 +518,8 @@ class HomeBranch:
         self._coordinator.set_rollback_only(error)
         return error
 
-    def _insert_row(self, store: Store, row: Row) -> SqlProgram[bool]:
+    def _insert_row(self, branch: EnlistedBranch, row: Row) -> SqlProgram[bool]:
+        store = self._store
         if isinstance(row, Claim):
             return (yield from store.table_in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))
         if isinstance(row, _TaskRow):
@@ -529,7 +530,7 @@ class HomeBranch:
         assert isinstance(row, _MessageRow)
         if self._outbox is None:
             self._outbox = yield from find_outbox_schemas(store.database)
-        yield from row.message.insert(store.database, self._outbox)
+        yield from row.message.insert(store.database, branch.session.dialect, self._outbox)
         return True
 
     def _finalize_row(self, row: Row) -> SqlProgram[None]:

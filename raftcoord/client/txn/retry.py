@@ -118,9 +118,15 @@ class Attempt(Transaction):
     """The transaction that ``Client.run`` passes to your function. Each attempt gets a new one."""
 
     def __init__(
-        self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None
+        self,
+        client: BlockClient,
+        timeout: float,
+        wait: str = DECIDED,
+        *,
+        request: Request | None = None,
+        isolation_level: str | None = None,
     ) -> None:
-        super().__init__(client, timeout, wait=wait, request=request)
+        super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._borrowed = ExitStack()
 
     def borrow(self, source: AbstractContextManager[_T], branch: str) -> _T:
@@ -173,14 +179,16 @@ def _reject_generator(result: _T) -> _T:
 Work = Callable[[Attempt], _T]
 
 
-def run(client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str, request: Request) -> _T:
+def run(
+    client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str, request: Request, level: str | None
+) -> _T:
     """See Client.run."""
     check_signature(work, ["tx"])
     attempt: Attempt | None = None
 
     def run_attempt() -> _T:
         nonlocal attempt
-        attempt = Attempt(client, timeout, wait, request=request)
+        attempt = Attempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)
 
     return run_request(
@@ -326,9 +334,15 @@ class AsyncAttempt(AsyncTransaction):
     """The transaction that ``AsyncClient.run`` passes to your function. Each attempt gets a new one."""
 
     def __init__(
-        self, client: BlockClient, timeout: float, wait: str = DECIDED, *, request: Request | None = None
+        self,
+        client: BlockClient,
+        timeout: float,
+        wait: str = DECIDED,
+        *,
+        request: Request | None = None,
+        isolation_level: str | None = None,
     ) -> None:
-        super().__init__(client, timeout, wait=wait, request=request)
+        super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._borrowed = AsyncExitStack()
 
     async def borrow(self, source: AbstractAsyncContextManager[_T], branch: str) -> _T:
@@ -371,7 +385,13 @@ AsyncWork = Callable[[AsyncAttempt], Awaitable[_T]]
 
 
 async def run_async(
-    client: BlockClient, work: AsyncWork[_T], attempts: int, timeout: float, wait: str, request: Request
+    client: BlockClient,
+    work: AsyncWork[_T],
+    attempts: int,
+    timeout: float,
+    wait: str,
+    request: Request,
+    level: str | None,
 ) -> _T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
@@ -379,7 +399,7 @@ async def run_async(
 
     def run_attempt() -> Awaitable[_T]:
         nonlocal attempt
-        attempt = AsyncAttempt(client, timeout, wait, request=request)
+        attempt = AsyncAttempt(client, timeout, wait, request=request, isolation_level=level)
         return attempt.carry_out(work)
 
     policy = RetryPolicy(attempts, client._services().settings.env.rng)

@@ -47,6 +47,8 @@ class Savepoints:
 
     async def set(self) -> str:
         """Create a savepoint in every branch, and return its name."""
+        for branch in self._branches:
+            branch.session.check_result_finished()
         self._count += 1
         name = f"raftcoord_savepoint_{self._count}"
         await self._execute_in_all_branches(f"SAVEPOINT {name}")

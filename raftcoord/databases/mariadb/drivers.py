@@ -11,15 +11,25 @@ import asyncio
 import contextlib
 import ctypes
 import secrets
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cache
 from importlib import import_module
 from typing import Any, Final, Self
 
 from raftcoord.databases.database import CONNECTION_NAME
-from raftcoord.databases.mariadb import DATABASE, MYSQL
+from raftcoord.databases.mariadb import DATABASE, MYSQL, results
 from raftcoord.databases.mariadb.options import CHARSET, SUPPORTED_OPTIONS, TIMEOUT_OPTIONS, parse_tls_options
 from raftcoord.databases.options import TlsMode, TlsOptions
-from raftcoord.databases.programs import BranchEnded, ConnectionLost, Result, SqlError, Statement
+from raftcoord.databases.programs import (
+    UNFINISHED_RESULT,
+    UNFINISHED_RESULT_MESSAGE,
+    BranchEnded,
+    ConnectionLost,
+    Result,
+    SqlError,
+    Statement,
+)
 from raftcoord.databases.session import (
     NO_BRANCH,
     AsyncDriverSession,
@@ -37,6 +47,8 @@ _CLIENT_ERRORS: Final = range(2000, 3000)
 """Errors of the client library, not of the server (MySQL reference manual, Client Error Message Reference)."""
 _SERVER_GONE_CODES: Final = (2006, 2013, 2055)
 """CR_SERVER_GONE_ERROR, CR_SERVER_LOST and CR_SERVER_LOST_EXTENDED."""
+_OUT_OF_SYNC: Final = 2014
+"""CR_COMMANDS_OUT_OF_SYNC: the C library has sent nothing, because the last result is unfinished."""
 _COM_QUERY: Final = 3
 """COM_QUERY in the MySQL protocol."""
 _CLIENT_SSL: Final = 1 << 11
@@ -53,6 +65,8 @@ _DISCONNECT_CODES: Final = (1040, 1053, 1152, 1153, 1158, 1159, 1160, 1161, 1184
 
 
 def _translate_error(error: BaseException, code: object, server: str) -> SqlError | ConnectionLost:
+    if code == _OUT_OF_SYNC:
+        return SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
     text = str(error.args[1]) if len(error.args) > 1 else str(error)
     text = text.strip().partition("\n")[0]
     if not isinstance(code, int) or code < 1000 or code in _CLIENT_ERRORS or code in _DISCONNECT_CODES:
@@ -181,15 +195,21 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
         try:
-            cursor = self._new_cursor()
-            try:
-                cursor.execute(statement.sql)
-                rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
-                return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
-            finally:
-                cursor.close()
+            if statement.ends or self.branch is NO_BRANCH:
+                return self._execute(statement)
+            with self.keep_result():
+                return self._execute(statement)
         except Exception as error:
             raise _translate_error(error, self._error_code(error), self._title) from error
+
+    def _execute(self, statement: Statement) -> Result:
+        cursor = self._new_cursor()
+        try:
+            cursor.execute(statement.sql)
+            rows = [tuple(row) for row in cursor.fetchall()] if cursor.description else []
+            return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
+        finally:
+            cursor.close()
 
     def enter(self) -> None:
         self._suspend_autocommit()
@@ -234,12 +254,13 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
     def fileno(self) -> int:
         return int(self.connection._sock.fileno())
 
-    def execute(self, statement: Statement) -> Result:
+    def keep_result(self) -> AbstractContextManager[None]:
+        return results.keep_result(self.connection)
+
+    def _execute(self, statement: Statement) -> Result:
         if statement.reads:
-            return super().execute(statement)
-        self._queried = self._queried or statement.outside
-        self.send(statement)
-        return self.read_result(statement)
+            return super()._execute(statement)
+        return Result([], None, self.connection.query(statement.sql))
 
     def send(self, statement: Statement) -> None:
         try:
@@ -308,6 +329,9 @@ class MySqlClientSession(_MariaDbSyncSession):
             self.connection.ping()
         return self.is_closed()
 
+    def keep_result(self) -> AbstractContextManager[None]:
+        return results.keep_stored_results(self.connection)
+
     def _new_cursor(self) -> Any:
         from MySQLdb.cursors import Cursor
 
@@ -334,9 +358,10 @@ class MariaDbSession(_MariaDbSyncSession):
 
     def is_closed(self) -> bool:
         try:
-            return not self.connection.open  # sends a ping to the server
-        except Exception:
-            return True
+            self.connection.ping()
+        except Exception as error:
+            return self._error_code(error) != _OUT_OF_SYNC
+        return False
 
     def fileno(self) -> int:
         return int(self.connection._get_socket())
@@ -420,6 +445,9 @@ class ConnectorSession(_MariaDbSyncSession):
             self._may_have_unread_response = False
         return super().execute(statement)
 
+    def has_unfinished_result(self) -> bool:
+        return bool(self._inner.unread_result)
+
     def check_not_released(self) -> None:
         if getattr(self.connection, "_cnx", self._inner) is None:
             raise BranchEnded("its connection was returned to the pool inside the block; return it after the block")
@@ -502,7 +530,7 @@ class _AsyncSession(_MariaDbBase, AsyncDriverSession):
     async def execute(self, statement: Statement) -> Result:
         self._queried = self._queried or statement.outside
         try:
-            async with self._new_cursor() as cursor:
+            async with contextlib.nullcontext() if statement.ends else self.keep_result(), self._new_cursor() as cursor:
                 await cursor.execute(statement.sql)
                 rows = [tuple(row) for row in await cursor.fetchall()] if cursor.description else []
                 return Result(rows, None, len(rows) if cursor.description else cursor.rowcount)
@@ -560,6 +588,14 @@ class AsyncmySession(_AsyncSession):
     def is_closed(self) -> bool:
         return not self.connection.connected
 
+    def has_unfinished_result(self) -> bool:
+        return results.is_unfinished(self.connection)
+
+    @contextlib.asynccontextmanager
+    async def keep_result(self) -> AsyncIterator[None]:
+        with contextlib.nullcontext() if self.has_unfinished_result() else results.keep_state(self.connection):
+            yield
+
     def _new_cursor(self) -> Any:
         from asyncmy.cursors import Cursor
 
@@ -569,6 +605,9 @@ class AsyncmySession(_AsyncSession):
 class AiomysqlSession(_AsyncSession):
     def is_closed(self) -> bool:
         return bool(self.connection.closed)
+
+    def keep_result(self) -> AbstractAsyncContextManager[None]:
+        return results.keep_result_async(self.connection)
 
     def _new_cursor(self) -> Any:
         from aiomysql import Cursor

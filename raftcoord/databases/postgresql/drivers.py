@@ -25,6 +25,8 @@ from raftcoord.databases.postgresql.options import PG8000_OPTIONS, TARGET_SESSIO
 from raftcoord.databases.programs import (
     CLOSED_IN_BLOCK_MESSAGE,
     RETURNED_TO_POOL_MESSAGE,
+    UNFINISHED_RESULT,
+    UNFINISHED_RESULT_MESSAGE,
     BranchEnded,
     ConnectionLost,
     LoginRefused,
@@ -47,6 +49,7 @@ _DISCONNECT_CLASSES: Final = ("08",)
 _DISCONNECT_CODES: Final = ("53300", "57P01", "57P02", "57P03", "57P04", "57P05", "25P03", "25P04")
 """SQLSTATEs for connection exceptions, too many connections, and sessions terminated by the server."""
 _IDLE: Final = 0
+_ACTIVE: Final = 1
 _IN_ERROR: Final = 3
 """Values of PGTransactionStatusType (libpq-fe.h)."""
 _FATAL_ERROR: Final = 7
@@ -216,6 +219,7 @@ class _PsycopgBase(_PostgreSqlBase):
 
         If libpq's transaction status is IDLE, the connection is usable, so the remaining checks are skipped.
         """
+        self.check_result_finished()
         if self.connection.pgconn.transaction_status != _IDLE:
             super().check_fit()
 
@@ -230,6 +234,16 @@ class _PsycopgBase(_PostgreSqlBase):
 
     def is_in_transaction(self) -> bool:
         return bool(self.connection.pgconn.transaction_status != _IDLE)
+
+    def has_unfinished_result(self) -> bool:
+        """Return whether a stream, COPY or pipeline is open. A cursor would hang, or not wait for its result."""
+        conn = self.connection
+        is_busy = conn.lock.locked() or conn.pgconn.transaction_status == _ACTIVE or conn.pgconn.pipeline_status
+        return bool(is_busy) and not conn.closed
+
+    def _check_not_busy(self) -> None:
+        if self.has_unfinished_result():
+            raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
 
     def _watch_standby_warning(self, statement: Statement) -> contextlib.AbstractContextManager[None]:
         conn = self.connection
@@ -309,8 +323,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
             return False
         if self._prepared is not None:
             return statement.sql in self._prepared or len(self._prepared) < _PREPARED_STATEMENTS_MAX
-        is_busy = conn.lock.locked() or conn.pgconn.pipeline_status  # a cursor would hang, or not wait for its result
-        if conn.prepare_threshold is None or is_busy or not self.is_in_transaction():
+        if conn.prepare_threshold is None or not self.is_in_transaction():
             return False
         if conn not in _is_direct:
             ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True)).rows
@@ -363,6 +376,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
             raise _translate_error(error, error.sqlstate) from None
 
     def send(self, statement: Statement) -> None:
+        self._check_not_busy()
         try:
             _send_simple_query(self.connection, statement)
         except _import_psycopg().Error as error:
@@ -380,6 +394,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
         if not (statement.reads or statement.values):
             self.send(statement)
             return self.read_result(statement)
+        self._check_not_busy()
         psycopg, conn = _import_psycopg(), self.connection
         try:
             if statement.values and self._prepared is not None:
@@ -405,6 +420,7 @@ class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
         shut_down_socket(self.connection.fileno())
 
     async def execute(self, statement: Statement) -> Result:
+        self._check_not_busy()
         psycopg, conn = _import_psycopg(), self.connection
         try:
             if not statement.reads:

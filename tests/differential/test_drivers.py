@@ -1,0 +1,69 @@
+"""Programs observe the same in raftcoord's transaction as in the driver's own. See drivers.py."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
+from tests.databases.connections import ASYNC, SYNC
+from tests.differential import mariadb_programs, postgresql_programs, sqlite_programs
+from tests.differential.drivers import EXTRAS, Driver, Program, World
+
+MODULES = (postgresql_programs, mariadb_programs, sqlite_programs)
+LISTED = {name: title for module in MODULES for name, title in module.LISTED.items()}
+DRIVERS = [*(Driver(name, False) for name in SYNC), *(Driver(name, True) for name in ASYNC)]
+DEFAULT_DRIVERS = ("psycopg", "asyncpg", "pymysql", "sqlite3")
+DEFAULT_COMBINATIONS = (("key", "step", "task", "message", "savepoint"), ("task", "second"))
+ALL_COMBINATIONS = ((), *((each,) for each in EXTRAS), EXTRAS)
+
+
+def cases() -> Iterator[Any]:
+    for module in MODULES:
+        for program in module.programs:
+            for driver in filter(program.runs_on, DRIVERS):
+                for server in ("mariadb", "mysql") if driver.kind == "mariadb" else (driver.kind,):
+                    name = f"{server}-{driver}-{program.name}"
+                    is_default = str(driver) in DEFAULT_DRIVERS or program.name in module.ON_EVERY_DRIVER
+                    if is_default and server != "mysql":
+                        yield pytest.param(module, program, driver, server, False, id=name)
+                    yield pytest.param(
+                        module, program, driver, server, True, id=f"{name}-all", marks=pytest.mark.nightly
+                    )
+
+
+@pytest.fixture(scope="module")
+def worlds() -> Iterator[dict[str, World]]:
+    yield (made := dict[str, World]())
+    for each in reversed(made.values()):
+        each.close()
+
+
+@pytest.fixture
+def world(request: pytest.FixtureRequest, worlds: dict[str, World], server: str, tmp_path_factory: Any) -> World:
+    if server not in worlds:
+        while worlds:
+            worlds.popitem()[1].close()
+        path, on_server = tmp_path_factory.mktemp(server), PostgreSqlBank if server == "postgresql" else MariaDbBank
+        bank = SqliteBank(path / "home.db") if server == "sqlite" else on_server(request.getfixturevalue(server))
+        worlds[server] = World(bank, path)
+    return worlds[server]
+
+
+@pytest.mark.parametrize(
+    ("module", "program", "driver", "server", "is_full"), sorted(cases(), key=lambda case: case.values[3])
+)
+def test_program_observes_the_same(module: Any, program: Program, driver: Driver, world: World, is_full: bool) -> None:
+    """The full test also runs each program a second time, on the same connection.
+
+    For a program in its module's LISTED, ``check_listed`` returns whether a difference is expected, and asserts it.
+    """
+    runs = 2 if is_full else 1
+    plain = world.observe(program, driver, None, runs)
+    assert isinstance(plain[0].result, Exception) == program.name.endswith("_error"), plain[0].result
+    for extras in ALL_COMBINATIONS if is_full else DEFAULT_COMBINATIONS:
+        for theirs, ours in zip(plain, world.observe(program, driver, extras, runs), strict=True):
+            if not (program.name in module.LISTED and module.check_listed(program.name, driver, extras, theirs, ours)):
+                assert ours.comparable() == theirs.comparable(), (extras, ours.result)
