@@ -37,7 +37,7 @@ DRILL_OVERHEAD_S: Final = 20.0
 INJECTED: Final = "planted or injected or test_broken_nodes"
 """Names of the tests that inject a bug, for pytest -k."""
 
-DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations")
+DATABASES: Final = ("tests/databases", "tests/resolver", "tests/outbox", "tests/integrations", "tests/differential")
 
 STORIES: Final = "tests.steps.generated"
 SERVICE_STORIES: Final = "tests.services.generated"

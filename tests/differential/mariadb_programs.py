@@ -28,6 +28,7 @@ LISTED = {
     **dict.fromkeys(("row_count", "show_warnings"), "The last statement"),
     **dict.fromkeys(("schema_change", "lock_tables"), "Implicit commit"),
     "set_transaction_level": "SET TRANSACTION",
+    "set_session_level": "SET SESSION TRANSACTION",
     "timeouts_in_block": "Timeouts",
 }
 
@@ -35,7 +36,7 @@ LISTED = {
 def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Observed, ours: Observed) -> bool:
     """Return whether the run must differ. If so, assert how."""
     sends, title = bool({"step", "task", "message", "savepoint"}.intersection(extras)), LISTED[name]
-    if title == "Timeouts" or (title == "The last statement" and sends):
+    if title in ("Timeouts", "SET SESSION TRANSACTION") or (title == "The last statement" and sends):
         assert ours._replace(result=plain.result) == plain
         return True
     if title == "The last statement" or (title == "Unfinished result" and driver.name in ("pymysql", "aiomysql")):
@@ -164,6 +165,14 @@ async def read_committed(db: Db) -> Any:
 async def set_transaction_level(db: Db) -> Any:
     await db.rows("SET TRANSACTION ISOLATION LEVEL SERIALIZABLE")
     await db.rows(ADD)
+
+
+@programs("mariadb")
+async def set_session_level(db: Db) -> Any:
+    await db.rows("SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED")
+    await db.rows(ITEMS)
+    db.bank.sql("UPDATE items SET amount = 0 WHERE id = 3")
+    return await db.rows(ITEMS)
 
 
 @programs("mariadb")
