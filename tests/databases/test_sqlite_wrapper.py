@@ -193,3 +193,45 @@ def test_recursive_query_is_read_lazily(client: Client, db: sqlite3.Connection) 
         sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 99) SELECT see(i) FROM n"
         enlist(tx, db).execute(sql).close()
     assert seen == [1]
+
+
+def test_subclass_keeps_its_attributes_and_methods(client: Client, other: SqliteBank) -> None:
+    class Shop(sqlite3.Connection):
+        bonus = 0
+
+        def reward(self) -> None:
+            self.execute("UPDATE accounts SET amount = amount + ?", (self.bonus,))
+
+    with closing(sqlite3.connect(other.path, factory=Shop)) as db:
+        with client.transaction() as tx:
+            lite = enlist(tx, db, is_two_phase=True)
+            lite.bonus = 5
+            lite.reward()
+        assert (db.bonus, other.balance()) == (5, 105)
+
+
+@pytest.mark.parametrize("level", ["READ UNCOMMITTED", "READ COMMITTED", "REPEATABLE READ", "SERIALIZABLE"])
+def test_every_isolation_level_is_satisfied(home: Client, db: sqlite3.Connection, level: str) -> None:
+    home.run(lambda tx: enlist(tx, db).execute("DELETE FROM items").rowcount, key="k", isolation_level=level)
+    assert (db.execute("SELECT * FROM items").fetchall(), db.isolation_level) == ([], "")
+
+
+def test_savepoint_keeps_error_that_ended_transaction(client: Client, db: sqlite3.Connection) -> None:
+    with pytest.raises(sqlite3.IntegrityError), client.transaction() as tx, tx.savepoint():
+        enlist(tx, db).execute("INSERT OR ROLLBACK INTO items VALUES (1, 'a')")
+
+
+@BOTH_COMMITS
+def test_block_inside_loop_over_same_connection(client: Client, db: sqlite3.Connection, is_two_phase: bool) -> None:
+    """A simple query continues. One that opens a table later fails, because the block has changed pragmas."""
+
+    def loop(query: str) -> int:
+        for count, _ in enumerate(db.execute(query), 1):  # noqa: B007
+            with client.transaction() as tx:
+                enlist(tx, db, is_two_phase=is_two_phase).execute("UPDATE accounts SET amount = amount + 1")
+        return count
+
+    assert loop("SELECT id FROM items") == 3
+    with pytest.raises(sqlite3.OperationalError) as raised:
+        loop("SELECT name FROM items UNION ALL SELECT name FROM accounts")
+    assert raised.value.sqlite_errorname == "SQLITE_ABORT_ROLLBACK"

@@ -9,14 +9,14 @@ from __future__ import annotations
 import re
 import sqlite3
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
-from functools import cached_property
+from contextlib import contextmanager
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from raftcoord.errors import LocalProtocolError
 
 _EARLIER_CHANGES_MAX: Final = 10_000
-"""The limit on a value of ``changes()`` from before the block. Each block that follows may have to restore it."""
+"""The limit on an earlier transaction's ``changes()``. Each later block writes that many rows to restore it."""
 _COUNTER_PATTERN: Final = re.compile(r"\b(total_)?changes\W*\(", re.IGNORECASE)
 _WRITE_ROWS: Final = (
     "WITH RECURSIVE raftcoord_rest(n) AS "
@@ -30,9 +30,18 @@ _WRITE_ROWS: Final = (
 
 def fetch_rows(connection: sqlite3.Connection, sql: str, parameters: Any = ()) -> list[Any]:
     """Run the statement, and return its rows as plain tuples."""
-    with closing(connection.cursor()) as cursor:
+    cursor = connection.cursor()
+    try:
         cursor.row_factory = None
         return cursor.execute(sql, parameters).fetchall()
+    finally:
+        cursor.close()
+
+
+@lru_cache(maxsize=1)  # executemany repeats its statement
+def _find_counters(sql: str) -> frozenset[str]:
+    """Return the prefix of each counter function that the text may call: "total_" or the empty string."""
+    return frozenset(_COUNTER_PATTERN.findall(sql))
 
 
 class Counters:
@@ -70,7 +79,7 @@ class Counters:
 
     def restore_for(self, sql: str) -> None:
         """Restore the counters that the application's statement may read, directly or in a view or trigger."""
-        for total in {*_COUNTER_PATTERN.findall(sql), *self._used_in_schema}:
+        for total in _find_counters(sql) | self._used_in_schema:
             if total:
                 self._override_total()
             elif (wanted := self._read()) != self._read_real()[:2]:
@@ -101,10 +110,10 @@ class Counters:
         fetch_rows(self._connection, _WRITE_ROWS, {"id": rowid, "count": count})
 
     @cached_property
-    def _used_in_schema(self) -> list[str]:
+    def _used_in_schema(self) -> frozenset[str]:
         sql = "SELECT CAST(sql AS BLOB) FROM sqlite_master WHERE sql LIKE '%changes%' AND name NOT GLOB 'raftcoord_*'"
         texts = [text.decode(errors="replace") for (text,) in fetch_rows(self._connection, sql)]
-        return _COUNTER_PATTERN.findall(" ".join(texts))
+        return _find_counters(" ".join(texts))
 
     def _override_total(self) -> None:
         """Replace the SQL function. sqlite3 cannot remove the replacement, so it must also work after the branch."""

@@ -18,7 +18,7 @@ from itertools import islice
 from types import MethodType
 from typing import Any, Final, Self
 
-from raftcoord.databases.programs import CannotPrepare, to_text
+from raftcoord.databases.programs import BranchEnded, CannotPrepare, to_text
 from raftcoord.databases.sqlite.counters import Counters, fetch_rows
 from raftcoord.databases.sqlite.file import REPLACE_PATTERN, VIRTUAL_TABLES_QUERY
 from raftcoord.errors import LocalProtocolError
@@ -49,8 +49,12 @@ _FORWARDED_PATTERN: Final = re.compile(
 _OR_FAIL_PATTERN: Final = re.compile(r"\bFAIL\b", re.IGNORECASE)
 """The conflict clause OR FAIL: a statement that fails keeps the changes that it made before."""
 
+_ROLLED_BACK_MESSAGE: Final = (
+    "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, or an "
+    "interrupt. Let that error propagate out of the block"
+)
 _RECORDER_FIELDS: Final = {
-    *("_connection", "_counters", "_isolation_level", "_changes", "_counted", "_recorded"),
+    *("_connection", "_counters", "_isolation_level", "_changes", "_counted", "_recorded", "_last"),
     *("_has_unrecorded_change", "_has_virtual", "_checked"),
 }
 """The Recorder's own attributes. All other assignments go to the connection."""
@@ -74,6 +78,8 @@ class Recorder:
         ``_counted`` is the increase in ``total_changes`` since the restart. ``_recorded`` is the number of rows in
         raftcoord_touched at the restart.
         """
+        self._last = (-1, 0)
+        """``total_changes`` and the number of rows in raftcoord_touched when they were last counted."""
         self._has_unrecorded_change = False
         """Whether a change was made that no trigger recorded."""
         self._has_virtual: bool | None = None
@@ -105,7 +111,9 @@ class Recorder:
 
     def execute_hidden(self, sql: str) -> int:
         """Execute and record one of raftcoord's statements, without changing the counters. Returns its row count."""
-        with self._counters.hide_write(), closing(self._require_open().cursor()) as cursor:
+        if not self._require_open().in_transaction:  # savepoints catch this, so the application's error propagates
+            raise BranchEnded(_ROLLED_BACK_MESSAGE)
+        with self._counters.hide_write(), closing(self._connection.cursor()) as cursor:
             self._execute(cursor, sql, (), is_hidden=True)
             count, before = cursor.rowcount, self._connection.total_changes
         self._counters.restore_rowid()
@@ -214,10 +222,7 @@ class Recorder:
     def _before_statement(self, sql: str, *, is_hidden: bool = False) -> None:
         conn = self._require_open()
         if not conn.in_transaction:  # SQLite would commit the statement at once
-            raise LocalProtocolError(
-                "the branch was rolled back by a statement that failed: a trigger with RAISE(ROLLBACK), OR ROLLBACK, "
-                "or an interrupt. Let that error propagate out of the block. Nothing was changed by this statement"
-            )
+            raise LocalProtocolError(f"{_ROLLED_BACK_MESSAGE}. Nothing was changed by this statement")
         if not is_hidden:
             before = conn.total_changes
             try:
@@ -238,7 +243,8 @@ class Recorder:
                 "set PRAGMA recursive_triggers = ON before enlisting the connection, or use ON CONFLICT ... DO UPDATE",
             )
         self._reject_virtual_table_write(sql, parameters)
-        before, rows = conn.total_changes, self._count_recorded_rows()
+        before = conn.total_changes
+        rows = self._last[1] if self._last[0] == before else self._count_recorded_rows()
         try:
             yield
         except BaseException:
@@ -293,6 +299,7 @@ class Recorder:
 
     def _count_recorded_rows(self) -> int:
         number: int = self._fetch_one("SELECT coalesce(max(rowid), 0) FROM raftcoord_touched")[0]
+        self._last = self._connection.total_changes, number
         return number
 
     def _fetch_one(self, sql: str) -> Any:
