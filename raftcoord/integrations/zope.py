@@ -41,6 +41,7 @@ from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.client.txn.transaction import Transaction
+from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload, TxId
 
@@ -56,7 +57,14 @@ _ONE_PHASE_SORT_PREFIX: Final = "~"
 _INITIAL_SAVEPOINT: Final = "raftcoord_0"
 
 
-def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: str = fields.DECIDED) -> DataManager:
+def join(
+    client: Client,
+    manager: Any = None,
+    *,
+    timeout: float = 10.0,
+    wait: str = fields.DECIDED,
+    isolation_level: str | None = None,
+) -> DataManager:
     """Return raftcoord's data manager for the current Zope transaction. The first call creates it.
 
     If the manager has no transaction, the manager's own error is raised.
@@ -66,18 +74,25 @@ def join(client: Client, manager: Any = None, *, timeout: float = 10.0, wait: st
         manager: The transaction manager. The default is ``transaction.manager``.
         timeout: The transaction timeout, in seconds from the first call.
         wait: Either "decided" or "completed", as for ``Client.transaction``. "completed" applies if any call passes it.
+        isolation_level: As for ``Client.transaction``. A later call that asks for another level raises
+            LocalProtocolError.
     """
     require_sync_client(client, "join")
-    wait = fields.WAIT.give(wait)
+    wait, level = fields.WAIT.give(wait), parse_isolation_level(isolation_level)
     chosen = transaction.manager if manager is None else manager
     current = chosen.get()
     with contextlib.suppress(KeyError):
         found: DataManager = current.data(client)
         if not found.is_over:
+            if level not in (None, found._transaction._isolation_level):
+                raise LocalProtocolError(
+                    f"isolation_level={level!r} cannot be applied, because the transaction has begun; pass it to the "
+                    "first call of join()"
+                )
             if wait == fields.COMPLETED:
                 found._transaction.wait_for_completion()
             return found
-    made = DataManager(chosen, client.transaction(timeout=timeout, wait=wait))
+    made = DataManager(chosen, client.transaction(timeout=timeout, wait=wait, isolation_level=level))
     current.join(made)
     current.set_data(client, made)
     return made

@@ -104,6 +104,18 @@ def test_data_manager_implements_zope_interfaces(client: Client) -> None:
     transaction.abort()
 
 
+def test_first_join_chooses_the_isolation_level(client: Client, world: World) -> None:
+    from raftcoord.integrations.zope import join
+
+    with transaction.manager:
+        join(client, timeout=60, isolation_level="SERIALIZABLE")
+        world.pay(client)
+        assert world.pg.execute("SHOW transaction_isolation").fetchone() == ("serializable",)
+        with pytest.raises(LocalProtocolError, match="first call of join"):
+            join(client, isolation_level="READ COMMITTED")
+    assert world.balances() == (90, 110)
+
+
 def test_branches_commit_after_all_other_votes(client: Client, world: World) -> None:
     first, events = Voter("zzz"), []
     with transaction.manager as current:
