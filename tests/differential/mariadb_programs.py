@@ -7,7 +7,7 @@ from datetime import date
 from decimal import Decimal
 from typing import Any
 
-from raftcoord import Aborted, LocalProtocolError
+from raftcoord import Aborted, LocalProtocolError, Unavailable
 from tests.databases.connections import import_or_skip, maybe_await
 from tests.differential.drivers import Db, Driver, Observed, Programs
 
@@ -27,6 +27,7 @@ LISTED = {
     ),
     **dict.fromkeys(("row_count", "show_warnings"), "The last statement"),
     **dict.fromkeys(("schema_change", "lock_tables"), "Implicit commit"),
+    "temporary_table": "Not preparable",
     "set_transaction_level": "SET TRANSACTION",
     "set_session_level": "SET SESSION TRANSACTION",
     "timeouts_in_block": "Timeouts",
@@ -36,13 +37,20 @@ LISTED = {
 def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Observed, ours: Observed) -> bool:
     """Return whether the run must differ. If so, assert how."""
     sends, title = bool({"step", "task", "message", "savepoint"}.intersection(extras)), LISTED[name]
-    if title in ("Timeouts", "SET SESSION TRANSACTION") or (title == "The last statement" and sends):
+    if name == "temporary_table" and not isinstance(ours.result, Exception):  # only MySQL refuses it
+        assert ours._replace(warnings=[]) == plain  # aiomysql warns about the extra savepoint
+        return True
+    if title in ("Timeouts", "SET SESSION TRANSACTION") or (
+        title == "The last statement" and (sends or "service" in extras)
+    ):
         assert ours._replace(result=plain.result) == plain
         return True
     if title == "The last statement" or (title == "Unfinished result" and driver.name in ("pymysql", "aiomysql")):
         return False
     if driver.name == "mysqlclient" and name.endswith("result_sets"):
         return False
+    if title == "Unfinished result" and isinstance(ours.result, Unavailable):  # the first run could not roll back
+        return driver.name in ("mysqlclient", "mariadb")
     if title == "Unfinished result" and not (sends and isinstance(ours.result, Aborted | LocalProtocolError)):
         return False
     assert isinstance(ours.result, Exception)

@@ -204,7 +204,7 @@ async def sql_savepoints(db: Db) -> Any:
     return await db.rows(ITEMS)
 
 
-@programs("postgresql")
+@programs(*PSYCOPG, "psycopg2", "asyncpg")  # pg8000 refuses the commit itself
 async def swallowed_failure(db: Db) -> Any:
     await db.rows(ADD)
     await db.extra()

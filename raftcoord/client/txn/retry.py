@@ -180,7 +180,13 @@ Work = Callable[[Attempt], _T]
 
 
 def run(
-    client: BlockClient, work: Work[_T], attempts: int, timeout: float, wait: str, request: Request, level: str | None
+    client: BlockClient,
+    work: Work[_T],
+    attempts: int,
+    timeout: float,
+    wait: str,
+    request: Request,
+    level: str | None = None,
 ) -> _T:
     """See Client.run."""
     check_signature(work, ["tx"])
@@ -391,7 +397,7 @@ async def run_async(
     timeout: float,
     wait: str,
     request: Request,
-    level: str | None,
+    level: str | None = None,
 ) -> _T:
     """See AsyncClient.run."""
     check_signature(work, ["tx"])
