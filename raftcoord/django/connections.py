@@ -1,8 +1,9 @@
 """Manages one Django connection for the duration of a Block.
 
 The block enters and leaves one of Django's own Atomic objects for each alias, because ORM caches wrap their methods to
-detect transactions. Only the statements that begin and end the transaction are left out: ``client.transaction()`` sends
-them on the driver's connection.
+detect transactions. It also calls the connection's public methods, such as ``commit`` and ``savepoint_rollback``,
+because backends override them. Only the statements are left out: ``client.transaction()`` sends them on the driver's
+connection.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from asgiref.sync import async_to_sync
-from django.db import transaction
+from django.db import Error, transaction
+from django.db.backends.utils import debug_transaction
 from django.db.transaction import TransactionManagementError
 
 from raftcoord._frameworks.common import CallLog
@@ -22,17 +24,15 @@ from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.client.txn.operations import Operations, Scope
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.failures import as_unavailable, is_connect_error
-from raftcoord.django import handover
-from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.databases.failures import as_aborted, as_unavailable, is_connect_error, is_driver_error
+from raftcoord.django import handover, private
+from raftcoord.errors import Aborted, ConfigError, LocalProtocolError
 from raftcoord.types import validate_branch
 
 NEEDS_ROLLBACK_MESSAGE: Final = (
     "a statement failed and its error was swallowed, or set_rollback(True) was called; let the error leave the block, "
     "or put the statement into an inner transaction.atomic(), which is a savepoint"
 )
-_PATCHED_METHODS: Final = ("close", "savepoint", "savepoint_commit", "savepoint_rollback")
-"""The methods of Django's connection that are replaced during a block."""
 
 
 class BlockConnection:
@@ -51,6 +51,9 @@ class BlockConnection:
         self._savepoints: list[tuple[str, int, Scope]] = []
         """Django's open savepoints, oldest first: the id, the position in the CallLog, and the scope."""
         self._operations: Operations
+        self._restore_methods: Callable[[], None] = _do_nothing
+        self._public: dict[str, Callable[..., Any]] = {}
+        """Django's savepoint methods as they were before the block, keyed by name."""
 
     def check_fit(self) -> None:
         """Raise LocalProtocolError if the block cannot start on this connection."""
@@ -119,10 +122,14 @@ class BlockConnection:
             with patch_methods(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
                 atomic.__enter__()
                 self._atomic = atomic
-        wrapper.close = self._refuse_to_close
-        wrapper.savepoint = functools.partial(self._set_savepoint, wrapper.savepoint, calls)
-        wrapper.savepoint_commit = functools.partial(self._release_savepoint, wrapper.savepoint_commit)
-        wrapper.savepoint_rollback = functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls)
+        tracking = {
+            "savepoint": functools.partial(self._set_savepoint, wrapper.savepoint, calls),
+            "savepoint_commit": functools.partial(self._release_savepoint, wrapper.savepoint_commit),
+            "savepoint_rollback": functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls),
+        }
+        self._public = {name: getattr(wrapper, name) for name in tracking}
+        self._restore_methods = save_methods(wrapper, "close", *tracking)
+        vars(wrapper).update(tracking, close=self._refuse_to_close)
 
     def _enlist_open_transaction(self, tx: Transaction) -> Any:
         session = drivers.session(self.raw, self.branch)
@@ -166,6 +173,52 @@ class BlockConnection:
         """Return the index of the newest savepoint with this id. Ids repeat after ``clean_savepoints``."""
         return next((i for i in reversed(range(len(self._savepoints))) if self._savepoints[i][0] == sid), None)
 
+    def _call_public(
+        self, name: str, sql: Callable[..., str], *args: str, send: Callable[[], None] | None = None
+    ) -> Any:
+        """Call a public method of Django's connection, with ``send`` instead of its statement. ``sql`` is logged."""
+
+        def replacement(*sid: str) -> None:
+            with debug_transaction(self.wrapper, sql(*sid)):
+                if send is not None:
+                    send()
+
+        with patch_methods(self.wrapper, **{private.statement_method(name): replacement}):
+            return (self._public.get(name) or getattr(self.wrapper, name))(*args)
+
+    def commit(self, send: Callable[[], None]) -> None:
+        """Call Django's ``commit``, in which ``send`` commits the transaction."""
+        self.wrapper.in_atomic_block = False  # as in Atomic.__exit__
+        self._call_public("commit", lambda: "COMMIT", send=send)
+
+    def report_savepoint(self) -> str:
+        """Call Django's ``savepoint`` after raftcoord has set one, and return the id."""
+        sid: str = self._call_public("savepoint", self.wrapper.ops.savepoint_create_sql)
+        return sid
+
+    def report_savepoint_end(self, sid: str, *, is_rolled_back: bool) -> None:
+        """Call Django's methods after raftcoord has released a savepoint, or rolled back to it."""
+        if is_rolled_back:
+            self._call_public("savepoint_rollback", self.wrapper.ops.savepoint_rollback_sql, sid)
+        self._call_public("savepoint_commit", self.wrapper.ops.savepoint_commit_sql, sid)
+
+    def check_can_release(self, sid: str) -> None:
+        """Raise the database's error if a failed statement prevents the release of a savepoint.
+
+        The caller then rolls back to the savepoint, and the transaction can continue, as in Django.
+        """
+        if drivers.session(self.raw, self.branch).is_failed():
+            self._public["savepoint_commit"](sid)
+
+    def convert_error(self, aborted: Aborted) -> Aborted | None:
+        """If this database's error caused ``aborted``, return a copy that also has Django's class for that error."""
+        if aborted.branch == self.branch and is_driver_error(cause := aborted.__cause__):
+            try:
+                self.wrapper.wrap_database_errors.__exit__(type(cause), cause, None)
+            except Error as error:
+                return as_aborted(aborted, error)
+        return None
+
     def _refuse_to_close(self) -> None:
         """Reject ``close()`` during the block, because a pool would hand the open branch to another request."""
         self.wrapper.needs_rollback = True
@@ -193,12 +246,12 @@ class BlockConnection:
         """Return whether the connection was lost during a failed statement. This may take a round trip."""
         return self.raw is None or drivers.session(self.raw, self.branch).is_lost()
 
-    def release(self) -> None:
+    def release(self, *, is_committed: bool) -> None:
         """Reset Django's connection state as at the end of an outermost block. Safe to repeat after an interruption."""
         wrapper = self.wrapper
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
-        _unpatch_methods(wrapper, *_PATCHED_METHODS)
+        self._restore_methods()
         self._forget_savepoints(0)
         wrapper.in_atomic_block = False
         wrapper.needs_rollback = False
@@ -206,13 +259,15 @@ class BlockConnection:
         wrapper.atomic_blocks = []
         if self.raw is not None:
             wrapper.connection = self.raw
-        if self.is_closed():
-            self._close_quietly()
-        else:
-            try:
-                wrapper.set_autocommit(True)
-            except Exception:
+        try:
+            if not is_committed:
+                self._call_public("rollback", lambda: "ROLLBACK")
+            if self.is_closed():
                 self._close_quietly()
+            else:
+                wrapper.set_autocommit(True)
+        except Exception:
+            self._close_quietly()
         self.is_free = True
 
     def leave_atomic(self, error: BaseException | None, *, run_hooks: bool) -> None:
@@ -223,13 +278,15 @@ class BlockConnection:
         if self._atomic is None:
             return
         wrapper = self.wrapper
+        restore = save_methods(wrapper, "commit", "rollback", "set_autocommit")
 
         def unpatch_and_run_hooks(autocommit: bool) -> None:
             # Django runs the hooks at this point of Atomic.__exit__, and django-cacheops depends on that.
-            _unpatch_methods(wrapper, "commit", "rollback", "set_autocommit")
+            restore()
             if run_hooks:
                 self.run_hooks()
 
+        # These three methods have already been called, at the time of their statements.
         with patch_methods(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=unpatch_and_run_hooks):
             self._atomic.__exit__(None if error is None else type(error), error, None)
 
@@ -267,16 +324,25 @@ def _make_blocking(hook: Callable[[], object]) -> Callable[[], object]:
 @contextlib.contextmanager
 def patch_methods(wrapper: Any, **methods: Callable[..., object]) -> Iterator[None]:
     """Override ``methods`` on the instance ``wrapper`` for the duration of a ``with`` block."""
+    restore = save_methods(wrapper, *methods)
     try:
         vars(wrapper).update(methods)
         yield
     finally:
-        _unpatch_methods(wrapper, *methods)
+        restore()
 
 
-def _unpatch_methods(wrapper: Any, *methods: str) -> None:
-    for name in methods:
-        vars(wrapper).pop(name, None)
+def save_methods(wrapper: Any, *names: str) -> Callable[[], None]:
+    """Return a function that restores these methods of ``wrapper``, including the application's own patches."""
+    own = vars(wrapper)
+    saved = {name: own[name] for name in names if name in own}
+
+    def restore() -> None:
+        for name in names:
+            own.pop(name, None)
+        own.update(saved)
+
+    return restore
 
 
 def _do_nothing(*_: object, **__: object) -> None:

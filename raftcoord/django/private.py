@@ -23,6 +23,17 @@ def is_from_testcase(block: Any) -> bool:
     return bool(block._from_testcase)
 
 
+def statement_method(public: str) -> str:
+    """Return the name of the connection's method that sends the statement for the method ``public``."""
+    return {
+        "commit": "_commit",
+        "rollback": "_rollback",
+        "savepoint": "_savepoint",
+        "savepoint_commit": "_savepoint_commit",
+        "savepoint_rollback": "_savepoint_rollback",
+    }[public]
+
+
 def has_test_environment() -> bool:
     """Return whether ``setup_test_environment`` is in effect."""
     return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")

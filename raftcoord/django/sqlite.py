@@ -42,9 +42,7 @@ class RecordedCursor:
 
     def executemany(self, query: str, param_list: Iterable[Any]) -> RecordedCursor:
         rows = list(param_list)
-        if not rows:
-            return self
-        names = list(rows[0]) if isinstance(rows[0], Mapping) else None
+        names = list(rows[0]) if rows and isinstance(rows[0], Mapping) else None
         self._cursor.executemany(SQLiteCursorWrapper.convert_query(self, query, param_names=names), rows)
         return self
 

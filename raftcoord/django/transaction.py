@@ -14,7 +14,8 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE, BlockConnection
-from raftcoord.steps.functions import Step
+from raftcoord.errors import Aborted
+from raftcoord.steps.functions import Step, Task
 from raftcoord.types import Payload
 
 if TYPE_CHECKING:
@@ -31,9 +32,15 @@ class BlockTransaction(Transaction):
     """
 
     def __init__(
-        self, client: Client, timeout: float, wait: str, request: Request | None, held: list[BlockConnection]
+        self,
+        client: Client,
+        timeout: float,
+        wait: str,
+        request: Request | None,
+        held: list[BlockConnection],
+        isolation_level: str | None,
     ) -> None:
-        super().__init__(client, timeout, wait=wait, request=request)
+        super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._held = held
         self._defers_undo = True
         self.calls = CallLog()
@@ -47,8 +54,18 @@ class BlockTransaction(Transaction):
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         branches = {held.wrapper.alias: held.branch for held in self._held}
-        with guard_step(self, branches, dict.fromkeys(branches, 1)):
+        with guard_step(self, branches, dict.fromkeys(branches, 1)), convert_errors(self._held):
             return super().step(step, *args, **kwargs)
+
+    def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
+        """See Transaction.after_commit."""
+        with convert_errors(self._held):
+            super().after_commit(task, *args, **kwargs)
+
+    def publish(self, topic: str, key: str, message: Payload) -> None:
+        """See Transaction.publish."""
+        with convert_errors(self._held):
+            super().publish(topic, key, message)
 
     @contextmanager
     def savepoint(self) -> Iterator[None]:
@@ -57,14 +74,37 @@ class BlockTransaction(Transaction):
         After it is rolled back, the outer block stays usable, and on_commit hooks registered inside it are dropped.
         """
         before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
+        reported: list[tuple[BlockConnection, str]] = []
+        is_rolled_back = False
         try:
             with super().savepoint(), atomic_without_savepoint(held.wrapper.alias for held in self._held):
+                reported.extend((held, held.report_savepoint()) for held in self._held)
                 yield
+                for held, sid in reported:
+                    if not held.wrapper.needs_rollback:
+                        held.check_can_release(sid)
         except BaseException:
+            is_rolled_back = True
             for wrapper, is_broken, hooks in before:
                 wrapper.needs_rollback = is_broken
                 del wrapper.run_on_commit[hooks:]
             raise
+        finally:
+            for held, sid in reported:
+                if not held.is_free:
+                    held.report_savepoint_end(sid, is_rolled_back=is_rolled_back)
+
+
+@contextmanager
+def convert_errors(enlisted: Iterable[BlockConnection]) -> Iterator[None]:
+    """Give an Aborted that a database error has caused Django's class for that error, instead of the driver's."""
+    try:
+        yield
+    except Aborted as aborted:
+        for held in enlisted:
+            if (converted := held.convert_error(aborted)) is not None:
+                raise converted from aborted.__cause__
+        raise
 
 
 @contextmanager

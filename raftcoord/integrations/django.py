@@ -46,6 +46,8 @@ class atomic(Block):
         branches: Maps each alias in DATABASES to its resource in cluster.yaml.
         timeout: The transaction timeout, in seconds.
         wait: Either "decided" or "completed", as for ``Client.transaction``.
+        isolation_level: The level of this transaction in each database, such as "SERIALIZABLE". A nested block can only
+            repeat the level of the outermost block.
 
     Raises:
         Aborted: Nothing was committed.
@@ -63,12 +65,20 @@ class atomic(Block):
         *,
         timeout: float = 10.0,
         wait: str = fields.DECIDED,
+        isolation_level: str | None = None,
     ) -> None:
-        super().__init__(client, branches, timeout=timeout, wait=wait)
+        super().__init__(client, branches, timeout=timeout, wait=wait, isolation_level=isolation_level)
 
     def __call__(self, view: Callable[_P, _T]) -> Callable[_P, _T]:
         """Run each call of the view in its own block, which is committed before the response is sent."""
-        new = functools.partial(Block, self._client, self._branches, timeout=self._timeout, wait=self._wait)
+        new = functools.partial(
+            Block,
+            self._client,
+            self._branches,
+            timeout=self._timeout,
+            wait=self._wait,
+            isolation_level=self._isolation_level,
+        )
 
         def sync_wrapper(*args: Any, **kwargs: Any) -> Any:
             calling = functools.wraps(view)(lambda: view(*args, **kwargs))  # the view may have a parameter "advice"

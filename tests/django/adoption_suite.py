@@ -201,6 +201,16 @@ def test_write_in_dispatch_commits_with_handler(atomic_requests: None) -> None:
     assert items().count("voucher") == 2
 
 
+@EITHER
+def test_isolation_level_is_refused_after_write_in_dispatch(atomic_requests: None) -> None:
+    serializable = atomic("default", isolation_level="SERIALIZABLE")
+    if not connection.in_atomic_block:  # a TestCase only validates the level
+        with pytest.raises(LocalProtocolError, match="isolation level cannot be set"):
+            serve(after(Order.objects.create, serializable, lambda: 1 / 0))()
+    Order.objects.create(item="fixture")
+    assert (serve(after(items, serializable, str))().status_code, items()) == (200, ["fixture"])
+
+
 def run_sql(sql: str) -> None:
     with connection.cursor() as cursor:
         cursor.execute(sql)

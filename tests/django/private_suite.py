@@ -11,6 +11,7 @@ import ninja.decorators
 from django.core import checks
 from django.core.handlers.base import BaseHandler
 from django.db import connections, transaction
+from django.db.backends import utils as backend_utils
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
 from django.test import RequestFactory, utils
 from django.utils import timezone
@@ -31,11 +32,13 @@ def required_attributes() -> dict[str, tuple[Any, str]]:
         "Django's Atomic": (transaction.atomic(), "_from_testcase"),
         "Django's connection": (
             connections.create_connection("default"),
+            "_commit _rollback _savepoint _savepoint_commit _savepoint_rollback "
             "atomic_blocks autocommit close commit connection create_cursor ensure_connection execute_wrappers "
             "get_autocommit get_connection_params in_atomic_block needs_rollback on_commit rollback rollback_exc "
             "run_and_clear_commit_hooks run_on_commit savepoint savepoint_commit savepoint_ids savepoint_rollback "
             "set_autocommit set_rollback settings_dict validate_no_broken_transaction wrap_database_errors",
         ),
+        "django.db.backends.utils": (backend_utils, "debug_transaction"),
         "django.db.transaction": (transaction, "mark_for_rollback_on_error"),
         "Django's SQLiteCursorWrapper": (SQLiteCursorWrapper, "convert_query"),
         "Django's exempt view": (transaction.non_atomic_requests(lambda: None), "_non_atomic_requests"),
@@ -72,7 +75,7 @@ def test_private_names_are_listed_and_used_in_one_file() -> None:
     listed = {name for _, names in required_attributes().values() for name in names.split() if name.startswith("_")}
     home = Path(private.__file__)
     assert private_names_in(home) == listed
-    listed.remove("_request")  # raftcoord's Transaction has an attribute with the same name
+    listed -= {"_request", "_savepoint"}  # raftcoord's Transaction and Block have attributes with these names
     others = {path.name: private_names_in(path) & listed for path in home.parent.rglob("*.py") if path != home}
     assert {name for name, used in others.items() if used} == set(), others
 

@@ -11,13 +11,15 @@ from decimal import Decimal
 from io import BytesIO
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from asgiref.sync import async_to_sync
 from django.apps import apps
+from django.contrib.auth.models import Permission
 from django.core import checks
 from django.core.management import call_command
-from django.db import connections, transaction
+from django.db import IntegrityError, OperationalError, connections, transaction
 from django.http import HttpResponse, JsonResponse
 from django.test import AsyncClient, Client, RequestFactory
 from django.urls import path
@@ -30,6 +32,7 @@ from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refus
 from raftcoord._internal.log_once import warn_once
 from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
+from raftcoord.integrations import django as older
 from raftcoord.integrations.django_requests import AtomicRequests
 from raftcoord.participants.steps import RemoteStep
 from tests.steps import provider as providers
@@ -488,3 +491,83 @@ def test_check_reports_pending_undo_of_renamed_step(raftcoord_django: Any, provi
     runtime.client()._settings.home.open().steps.update("1 = 1", name="former")
     (message,) = found()
     assert f"undo of step former ({provider.calls[0]})" in message
+
+
+def level() -> str:
+    with connections["default"].cursor() as cursor:
+        cursor.execute("SHOW transaction_isolation")
+        return str(cursor.fetchone()[0])
+
+
+def test_nested_block_can_only_repeat_isolation_level(either: None) -> None:
+    for outer in (atomic(), atomic(isolation_level="REPEATABLE READ")):
+        with outer, pytest.raises(LocalProtocolError, match="outermost"), atomic(isolation_level="SERIALIZABLE"):
+            Order.objects.create()
+    with transaction.atomic(), pytest.raises(LocalProtocolError, match="Django has already started"):
+        atomic(isolation_level="SERIALIZABLE")(Order.objects.create)()
+    with atomic(isolation_level="serializable"), atomic(), atomic(isolation_level="SERIALIZABLE"):
+        Order.objects.create()
+    assert Order.objects.count() == 1
+    with pytest.raises(LocalProtocolError, match="must be one of"):
+        atomic(isolation_level="AUTOCOMMIT")
+
+
+@COMMITS
+def test_older_atomic_sets_isolation_level(raftcoord_django: Any) -> None:
+    if connections["default"].vendor != "postgresql":
+        pytest.skip("only PostgreSQL shows the level of a transaction")
+    block = older.atomic(runtime.client, {"default": "default"}, isolation_level="SERIALIZABLE")
+    assert (block(level)(), level()) == ("serializable", "read committed")
+
+
+@COMMITS
+def test_error_at_commit_is_djangos_and_aborted(raftcoord_django: Any) -> None:
+    def orphan(request: Any = None) -> Any:
+        Permission.objects.create(content_type_id=4711, codename="orphan")
+        return HttpResponse()
+
+    def commit_quietly() -> None:
+        with suppress(IntegrityError):
+            type(connections["default"]).commit(connections["default"])
+
+    if connections["default"].vendor == "mysql":
+        pytest.skip("MySQL has no deferred constraints")
+    with pytest.raises(IntegrityError) as raised, atomic():
+        orphan()
+    assert isinstance(raised.value, Aborted)
+    assert isinstance(raised.value.__cause__, connections["default"].Database.IntegrityError)
+    with mock.patch.object(connections["default"], "commit", commit_quietly), pytest.raises(IntegrityError), atomic():
+        orphan()
+    request = RequestFactory().post("/", headers={KEY: "k"})
+    middleware = AtomicRequests(runtime.client, {"default": "default"})(
+        lambda request: middleware.process_view(request, orphan, (), {}) or orphan()
+    )
+    assert [view(request).status_code for view in (atomic(key=KEY)(orphan), middleware)] == [409, 409]
+    assert not Permission.objects.filter(codename="orphan").exists()
+
+
+@COMMITS
+def test_serialization_failure_at_commit_is_retried_or_gets_503(raftcoord_django: Any) -> None:
+    def count_and_insert() -> None:
+        Order.objects.create(item=str(Order.objects.count()))
+
+    def compete() -> None:
+        atomic(isolation_level="SERIALIZABLE")(count_and_insert)()
+        connections.close_all()
+
+    def view(request: Any) -> Any:
+        count_and_insert()
+        if conflicts.pop():
+            with ThreadPoolExecutor(1) as pool:
+                pool.submit(compete).result()
+        return HttpResponse()
+
+    if connections["default"].vendor != "postgresql":
+        pytest.skip("the other databases use locks")
+    for attempts, status in ((1, 503), (2, 200)):
+        conflicts, request = [False, True], RequestFactory().post("/", headers={KEY: "k"})
+        assert atomic(key=KEY, isolation_level="SERIALIZABLE", attempts=attempts)(view)(request).status_code == status
+    conflicts = [True]
+    with pytest.raises(OperationalError) as raised:
+        atomic(isolation_level="SERIALIZABLE")(view)(None)
+    assert isinstance(raised.value, Aborted)
