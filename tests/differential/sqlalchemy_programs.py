@@ -16,6 +16,7 @@ from sqlalchemy import event, exc, func, orm, select, text
 from sqlalchemy.orm import Mapped, mapped_column
 from sqlalchemy.util import await_only
 
+from raftcoord import LocalProtocolError
 from tests.databases.banks import Bank
 
 
@@ -101,6 +102,8 @@ class Probe(ExitStack):
         """Record the public classes of an exception and of the driver's exception in it."""
         try:
             yield
+        except LocalProtocolError:
+            self.see("refused")
         except Exception as error:
             classes = [kind for kind in type(error).__mro__ if "raftcoord" not in kind.__module__]
             self.see(sorted({kind.__name__ for kind in classes}), type(getattr(error, "orig", None)).__name__)
@@ -515,6 +518,28 @@ def finished_stream(p: Probe) -> Run:
     p.extra()
     p.add("new")
     yield None
+
+
+def _leave_stream_open(p: Probe, error: Exception | None) -> Run:
+    yield None
+    p.add("new")
+    p.extra()
+    result = p.session.scalars(NAMES.execution_options(yield_per=1))
+    p.see(next(result))
+    yield error
+    if p.engine.driver != "pg8000":  # it would send CLOSE on a connection that is back in the pool
+        with suppress(Exception):
+            result.close()
+
+
+@program()
+def stream_open_at_commit(p: Probe) -> Run:
+    yield from _leave_stream_open(p, None)
+
+
+@program()
+def stream_open_at_rollback(p: Probe) -> Run:
+    yield from _leave_stream_open(p, ZeroDivisionError())
 
 
 @program()

@@ -25,10 +25,19 @@ from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session,
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe
 
+STREAMS = ("yield_per", "stream_results", "asynchronous_stream")
+FAILED_COMMITS = (
+    "deferred_constraint",
+    "deferred_trigger",
+    "serialization_failure_in_commit",
+    "serialization_failure_before_extra",
+)
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "engine_begin_follows_first_statement": "A key connects before the function runs",
     "isolation_level_events": "A key connects before the function runs",
+    **dict.fromkeys(STREAMS, "Unfinished result"),
+    **dict.fromkeys(FAILED_COMMITS, "pg8000's class for a failed commit"),
 }
 
 DRIVERS = {
@@ -47,6 +56,7 @@ DRIVERS = {
     "aiosqlite": ("sqlite+aiosqlite", "aiosqlite"),
 }
 """The URL scheme and the module of each driver."""
+REFUSING_IN_STREAMS = ("asyncmy", "mysqldb", "mariadbconnector")
 EXTRAS = ("nothing", "key", "step", "task", "message", "savepoint", "second database", "joined service")
 DEFAULT = {("psycopg", "key"), ("asyncpg", "step"), ("pymysql", "task"), ("pysqlite", "second database")}
 """The combinations that do not wait for the nightly run."""
@@ -227,7 +237,7 @@ def world(driver: str, worlds: dict[str, World], request: pytest.FixtureRequest,
 
 
 def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[Any], list[Any]]]:
-    """Return what each program observes without raftcoord and with it."""
+    """Return each program's observations without raftcoord and with it."""
     scheme = DRIVERS[driver][0]
 
     def observe(client: Any) -> dict[str, tuple[list[Any], list[Any]]]:
@@ -247,7 +257,7 @@ def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[A
 
 
 def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
-    """Return what a program must observe in raftcoord's session, given what it observes in SQLAlchemy's."""
+    """Return the observations expected in raftcoord's session, given those in SQLAlchemy's."""
     match name, extra:
         case "pending_object", "step" | "joined service":
             expected = [4, *plain[1:]]
@@ -255,6 +265,12 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
             expected = ["begin", "started", *plain[2:]]
         case "isolation_level_events", "key":
             expected = ["begin", "rollback", *plain]
+        case _, "step" | "task" | "message" | "savepoint" if name in STREAMS and driver in REFUSING_IN_STREAMS:
+            authors, *others = plain[-1]
+            expected = [plain[0], "refused", *plain[2:-1], [authors[:-1], *others]]
+        case _ if name in FAILED_COMMITS and driver == "pg8000" and extra != "nothing":
+            at = plain.index("DatabaseError") - 1
+            expected = [*plain[:at], sorted([*plain[at], "ProgrammingError"]), "ProgrammingError", *plain[at + 2 :]]
         case _:
             return plain
     assert name in LISTED
