@@ -1,5 +1,5 @@
-"""Runs SQLAlchemy's own ORM tests on one PostgreSQL, with its Session and with raftcoord's. Both must have the
-same results.
+"""Runs SQLAlchemy's own ORM tests on one PostgreSQL, with its Session, with raftcoord's, and with a key and a task in
+each transaction of raftcoord's. All must have the same results.
 
 ``scripts/sqlalchemy [PATH ...]``: files or folders below test/orm of SQLAlchemy's source distribution, else TESTS. The
 distribution of the installed version is fetched with pip, or taken from $SQLALCHEMY_SOURCE (unpacked). Exit codes: 0
@@ -70,7 +70,9 @@ def fetch(directory: Path) -> Path | None:
     return unpacked
 
 
-def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *options: str) -> Results:
+def run(
+    source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *options: str, has_keys: bool = False
+) -> Results:
     """Return the results of the tests, which get their own database."""
     url = server.create_database(name)
     session = drivers.connect(url)
@@ -92,11 +94,12 @@ def run(source: Path, server: DatabaseServer, name: str, tests: Iterable[str], *
     ]
     uri = url.replace("postgresql://", "postgresql+psycopg://")
     paths = [str(Path("test", "orm", each)) for each in tests]
+    keys = {"RAFTCOORD_SUITE_HOME": url, "RAFTCOORD_SUITE_COUNT": str(source / "keys")} if has_keys else {}
     with (source / f"{name}.log").open("w") as log:
         subprocess.run(
             [*command, "-p", "no:cacheprovider", "--dburi", uri, f"--junitxml={report}", *options, *paths],
             cwd=source,
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(map(str, (source / "lib", ROOT)))},
+            env={**os.environ, **keys, "PYTHONPATH": os.pathsep.join(map(str, (source / "lib", ROOT)))},
             stdout=log,
             stderr=log,
             timeout=RUN_S,
@@ -119,7 +122,7 @@ def read(report: Path) -> Results:
 
 
 def main(tests: list[str]) -> int:
-    """Run the suite with both Session classes, and print the differences."""
+    """Run the suite in all three ways, and print the differences."""
     with tempfile.TemporaryDirectory(prefix="raftcoord-orm-") as directory:
         given = os.environ.get("SQLALCHEMY_SOURCE")
         source = Path(given) if given else fetch(Path(directory))
@@ -129,19 +132,30 @@ def main(tests: list[str]) -> int:
         try:
             server.start()
             plain = run(source, server, "plain", tests or TESTS)
-            ours = run(source, server, "ours", tests or TESTS, "-p", "tests.integrations.session_plugin")
+            plugin = ("-p", "tests.integrations.session_plugin")
+            ours = run(source, server, "ours", tests or TESTS, *plugin)
+            keyed = run(source, server, "keyed", tests or TESTS, *plugin, has_keys=True)
         finally:
             server.stop()
-    differing = sorted(name for name in plain.keys() | ours.keys() if plain.get(name) != ours.get(name))
-    for title, results in (("sqlalchemy.orm.Session", plain), ("raftcoord's Session", ours)):
-        print(
-            f"{title:24}", ", ".join(f"{count} {state}" for state, count in sorted(Counter(results.values()).items()))
-        )
+        keys = int((source / "keys").read_text())
+    print(f"{len(plain)} tests of SQLAlchemy {sqlalchemy.__version__}; {keys} transactions had a key and a task")
+    unexplained = [
+        *compare("sqlalchemy.orm.Session", plain, plain),
+        *compare("raftcoord's Session", plain, ours),
+        *compare("with a key and a task", plain, keyed),
+    ]
+    return 1 if unexplained or not plain or not keys else 0
+
+
+def compare(title: str, plain: Results, results: Results) -> list[str]:
+    """Print the counts and differences of one run, and return the tests that differ without an explanation."""
+    differing = sorted(name for name in plain.keys() | results.keys() if plain.get(name) != results.get(name))
+    counts = ", ".join(f"{count} {state}" for state, count in sorted(Counter(results.values()).items()))
+    print(f"{title:24} {counts}; {len(differing)} ended differently")
     for name in differing:
         why = f" (as it must: {EXPLAINED[name]})" if name in EXPLAINED else ""
-        print(f"DIFFERS{why}: {name}: {plain.get(name)} with SQLAlchemy's Session, {ours.get(name)} with raftcoord's")
-    print(f"{len(plain)} tests of SQLAlchemy {sqlalchemy.__version__}, {len(differing)} ended differently")
-    return 1 if set(differing) - EXPLAINED.keys() or not plain else 0
+        print(f"DIFFERS{why}: {name}: {plain.get(name)} with SQLAlchemy's Session, {results.get(name)} in this run")
+    return [name for name in differing if name not in EXPLAINED]
 
 
 if __name__ == "__main__":
