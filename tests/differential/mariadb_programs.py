@@ -7,7 +7,7 @@ from datetime import date
 from decimal import Decimal
 from typing import Any
 
-from raftcoord import Aborted, LocalProtocolError, Unavailable
+from raftcoord import Aborted, LocalProtocolError
 from tests.databases.connections import import_or_skip, maybe_await
 from tests.differential.drivers import Db, Driver, Observed, Programs
 
@@ -49,9 +49,9 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
         return False
     if driver.name == "mysqlclient" and name.endswith("result_sets"):
         return False
-    if title == "Unfinished result" and isinstance(ours.result, Unavailable):  # the first run could not roll back
-        return driver.name in ("mysqlclient", "mariadb")
-    if title == "Unfinished result" and not (sends and isinstance(ours.result, Aborted | LocalProtocolError)):
+    # The C drivers cannot roll back during a stream, so their connection is closed, and may raise its own error.
+    refusal = Exception if driver.name in ("mysqlclient", "mariadb") else LocalProtocolError
+    if title == "Unfinished result" and not (sends and isinstance(ours.result, refusal)):
         return False
     assert isinstance(ours.result, Exception)
     assert not isinstance(ours.result, Aborted) or not ours.result.cause.retryable
