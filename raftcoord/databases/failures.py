@@ -69,15 +69,19 @@ def as_unavailable(error: Exception) -> Exception:
     return _combine(Unavailable(str(error)), error)
 
 
-def as_aborted(aborted: Aborted, error: Exception) -> Aborted:
-    """Return a copy of ``aborted`` that can also be caught as the class of ``error``, and has its attributes."""
-    return _combine(aborted, error)
+def as_aborted(aborted: Aborted, error: Exception, *, is_theirs: bool = False) -> Aborted:
+    """Return a copy of ``aborted`` that can also be caught as the class of ``error``, and has its attributes.
+
+    Web frameworks choose the handler of the first base class. That is the class of ``error`` if the application's data
+    was refused, or if ``is_theirs`` is true. Otherwise it is Aborted, whose handler tells the client to retry.
+    """
+    return _combine(aborted, error, is_theirs or not aborted.cause.retryable)
 
 
 class _Combined(Exception):
     """A raftcoord error that is also an instance of a driver's or framework's class."""
 
-    _parts: tuple[RaftcoordError, Exception]
+    _parts: tuple[RaftcoordError, Exception, bool]
 
     def __str__(self) -> str:
         return str(self._parts[0])
@@ -86,27 +90,28 @@ class _Combined(Exception):
         return _combine, self._parts, {"__notes__": self.__notes__} if hasattr(self, "__notes__") else None
 
 
-def _combine(ours: _E, theirs: Exception) -> _E:
+def _combine(ours: _E, theirs: Exception, is_theirs_first: bool = False) -> _E:
     """Return an exception with the message of ``ours``, the ``args`` of ``theirs``, and the attributes of both."""
     ours = cast("_E", ours._parts[0]) if isinstance(ours, _Combined) else ours
     theirs = theirs._parts[1] if isinstance(theirs, _Combined) else theirs
     kinds: tuple[Any, Any] = type(ours), type(theirs)
-    kind = _make_combined_class(*kinds)
+    kind = _make_combined_class(*kinds, is_theirs_first)
     made: _E = kind.__new__(kind, *theirs.args)
     made.args = theirs.args
-    made.__dict__.update({**vars(theirs), **vars(ours), "_parts": (ours, theirs)})
+    made.__dict__.update({**vars(theirs), **vars(ours), "_parts": (ours, theirs, is_theirs_first)})
     return made
 
 
 @cache
-def _make_combined_class(ours: Any, theirs: Any) -> Any:
+def _make_combined_class(ours: Any, theirs: Any, is_theirs_first: bool) -> Any:
     def forward(name: str) -> property:
         return property(lambda self: getattr(self._parts[1], name))
 
     # psycopg2 stores pgcode and diag in C fields, which cannot be copied.
     slots = [name for name in dir(theirs) if isinstance(getattr(theirs, name, None), _C_FIELD_TYPES)]
     forwarded = {name: forward(name) for name in slots if not name.startswith("_") and name != "args"}
-    made = type(theirs.__name__, (_Combined, ours, theirs), {"__doc__": theirs.__doc__, **forwarded})
+    bases = (theirs, ours) if is_theirs_first else (ours, theirs)
+    made = type(theirs.__name__, (_Combined, *bases), {"__doc__": theirs.__doc__, **forwarded})
     made.__module__ = theirs.__module__  # afterwards, because asyncpg rejects a second class with the same name
     return made
 

@@ -81,6 +81,7 @@ def test_deferred_violation_has_both_classes_and_their_attributes(client: Client
         tx.enlist(connection, "bank").cursor().execute("INSERT INTO cards VALUES ('bob')")
     error = raised.value
     assert getattr(error, "pgcode" if name == "psycopg2" else "sqlstate") == "23503"
+    assert type(error).__mro__.index(module.IntegrityError) < type(error).__mro__.index(Aborted)  # for Flask's handlers
     assert error.diag.constraint_name == "cards_owner_fkey"
     for each in (error, pickle.loads(pickle.dumps(error))):
         assert isinstance(each, Aborted)

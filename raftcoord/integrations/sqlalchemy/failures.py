@@ -45,7 +45,7 @@ def convert_refused_commit(error: DBAPIError, transaction: SessionTransaction, a
         return None
     cause = branches.session(connection, attached.branch).dialect.classify_error(SqlError(code, str(error.orig)))
     txid = atomic.client._services().settings.new_txid()
-    made = as_aborted(Aborted(txid, str(error.orig), attached.branch, cause, None), error)
+    made = as_aborted(Aborted(txid, str(error.orig), attached.branch, cause, None), error, is_theirs=True)
     made.__cause__ = error.__cause__
     return made
 
