@@ -114,5 +114,6 @@ def test_after_commit_works_before_tables_exist(kind: str, tmp_path: Path, reque
 
 
 @pytest.mark.nightly
-def test_atomic_passes_django_transaction_tests() -> None:
-    assert upstream.main() == 0
+@pytest.mark.parametrize("suite", upstream.SUITES)
+def test_atomic_passes_tests_of_other_projects(suite: str) -> None:
+    assert upstream.main([suite]) == 0
