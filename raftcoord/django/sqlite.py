@@ -17,8 +17,13 @@ from raftcoord.databases.sqlite.recorder import Recorder
 class RecordedConnection:
     """Adapts a SQLite branch's Recorder for Django, which uses it instead of the sqlite3 connection during a block."""
 
+    _recorder: Recorder
+
     def __init__(self, recorder: Recorder) -> None:
-        self._recorder = recorder
+        vars(self)["_recorder"] = recorder
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._recorder, name, value)
 
     def cursor(self, factory: object = None) -> RecordedCursor:
         """Return a cursor that accepts %s. The class that Django passes is ignored."""
@@ -32,7 +37,10 @@ class RecordedCursor:
     """Wraps a Recorder cursor to accept %s and %(name)s placeholders."""
 
     def __init__(self, cursor: Any) -> None:
-        self._cursor = cursor
+        vars(self)["_cursor"] = cursor
+
+    def __setattr__(self, name: str, value: Any) -> None:
+        setattr(self._cursor, name, value)
 
     def execute(self, query: str, params: Any = None) -> RecordedCursor:
         names = list(params) if isinstance(params, Mapping) else None

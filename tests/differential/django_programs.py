@@ -685,6 +685,26 @@ def cursor_after_block(run: Run) -> None:
         cursor.execute("UPDATE author SET points = 5")
 
 
+@program
+def cursor_array_size(run: Run) -> None:
+    @run.block
+    def _() -> None:
+        with connection.cursor() as cursor:
+            cursor.cursor.arraysize = 2
+            cursor.execute("SELECT 1 UNION SELECT 2 UNION SELECT 3")
+            run.see(run.mark(), len(cursor.fetchmany()))
+
+
+@program_for("sqlite")
+def connection_text_factory(run: Run) -> None:
+    @run.block
+    def _() -> None:
+        connection.connection.text_factory = bytes
+        run.see(sql("SELECT 'tea'"))
+        connection.connection.text_factory = str
+        run.mark()
+
+
 @program_for("mysql", "sqlite")
 def last_insert_id(run: Run) -> None:
     @run.block
