@@ -120,3 +120,10 @@ def test_put_is_refused_during_a_stream(pg: Bank) -> None:
         for _ in connection.cursor().stream("SELECT 1"):
             with pytest.raises(LocalProtocolError, match="streamed query"):
                 outbox.put(connection, "orders", "key", {})
+
+
+def test_put_works_in_a_pipeline(pg: Bank) -> None:
+    ensure_tables(pg.other)
+    with pg.connect() as connection, connection.pipeline():
+        outbox.put(connection, "orders", "key", {})
+    assert pg.sql("SELECT topic FROM raftcoord.rc_outbox") == [("orders",)]

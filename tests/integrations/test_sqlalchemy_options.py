@@ -49,12 +49,33 @@ def key(request: pytest.FixtureRequest) -> str:
 
 
 @SERVERS
-def test_level_applies_to_one_run_only(sessions: Any, key: str) -> None:
+def test_level_applies_to_one_run_only(services: Services, sessions: Any, key: str) -> None:
+    """The connection's own level is not the dialect's default."""
+
+    def sees_later_commit(session: Session) -> bool:
+        before = session.scalar(read)
+        bank.sql("UPDATE accounts SET amount = amount + 1")
+        return bool(session.scalar(read) != before)
+
+    bank, read = services.banks["stock"], text("SELECT amount FROM accounts")
+    is_pg = bank.kind == "postgresql"
+    own, other = ("REPEATABLE READ", "read committed") if is_pg else ("READ COMMITTED", "repeatable read")
+    with sessions.kw["bind"].begin() as connection:
+        connection.exec_driver_sql(f"SET SESSION {'CHARACTERISTICS AS ' * is_pg}TRANSACTION ISOLATION LEVEL {own}")
     with sessions() as session:
-        usual = session.run(level_of)
         for options in ({}, {"key": key}):
-            assert session.run(level_of, isolation_level="serializable", **options) == "SERIALIZABLE"
-            assert session.run(level_of) == usual != "SERIALIZABLE"
+            assert session.run(sees_later_commit, isolation_level=other, **options) == is_pg
+            assert session.run(sees_later_commit) != is_pg
+
+
+def test_keyed_function_can_repeat_its_level_after_a_task(sessions: Any, key: str) -> None:
+    def work(session: Session) -> str:
+        session.after_commit(confirm, 1)
+        session.connection(execution_options={"isolation_level": "READ COMMITTED"})
+        return level_of(session)
+
+    with sessions() as session:
+        assert session.run(work, key=key) == "READ COMMITTED"
 
 
 def test_level_applies_to_every_engine(services: Services, sessions: Any) -> None:
@@ -105,6 +126,10 @@ def test_joined_view_gets_its_level(services: Services, sessions: Any, in_functi
     def work(session: Session) -> str:
         session.connection(execution_options=SERIALIZABLE if in_function else {})
         spend(session)
+        if services.banks["stock"].kind == "mariadb" and not in_function:  # the session's level is unchanged
+            session.execute(text("DO SLEEP(0.11)"))  # the table is cached for 100 ms
+            own = "information_schema.innodb_trx WHERE trx_mysql_thread_id = CONNECTION_ID()"
+            return str(session.scalar(text(f"SELECT trx_isolation_level FROM {own}")))
         return level_of(session)
 
     def serve(headers: dict[str, str]) -> Any:
@@ -163,8 +188,6 @@ async def test_asynchronous_run_and_endpoint_get_their_level(services: Services,
         assert (await web.post("/", headers={"Idempotency-Key": key})).json() == "SERIALIZABLE"
         async with made() as session:
             assert await session.run(read_level, isolation_level="REPEATABLE READ") == "REPEATABLE READ"
-            with pytest.raises(LocalProtocolError, match="with asyncpg; choose a higher level"):
-                await session.run(read_level, isolation_level="READ UNCOMMITTED")
             assert await read_level(session) == "READ COMMITTED"
         await made.kw["bind"].dispose()
     assert services.spent() == {"stock": 1}
@@ -184,7 +207,7 @@ async def test_endpoint_is_refused_if_dependency_wrote_at_another_level(services
         raise AssertionError
 
     async with web_client(app) as web:
-        with pytest.raises(LocalProtocolError, match="commit in the dependency"):
+        with pytest.raises(LocalProtocolError, match="move the dependency's work into the endpoint"):
             await web.post("/")
     assert services.spent() == {}
     with pytest.raises(LocalProtocolError, match="isolation_level must be one of"):

@@ -142,3 +142,14 @@ def test_live_server_gets_a_cluster(live_server: Any, accounts: list[Any]) -> No
 
 def test_test_without_database_gets_no_cluster(request: pytest.FixtureRequest) -> None:
     assert "raftcoord_django" not in request.fixturenames
+
+
+@pytest.mark.parametrize(
+    "_",
+    [
+        pytest.param(0, marks=pytest.mark.django_db(True)),
+        pytest.param(1, marks=pytest.mark.django_db(reset_sequences=True)),
+    ],
+)
+def test_other_forms_of_the_mark_get_a_cluster(request: pytest.FixtureRequest, _: int) -> None:
+    assert "raftcoord_django" in request.fixturenames

@@ -24,7 +24,6 @@ class Connector:
 
     def __init__(self, atomic: Atomic) -> None:
         self._atomic = atomic
-        self._level: str | None = None
         self._early: Connection | None = None
         """The early connection, until the application uses it."""
 
@@ -33,7 +32,7 @@ class Connector:
         if level is not None:
             for bind in {*engines, *_open_connections(transaction)}:
                 _check_level(bind, level)
-        self._level = level
+        self._atomic.isolation_level = level
 
     def connect_early(self, transaction: SessionTransaction, bind: Engine | Connection, begin: Any) -> None:
         """Connect to ``bind``, and call only the listener ``begin`` for ``after_begin``."""
@@ -43,7 +42,7 @@ class Connector:
             self._early = early
 
     def end(self) -> None:
-        self._level = self._early = None
+        self._atomic.isolation_level = self._early = None
 
     def wrap(self, transaction: SessionTransaction, connect: Callable[..., Connection]) -> Callable[..., Connection]:
         return partial(self._connect, transaction, connect)
@@ -55,32 +54,40 @@ class Connector:
         bind: Engine | Connection,
         execution_options: Mapping[str, Any] | None,
     ) -> Connection:
-        if self._level is None and self._early is None:
+        level = self._atomic.isolation_level
+        if level is None and self._early is None:
             return connect(bind, execution_options)
         options = dict(execution_options or {})
-        if self._level is not None:
-            asked = options.pop("isolation_level", self._level)
-            if str(asked).upper().replace("_", " ") != self._level:
-                raise LocalProtocolError(
-                    f"the function asks for the isolation level {asked!r}, but isolation_level={self._level!r} was "
-                    "passed; set the level in one place"
-                )
+        if level is not None and _format_level(asked := options.pop("isolation_level", level)) != level:
+            raise LocalProtocolError(
+                f"the function asks for the isolation level {asked!r}, but isolation_level={level!r} was passed; set "
+                "the level in one place"
+            )
         if (known := internals.connections_of(transaction).get(bind)) is not None:
             if known[0] is not self._early:
                 return connect(bind, options)
             connection = connect(bind, None)
             if self._hand_over(transaction, connection, options):
                 return connection
-        if self._level is not None:
-            _check_level(bind, self._level)
-            if isinstance(bind, Engine) and not _is_always_serializable(bind):
-                options["isolation_level"] = self._level  # SQLAlchemy resets it when the pool gets the connection back
-        return connect(bind, options)
+        if level is not None:
+            _check_level(bind, level)
+        if level is None or not isinstance(bind, Engine) or bind.dialect.name != "postgresql":
+            return connect(bind, options)  # MariaDB gets the level when its branch begins
+        # SQLAlchemy's execution option can outlast the transaction, and reach other clients of a pooler.
+        with internals.precede_after_begin(transaction.session, f"SET TRANSACTION ISOLATION LEVEL {level}"):
+            return connect(bind, options)
 
     def _hand_over(self, transaction: SessionTransaction, connection: Connection, options: dict[str, Any]) -> bool:
         """Apply ``options`` to the early connection. Return False if it was discarded instead."""
         fixed = internals.transactional_options(connection).intersection(options)
-        if changed := sorted(name for name in fixed if options[name] != connection.get_execution_options().get(name)):
+        changed = sorted(name for name in fixed if options[name] != connection.get_execution_options().get(name))
+        if (
+            changed
+            and self._atomic.has_home_rows
+            and _has_level(connection, _format_level(options.get("isolation_level")))
+        ):
+            changed = [name for name in changed if name != "isolation_level"]
+        if changed:
             if self._atomic.has_home_rows:
                 raise LocalProtocolError(
                     f"{', '.join(changed)} cannot be set after a step, task or message, because the transaction has "
@@ -109,19 +116,18 @@ def _has_level(connection: Connection, level: str) -> bool:
     return _is_always_serializable(connection) or connection.get_isolation_level() == level
 
 
+def _format_level(given: object) -> str:
+    return str(given).upper().replace("_", " ")
+
+
 def _is_always_serializable(bind: Engine | Connection) -> bool:
     return bind.dialect.name == "sqlite"
 
 
 def _check_level(bind: Engine | Connection, level: str) -> None:
-    if isinstance(bind, Connection):
-        if not _has_level(bind, level):
-            raise LocalProtocolError(
-                f"isolation_level={level!r} cannot be applied, because the session is bound to a Connection with "
-                "another level, or a dependency has already used the session for more than loading objects. Set the "
-                "level on the engine or the Connection, or commit in the dependency"
-            )
-    elif not _is_always_serializable(bind) and level not in internals.isolation_levels(bind):
+    if isinstance(bind, Connection) and not _has_level(bind, level):
         raise LocalProtocolError(
-            f"SQLAlchemy does not support isolation_level={level!r} with {bind.dialect.driver}; choose a higher level"
+            f"isolation_level={level!r} cannot be applied, because the session is bound to a Connection with another "
+            "level, or a dependency has already used the session for more than loading objects. Set the level on the "
+            "engine or the Connection, or move the dependency's work into the endpoint"
         )

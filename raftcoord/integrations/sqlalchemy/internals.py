@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
 from sqlalchemy import Select, orm
@@ -68,6 +68,18 @@ def replace_after_begin(session: Any, listener: Callable[..., None]) -> Iterator
         yield
     finally:
         session.dispatch.after_begin = listeners
+
+
+def precede_after_begin(session: Any, sql: str) -> AbstractContextManager[None]:
+    """During the block, execute ``sql`` on each new connection before the listeners for ``after_begin`` run."""
+    listeners = session.dispatch.after_begin
+
+    def after_begin(session: orm.Session, transaction: SessionTransaction, connection: Connection) -> None:
+        session.dispatch.after_begin = listeners  # type: ignore[attr-defined]  # a listener may use another engine
+        connection.exec_driver_sql(sql)
+        listeners(session, transaction, connection)
+
+    return replace_after_begin(session, after_begin)
 
 
 def fire_after_begin(transaction: SessionTransaction, connection: Connection) -> None:
@@ -149,10 +161,6 @@ def remove_connection(transaction: SessionTransaction, connection: Connection) -
 def transactional_options(connection: Any) -> set[str]:
     """Return the names of the execution options that cannot change during a transaction."""
     return {name for name, each in connection.dialect.connection_characteristics.items() if each.transactional}
-
-
-def isolation_levels(engine: Any) -> Sequence[str]:
-    return list(engine.dialect.get_isolation_level_values(None))  # no supported dialect uses the connection
 
 
 def wrap_driver_error(connection: Any, begun: Any, error: Exception) -> Exception:
