@@ -122,7 +122,7 @@ class _RowInserter:
     """Locates the table for ``row`` on one connection and inserts the row. ``session`` is None for a SQLite branch."""
 
     def __init__(self, session: BaseSession | None, row: Row) -> None:
-        if session is not None and session.has_unfinished_result() and not _is_in_pipeline(session):
+        if session is not None and session.has_unfinished_result() and not _may_share_connection(session):
             raise LocalProtocolError(f"{UNFINISHED_RESULT_MESSAGE}. Nothing was written")
         self._row = row
         self._database = session.database if session else registry.get_database("sqlite")
@@ -167,9 +167,10 @@ class _RowInserter:
             raise
 
 
-def _is_in_pipeline(session: BaseSession) -> bool:
-    """Return whether psycopg is in pipeline mode, in which the insert's cursor works like the application's."""
-    return bool(getattr(getattr(session.connection, "pgconn", None), "pipeline_status", False))
+def _may_share_connection(session: BaseSession) -> bool:
+    """Return whether psycopg may be busy with a pipeline or another task. The insert then works like any statement."""
+    pgconn = getattr(session.connection, "pgconn", None)
+    return pgconn is not None and bool(pgconn.pipeline_status or isinstance(session, AsyncDriverSession))
 
 
 def _was_inserted(rows: _Rows) -> bool:

@@ -72,6 +72,15 @@ def test_sql_total_changes_is_refused_while_rows_are_unread(home: Client, db: sq
             lite.execute("SELECT total_changes()")
 
 
+def test_column_named_total_changes_is_not_a_counter(home: Client, db: sqlite3.Connection) -> None:
+    db.execute("ALTER TABLE items ADD total_changes")
+    with home.transaction() as tx:
+        lite = enlist(tx, db)
+        for (number,) in lite.execute("SELECT id FROM items"):
+            lite.execute("UPDATE items SET total_changes = (SELECT 7) WHERE id = ?", (number,))
+    assert db.execute("SELECT sum(total_changes) FROM items").fetchone() == (21,)
+
+
 @pytest.mark.parametrize("extra", EXTRAS)
 def test_counters_and_open_cursor_survive(home: Client, db: sqlite3.Connection, extra: str) -> None:
     with home.transaction() as tx:

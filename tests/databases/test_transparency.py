@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import pickle
 from collections.abc import Iterator
 from contextlib import closing
@@ -127,3 +128,10 @@ def test_put_works_in_a_pipeline(pg: Bank) -> None:
     with pg.connect() as connection, connection.pipeline():
         outbox.put(connection, "orders", "key", {})
     assert pg.sql("SELECT topic FROM raftcoord.rc_outbox") == [("orders",)]
+
+
+async def test_tasks_can_put_on_one_connection(pg: Bank) -> None:
+    ensure_tables(pg.other)
+    async with await import_or_skip("psycopg").AsyncConnection.connect(pg.url) as connection:
+        await asyncio.gather(*(outbox.put_async(connection, "orders", str(each), {}) for each in range(3)))
+    assert pg.sql("SELECT count(*) FROM raftcoord.rc_outbox") == [(3,)]

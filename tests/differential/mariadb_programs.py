@@ -25,7 +25,7 @@ LISTED = {
         ("streamed_rows", "streamed_single_row", "abandoned_stream", "several_result_sets", "ignored_result_sets"),
         "Unfinished result",
     ),
-    **dict.fromkeys(("row_count", "show_warnings"), "The last statement"),
+    **dict.fromkeys(("row_count", "show_warnings", "updated_count"), "The last statement"),
     **dict.fromkeys(("schema_change", "lock_tables"), "Implicit commit"),
     "temporary_table": "Not preparable",
     "set_transaction_level": "SET TRANSACTION",
@@ -40,6 +40,8 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
     if name == "temporary_table" and not isinstance(ours.result, Exception):  # only MySQL refuses it
         assert ours._replace(warnings=[]) == plain  # aiomysql warns about the extra savepoint
         return True
+    if name == "updated_count" and driver.name != "mariadb":
+        return False
     if title in ("Timeouts", "SET SESSION TRANSACTION") or (
         title == "The last statement" and (sends or "service" in extras)
     ):
@@ -271,6 +273,13 @@ async def cursor_counters(db: Db) -> Any:
     return added.lastrowid, added.rowcount
 
 
+@programs("mariadb")
+async def updated_count(db: Db) -> Any:
+    cursor = await db.execute("UPDATE items SET amount = 0 WHERE id = 99")
+    await db.extra()
+    return cursor.rowcount
+
+
 @programs(*CURSORS)
 async def connection_counters(db: Db) -> Any:
     await db.execute("INSERT INTO items (name) VALUES ('chai'), ('sage')")
@@ -367,13 +376,14 @@ async def _create_procedure(db: Db) -> None:
     await db.rows(f"CREATE PROCEDURE report() BEGIN {ADD}; SELECT count(*) FROM items; {ITEMS}; END")
 
 
-@programs(*CURSORS, before=_create_procedure)
+@programs("mariadb", before=_create_procedure)
 async def several_result_sets(db: Db) -> Any:
     cursor = await db.execute("CALL report()")
     first = await maybe_await(cursor.fetchall())
     await db.extra()
     await maybe_await(cursor.nextset())
     second = await maybe_await(cursor.fetchall())
+    await maybe_await(cursor.nextset())  # the status of the call
     await maybe_await(cursor.close())
     return first, second
 

@@ -12,6 +12,7 @@ from fastapi import Depends, FastAPI
 from flask import Flask
 from sqlalchemy import event, text
 from sqlalchemy.exc import DatabaseError, IntegrityError, OperationalError
+from werkzeug.exceptions import Conflict
 
 from raftcoord import AbortCause, Aborted, LocalProtocolError
 from raftcoord.fastapi import AsyncSession, Session, atomic
@@ -291,3 +292,34 @@ def test_flask_answers_deferred_constraint_with_409(sessions: Any) -> None:
         return "booked"
 
     assert app.test_client().post("/").status_code == 409
+
+
+def test_run_without_key_leaves_the_snapshot_to_the_function(services: Services, sessions: Any) -> None:
+    def work(session: Session) -> Any:
+        session.execute(text("LOCK TABLE accounts IN ACCESS SHARE MODE"))
+        services.banks["stock"].sql("UPDATE accounts SET amount = 7")
+        return session.scalar(text("SELECT amount FROM accounts"))
+
+    with sessions() as session:
+        assert session.run(work, isolation_level="REPEATABLE READ") == 7
+
+
+def test_keyed_function_can_use_a_copy_of_the_engine(services: Services, sessions: Any, key: str) -> None:
+    def work(session: Session) -> Any:
+        connection = session.connection(bind_arguments={"bind": sessions.kw["bind"].execution_options(**SERIALIZABLE)})
+        connection.execute(text("UPDATE accounts SET amount = amount - 1"))
+        return connection.get_isolation_level()
+
+    with sessions() as session:
+        assert [session.run(work, key=key) for _ in range(2)] == ["SERIALIZABLE"] * 2
+    assert services.spent() == {"stock": 1}
+
+
+def test_exception_of_error_listener_is_raised_unchanged(sessions: Any, seats: None, key: str) -> None:
+    @event.listens_for(sessions.kw["bind"], "handle_error")
+    def translate(context: Any) -> None:
+        raise Conflict
+
+    with sessions() as session, pytest.raises(Conflict) as raised:
+        session.run(lambda each: each.execute(DUPLICATE).close(), key=key)
+    assert (type(raised.value), raised.value.code) == (Conflict, 409)

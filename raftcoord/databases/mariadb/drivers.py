@@ -446,7 +446,10 @@ class ConnectorSession(_MariaDbSyncSession):
         return super().execute(statement)
 
     def has_unfinished_result(self) -> bool:
-        return bool(self._inner.unread_result)
+        return bool(self._inner.unread_result or self._inner.have_next_result or self._has_more_results())
+
+    def _has_more_results(self) -> bool:
+        return hasattr(self._inner, "_cmysql") and bool(self._inner.more_results)
 
     def check_not_released(self) -> None:
         if getattr(self.connection, "_cnx", self._inner) is None:

@@ -242,7 +242,7 @@ class _PsycopgBase(_PostgreSqlBase):
         return bool(is_busy) and not conn.closed
 
     def _check_not_busy(self) -> None:
-        if self.has_unfinished_result():
+        if self.branch is not NO_BRANCH and self.has_unfinished_result():
             raise SqlError(UNFINISHED_RESULT, UNFINISHED_RESULT_MESSAGE)
 
     def _watch_standby_warning(self, statement: Statement) -> contextlib.AbstractContextManager[None]:

@@ -17,7 +17,7 @@ from raftcoord.errors import LocalProtocolError
 
 _EARLIER_CHANGES_MAX: Final = 10_000
 """The limit on an earlier transaction's ``changes()``. Each later block writes that many rows to restore it."""
-_COUNTER_PATTERN: Final = re.compile(r"\b(total_)?changes\W*\(", re.IGNORECASE)
+_COUNTER_PATTERN: Final = re.compile(r"\b(total_)?changes\W*\(\W*\)", re.IGNORECASE)
 _WRITE_ROWS: Final = (
     "WITH RECURSIVE raftcoord_rest(n) AS "
     "(SELECT :count - 1 WHERE :count UNION ALL SELECT n - 1 FROM raftcoord_rest WHERE n) "

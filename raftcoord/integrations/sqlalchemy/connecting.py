@@ -69,6 +69,9 @@ class Connector:
             connection = connect(bind, None)
             if self._hand_over(transaction, connection, options):
                 return connection
+        elif (early := self._early) is not None and bind.dialect is early.dialect and not self._atomic.has_home_rows:
+            self._early = None  # ``bind`` is a copy from Engine.execution_options, and needs its own connection
+            self._atomic.discard_connection(transaction, early)
         if level is not None:
             _check_level(bind, level)
         if level is None or not isinstance(bind, Engine) or bind.dialect.name != "postgresql":

@@ -10,7 +10,7 @@ from sqlalchemy.orm.session import SessionTransaction
 
 from raftcoord.databases.failures import as_aborted, is_driver_error
 from raftcoord.databases.programs import SqlError
-from raftcoord.errors import Aborted, RaftcoordError, Refused
+from raftcoord.errors import Aborted
 from raftcoord.integrations.sqlalchemy import branches, internals
 from raftcoord.integrations.sqlalchemy.atomic import Atomic, Attached
 
@@ -28,7 +28,7 @@ def add_sqlalchemy_class(error: Aborted, transaction: SessionTransaction) -> Exc
     for connection, begun, *_ in internals.connections_of(transaction).values():
         if (attached := Attached.of(connection.dialect)) and attached.branch == error.branch:
             wrapped = internals.wrap_driver_error(connection, begun, cause)
-            made = wrapped if isinstance(wrapped, RaftcoordError | Refused) else as_aborted(error, wrapped)
+            made = as_aborted(error, wrapped) if isinstance(wrapped, DBAPIError) else wrapped
             made.__cause__ = cause
             return made
     return error
