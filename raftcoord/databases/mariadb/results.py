@@ -79,7 +79,9 @@ def keep_result(connection: Any) -> Iterator[None]:
             connection._result = copy.copy(connection._result)
             try:
                 connection._result._finish_unbuffered_query()
-                while connection._result.has_next:
+                while True:
+                    if not connection._result.has_next:
+                        break
                     connection.next_result()
             except BaseException:
                 _abandon(state["_result"])
@@ -104,7 +106,9 @@ async def keep_result_async(connection: Any) -> AsyncIterator[None]:
             connection._result = copy.copy(connection._result)
             try:
                 await connection._result._finish_unbuffered_query()
-                while connection._result.has_next:
+                while True:
+                    if not connection._result.has_next:
+                        break
                     await connection.next_result()
             except BaseException:
                 _abandon(state["_result"])
