@@ -51,7 +51,7 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
         return False
     if driver.name == "mysqlclient" and name.endswith("result_sets"):
         return False
-    # Some drivers cannot roll back before the end of a result, so their connection is closed, and may raise its own error.
+    # Some drivers cannot roll back before the end of a result. Their closed connection raises its own error.
     refusal = Exception if driver.name in ("mysqlclient", "mariadb", *CONNECTORS) else LocalProtocolError
     if title == "Unfinished result" and not (sends and isinstance(ours.result, refusal)):
         return False
