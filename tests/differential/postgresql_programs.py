@@ -25,7 +25,7 @@ LISTED = {
     **dict.fromkeys(("stream", "copy_in", "copy_out", "pipeline"), "Unfinished result"),
     **dict.fromkeys(("listen", "notify", "temporary_table", "held_cursor"), "Not preparable"),
     "set_transaction_level": "SET TRANSACTION",
-    "lock_before_snapshot": "Snapshot of a keyed transaction",
+    "lock_before_snapshot": "An early snapshot",
     "last_sequence_value": "lastval()",
     "timeouts_in_block": "Timeouts",
     "swallowed_failure": "Swallowed error",

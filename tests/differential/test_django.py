@@ -35,7 +35,7 @@ LISTED: dict[str, str] = {
     "execute_wrapper_around_block": "Django: execute wrappers",
     "set_transaction_statement": "SET TRANSACTION",
     "set_session_isolation_in_block": "SET SESSION TRANSACTION",
-    "snapshot_begins_with_first_query": "Snapshot of a keyed transaction",
+    "snapshot_begins_with_first_query": "An early snapshot",
     "serialization_failure_before_mark": "An earlier serialization failure",
     "schema_change": "SQLite: unsupported features",
     "cursor_from_before_block": "Django: SQLite cursors outside their block",

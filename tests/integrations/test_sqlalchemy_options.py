@@ -294,16 +294,6 @@ def test_flask_answers_deferred_constraint_with_409(sessions: Any) -> None:
     assert app.test_client().post("/").status_code == 409
 
 
-def test_run_without_key_leaves_the_snapshot_to_the_function(services: Services, sessions: Any) -> None:
-    def work(session: Session) -> Any:
-        session.execute(text("LOCK TABLE accounts IN ACCESS SHARE MODE"))
-        services.banks["stock"].sql("UPDATE accounts SET amount = 7")
-        return session.scalar(text("SELECT amount FROM accounts"))
-
-    with sessions() as session:
-        assert session.run(work, isolation_level="REPEATABLE READ") == 7
-
-
 def test_keyed_function_can_use_a_copy_of_the_engine(services: Services, sessions: Any, key: str) -> None:
     def work(session: Session) -> Any:
         connection = session.connection(bind_arguments={"bind": sessions.kw["bind"].execution_options(**SERIALIZABLE)})

@@ -28,6 +28,8 @@ def add_sqlalchemy_class(error: Aborted, transaction: SessionTransaction) -> Exc
     for connection, begun, *_ in internals.connections_of(transaction).values():
         if (attached := Attached.of(connection.dialect)) and attached.branch == error.branch:
             wrapped = internals.wrap_driver_error(connection, begun, cause)
+            if wrapped is cause:  # the connection was lost, and its adapter with it
+                return error
             made = as_aborted(error, wrapped) if isinstance(wrapped, DBAPIError) else wrapped
             made.__cause__ = cause
             return made
