@@ -96,6 +96,7 @@ class Reports:
         Reports for unknown databases or disconnected participants are ignored.
         """
         check_branch_access(caller, request.branch)
+        self._sessions.record_health(request)
         now = self._time()
         self._by_branch = {name: its for name, its in self._by_branch.items() if self._is_tracked(name)}
         if self._is_tracked(request.branch):

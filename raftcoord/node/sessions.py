@@ -14,6 +14,7 @@ from typing import Final, NamedTuple, Protocol
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.api.problems import ReportRequest
 from raftcoord.errors import AbortCause, LocalProtocolError, Overloaded
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.types import Payload, TxId, Verdict, Vote
@@ -82,7 +83,7 @@ class Endpoint(Protocol):
 class ParticipantSession:
     """A connected instance of the participant ``name``."""
 
-    __slots__ = ("endpoint", "identity", "instance", "name")
+    __slots__ = ("endpoint", "has_outage", "identity", "instance", "name")
 
     def __init__(self, name: str, instance: str, endpoint: Endpoint, identity: str) -> None:
         self.name = name
@@ -90,6 +91,8 @@ class ParticipantSession:
         self.endpoint = endpoint
         self.identity = identity
         """The identity of the participant's durable state: 32 hex digits, or "" if it has none."""
+        self.has_outage = False
+        """Whether the instance's last report described an outage of its store."""
 
 
 OnConnected = Callable[[ParticipantSession | None], None]
@@ -205,6 +208,12 @@ class Sessions:
             if not sessions:
                 del self._by_name[session.name]
 
+    def record_health(self, report: ReportRequest) -> None:
+        """Record whether the instance that sent ``report`` can use its store."""
+        for session in self._by_name.get(report.branch, ()):
+            if report.reporter == 2 * session.instance:  # a reporter id is twice as long as an instance id
+                session.has_outage = bool(report.trouble)
+
     def pick(self, name: str, *, but: ParticipantSession | None = None) -> ParticipantSession | None:
         """Return the least loaded live session of ``name`` other than ``but``, or None."""
         sessions = self._by_name.get(name)
@@ -214,7 +223,7 @@ class Sessions:
             only = sessions[0]
             return None if only.endpoint.gone or only is but else only
         live = [session for session in sessions if not session.endpoint.gone and session is not but]
-        return min(live, key=lambda session: session.endpoint.waiting, default=None)
+        return min(live, key=lambda session: (session.has_outage, session.endpoint.waiting), default=None)
 
     def live_sessions(self, name: str) -> list[ParticipantSession]:
         """Return the live sessions of ``name``."""
