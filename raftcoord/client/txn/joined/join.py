@@ -12,6 +12,7 @@ from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, TICKET_HEADER, Receipt, ReceiptState, Ticket
 from raftcoord.client.txn.joined.calls import ServiceCalls
+from raftcoord.client.txn.joined.lateness import Arrival
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.errors import Aborted, ConfigError, Declined, KeyReused, LocalProtocolError, Refused, Unavailable
@@ -33,6 +34,7 @@ class Join:
 
     def __init__(self, header: str | None) -> None:
         self._ticket = Ticket.parse(header)
+        self.arrival = Arrival(0 if self._ticket is None else self._ticket.sent_ms)
         self._is_key_unknown = False
         self.nested: ServiceCalls | None = None
         """The view's own joined calls."""
