@@ -9,6 +9,7 @@ A node has only the reports that it received since it started. So "no resolver h
 from __future__ import annotations
 
 import enum
+import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Any, Final, NamedTuple
 
@@ -20,6 +21,9 @@ from raftcoord.api.times import format_duration
 
 DATABASE_TAG: Final = "da7aba5e"
 """The prefix of reporter ids that identify a database. Other reporter ids are entirely random."""
+
+STOPPING_MS: Final = 1
+"""The ``trouble_ms`` of a resolver that has no trouble, but is stopping. Nodes of every release pass it on."""
 
 _LISTED_NAMES_MAX: Final = 5
 
@@ -38,6 +42,21 @@ def database_prefix(owner_created_ms: int) -> str:
     ``Dialect.read_owner_created_ms``.
     """
     return f"{DATABASE_TAG}{owner_created_ms:012x}"
+
+
+def is_stopping(report: Mapping[str, Any]) -> bool:
+    """Return whether a report comes from a resolver that is stopping."""
+    return not report["trouble"] and report["trouble_ms"] == STOPPING_MS
+
+
+def hash_login(name: str) -> str:
+    """Return the digits of a reporter id that stand for the resolver's PostgreSQL user."""
+    return f"{zlib.crc32(name.encode()) & 0xFFF:03x}"
+
+
+def read_login_hash(reporter: str) -> str | None:
+    """Return the ``hash_login`` in a reporter id, or None if it has none. resolver/pausing.py has the format."""
+    return reporter[25:28] if reporter[24] in "1e" else None
 
 
 class ReportRequest(NamedTuple):

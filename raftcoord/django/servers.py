@@ -44,8 +44,9 @@ def start_worker() -> None:
 def stop_worker() -> None:
     """Stop this process's worker, for a server that exits without running Python's exit hooks.
 
-    It blocks while the worker finishes the jobs that are due, for up to 8 seconds. Transactions still work afterwards,
-    and their jobs wait for another worker or for ``start_worker``.
+    It blocks while the worker finishes the jobs that are due, for up to 8 seconds. A joined service also waits for its
+    callers' commits. Transactions still work afterwards, and their jobs wait for another worker or for
+    ``start_worker``.
     """
     runtime.stop()
 

@@ -11,8 +11,11 @@ these hex digits:
 
     20    the database (namesakes.py)
      4    a hash of the URL without its password, because another user may lack permission to finish a branch
-     1    0 for a resolver that never pauses, and otherwise f
-     7    random
+     1    0 for a resolver that never pauses, and otherwise f; 1 and e if the next digits are a user
+     3    a hash of the PostgreSQL user, or random
+     4    random
+
+A resolver that is stopping reports that, so that a paused one replaces it before it ends.
 """
 
 from __future__ import annotations
@@ -25,8 +28,10 @@ from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord.api.problems import hash_login, is_stopping, read_login_hash
 
 _ACTIVE_RESOLVERS: Final = 2
+_DATABASE_PREFIX_LENGTH: Final = 20
 _PEER_PREFIX_LENGTH: Final = 24
 _REPORT_TTL_S: Final = 2.5 * limits.REPORT_EVERY_MS / 1000
 """How long a report proves that its resolver is active (s). A hung node doubles the interval between reports."""
@@ -48,12 +53,23 @@ class PauseController:
         self._covered_until = -math.inf
         self._try_at = math.inf
 
+    def set_login(self, name: str) -> None:
+        """Add the database user to the id, so that services can check whether it may finish their branches."""
+        rank = "e" if self.random_id[_PEER_PREFIX_LENGTH] in "ef" else "1"
+        self.random_id = f"{self.random_id[:_PEER_PREFIX_LENGTH]}{rank}{hash_login(name)}{self.random_id[-4:]}"
+
+    def end(self) -> None:
+        """Resume, and never pause again."""
+        self.is_on = self._is_allowed = False
+
     def update(self, own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], now: float) -> None:
         """Decide whether this resolver pauses or resumes.
 
         ``own`` is this resolver's latest report. ``reports`` are the reports that a node has received.
         """
         peers = [each for each in reports if self._is_replaced_by(each, own) and each["ago_ms"] < _REPORT_TTL_S * 1000]
+        if any(map(is_stopping, peers)):
+            peers, self._covered_until = [each for each in peers if not is_stopping(each)], -math.inf
         if len(peers) >= _ACTIVE_RESOLVERS:
             self._covered_until = (
                 now + _REPORT_TTL_S - sorted(each["ago_ms"] for each in peers)[_ACTIVE_RESOLVERS - 1] / 1000
@@ -84,3 +100,15 @@ class PauseController:
         is_peer = other["branch"] == own["branch"] and other_id[:_PEER_PREFIX_LENGTH] == own_id[:_PEER_PREFIX_LENGTH]
         is_better = (bool(other["trouble"]), other_id) < (bool(own["trouble"]), own_id)
         return bool(is_peer and other_id != own_id and (self.is_on or is_better))
+
+
+def has_successor(own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]]) -> bool:
+    """Return whether a working resolver with the same database and the same URL or user is not stopping."""
+    own_id, login = own["reporter"], read_login_hash(own["reporter"])
+
+    def is_equal(other_id: str) -> bool:
+        length = _DATABASE_PREFIX_LENGTH if login and read_login_hash(other_id) == login else _PEER_PREFIX_LENGTH
+        return bool(other_id != own_id and other_id[:length] == own_id[:length])
+
+    live = (each for each in reports if each["branch"] == own["branch"] and each["ago_ms"] < _REPORT_TTL_S * 1000)
+    return any(is_equal(each["reporter"]) and not each["trouble"] and not is_stopping(each) for each in live)

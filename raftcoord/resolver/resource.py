@@ -23,7 +23,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.api.answers import FinishedSpan
 from raftcoord.api.handoff import BranchOutcome
-from raftcoord.api.problems import ReportRequest
+from raftcoord.api.problems import STOPPING_MS, ReportRequest
 from raftcoord.databases import drivers
 from raftcoord.databases.owners import Owner, claim
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
@@ -33,7 +33,7 @@ from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
 from raftcoord.resolver.failover import FailoverDetector
 from raftcoord.resolver.namesakes import NameConflictDetector
-from raftcoord.resolver.pausing import PauseController
+from raftcoord.resolver.pausing import PauseController, has_successor
 from raftcoord.resolver.rules import BranchTracker
 from raftcoord.resolver.sweep import BranchLeft, ResolverLedger, Sweep, SweepReport, by_reason
 from raftcoord.telemetry.counters import BranchTally
@@ -51,6 +51,7 @@ log: Final = logging.getLogger("raftcoord.resolver")
 _RANDOM: Final = random.SystemRandom().random
 _SWEEP_DELAY_S_MIN: Final = 0.02
 _ONCE_DELAY_S_MAX: Final = 0.25
+_SUCCESSOR_WAIT_S: Final = 1.25 * limits.REPORT_EVERY_MS / 1000
 
 
 class _FailureKind(Enum):
@@ -81,6 +82,7 @@ class Resource:
         wall_ms: Returns the Unix time in ms.
         label: The name in logs and metrics. Defaults to the resource name.
         may_pause: Whether to pause while other resolvers are active (see pausing.py).
+        has_joined: Returns whether this process may have prepared branches for its callers.
 
     Raises:
         ConfigError: The URL is invalid.
@@ -101,6 +103,7 @@ class Resource:
         bounds: ResolverBounds = ResolverBounds(),
         label: str = "",
         may_pause: bool = False,
+        has_joined: Callable[[], bool] = lambda: False,
     ) -> None:
         self.name = config.name
         self.label = label or config.name
@@ -118,7 +121,10 @@ class Resource:
         """
         self.config = config
         self._namesakes = NameConflictDetector(self.name)
-        self._is_running = False
+        self._is_running = self._is_stopping = self._is_joined_database = False
+        self._has_joined = has_joined
+        self._busy_at = -math.inf
+        """When the resolver last received the outcome of a joined branch."""
         self._url = config.url()
         self._database = config.database()
         self.pause = PauseController(
@@ -153,6 +159,7 @@ class Resource:
         while not stop.is_set():
             with self.sweeping:
                 delay_s = self._disconnect_for_pause() if self.pause.is_on else self.step()
+            self._is_joined_database |= self.takes_outcomes
             after_sweep()
             working_as = "" if self.trouble else self.reporter
             if working_as and working_as != before:
@@ -161,6 +168,42 @@ class Resource:
             stop.wait(delay_s)
         with self.sweeping:
             self.close()
+
+    @property
+    def serves_callers(self) -> bool:
+        """Whether the database may have branches that only a resolver can finish."""
+        return self._is_joined_database or self._has_joined()
+
+    def hand_over(self, announce: Callable[[], None], until: float) -> None:
+        """Block until another resolver serves the database, nothing is left to do, or ``until``.
+
+        ``run`` must be running in another thread. ``announce`` sends a report. Each resolver announces its stop before
+        it looks for a successor, so the last of several that stop together finds none.
+        """
+        self._is_stopping = True
+        self.pause.end()
+        announce()
+        prepared = 0
+        while self._now() < until and not self.trouble:
+            try:
+                if has_successor({"branch": self.name, "reporter": self.reporter}, self._fetch_reports()):
+                    return
+            except RaftcoordError:
+                return
+            with self.sweeping:
+                report = self.look()
+            if report is None:
+                return
+            prepared = len(report.prepared)
+            # While outcomes arrive, paused resolvers may have callers. They resume within one report interval.
+            if not prepared and self._now() > self._busy_at + _SUCCESSOR_WAIT_S:
+                return
+            time.sleep(_ONCE_DELAY_S_MAX)
+        if prepared:
+            log.warning("%s: stopping with %d prepared branches; the next resolver finishes them", self.label, prepared)
+
+    def _fetch_reports(self) -> Any:
+        return self._ledger.node_info().get("reports", ())
 
     @property
     def takes_outcomes(self) -> bool:
@@ -177,6 +220,7 @@ class Resource:
         sweep = self._sweep
         if sweep is None or not sweep.joins:
             return []
+        self._busy_at = self._now()
         done = self._run_and_record_errors(lambda: sweep.carry_out(outcomes)) or []
         self.tally.outcomes.update(each.verdict for each in done)
         return [each.txid for each in done]
@@ -252,7 +296,7 @@ class Resource:
         if latest is None and not trouble:
             return None
         latest = latest or SweepReport()
-        trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else 0
+        trouble_ms = int((self._now() - self._trouble_since) * 1000) if trouble else STOPPING_MS * self._is_stopping
         left = self.config.scrub("; ".join(filter(None, (self._namesakes.conflict, *by_reason(latest.left)))))
         trouble, left = (text[: limits.REASON_LENGTH_MAX] for text in (trouble, left))
         prepared = len(latest.prepared) + latest.stranded
@@ -269,7 +313,7 @@ class Resource:
     def compare_with_others(self) -> None:
         """Fetch other resolvers' reports to detect name conflicts and to pause or resume. Safe during a sweep."""
         try:
-            reports = self._ledger.node_info().get("reports", ())
+            reports = self._fetch_reports()
         except RaftcoordError:
             self.pause.extend(self._now())
             return
@@ -297,6 +341,8 @@ class Resource:
             if not cluster:
                 raise Unavailable("the cluster has not been created yet; start a majority of its nodes")
             self._owner = Owner(cluster, self.name)
+            if self._is_running and (login := self._session.run(self._session.dialect.read_finishing_login())):
+                self.pause.set_login(login)
             self._ensure_owner_row()
             self._sweep = Sweep(
                 self.name,

@@ -48,7 +48,7 @@ def serve(
     Raises ConfigError if a cluster has no resources or an invalid one.
     """
     stop, clusters = daemon.set_up_process(), load_clusters(config)
-    with resolving(clusters, stop, safety_s=safety_s, metrics=metrics):
+    with resolving(clusters, stop, safety_s=safety_s, metrics=metrics, hands_over=True):
         for each in clusters:
             names = ", ".join(resource.name for resource in each.resources)
             on_ready(f"raftcoord resolver {each.cluster} ready: {names}")
@@ -64,10 +64,12 @@ def resolving(
     safety_s: float | None = None,
     metrics: Address | None = None,
     checks_work: bool = True,
+    hands_over: bool = False,
 ) -> Iterator[list[Resource]]:
     """Resolve all resources of ``config`` in background threads, until the block ends or ``stop`` is set.
 
-    With ``checks_work``, also report overdue undos, tasks and messages. See ``serve`` for the other arguments.
+    With ``checks_work``, also report overdue undos, tasks and messages. See ``run_resolvers`` for
+    ``hands_over``, and ``serve`` for the other arguments.
     """
     with ExitStack() as stack:
         resources = _create_resources(load_clusters(config), stack, safety_s)
@@ -75,7 +77,7 @@ def resolving(
             from raftcoord.telemetry.metrics import served
 
             stack.enter_context(served(metrics, [resource.tally for resource, _ in resources]))
-        with run_resolvers(resources, stop, checks_work=checks_work):
+        with run_resolvers(resources, stop, checks_work=checks_work, hands_over=hands_over):
             yield [resource for resource, _ in resources]
 
 

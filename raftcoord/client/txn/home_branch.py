@@ -27,8 +27,8 @@ from raftcoord.client.txn.operations import Operation
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases import schema
-from raftcoord.databases.database import Database
-from raftcoord.databases.programs import SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.database import read_identity_and_login
+from raftcoord.databases.programs import SqlError, SqlProgram, Statement
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, Aborted, ConfigError, RaftcoordError, Unavailable
 from raftcoord.outbox import messages
@@ -103,13 +103,6 @@ class _TaskRow(Row):
 @dataclass(eq=False, kw_only=True)
 class _MessageRow(Row):
     message: PendingMessage
-
-
-def _read_identity_and_login(database: Database) -> SqlProgram[tuple[str, str]]:
-    """Return the result of ``read_database_identity`` and the user that logged in, in one round trip."""
-    sql = f"SELECT ({database.statements.steps.identity}), ({database.statements.schema.login})"
-    ((identity, login),) = (yield Statement(sql, reads=True)).rows
-    return to_text(identity), to_text(login)
 
 
 class HomeBranch:
@@ -408,7 +401,7 @@ class HomeBranch:
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
             identity, branch.facts.login = (
-                await self._coordinator.run_in_branch(branch, _read_identity_and_login(store.database))
+                await self._coordinator.run_in_branch(branch, read_identity_and_login(store.database))
                 if is_same_kind
                 else ("", "")
             )

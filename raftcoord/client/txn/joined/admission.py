@@ -11,10 +11,12 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
-from raftcoord.api.problems import DATABASE_TAG, database_prefix
+from raftcoord.api.problems import DATABASE_TAG, database_prefix, hash_login, read_login_hash
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.databases.database import read_database_identity
+from raftcoord.databases.dialect import Dialect
 from raftcoord.databases.owners import Owner
+from raftcoord.databases.programs import SqlProgram
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, Unavailable
 
@@ -47,6 +49,10 @@ class ResolverCheck:
         self.identity = ""
         """The result of the query ``StepSql.identity`` at the resource's URL."""
         self._prefix = ""
+        self._resolver_logins: set[str | None] = set()
+        """The ``hash_login`` of each working resolver, or None for one that does not report it."""
+        self._finishers: dict[str, set[str] | None] = {}
+        """For each of the service's logins, the ``hash_login`` of the users that may finish its branches."""
         self._valid_until = self._read_at = self._missing_since = -math.inf
         self._checking = threading.Lock()
 
@@ -82,6 +88,23 @@ class ResolverCheck:
                     "request. Correct the connection or the URL"
                 )
 
+    def check_permission(self, dialect: Dialect, login: str) -> SqlProgram[None]:
+        """Raise Unavailable unless a resolver's user may finish the open branch. Usually this sends no statement."""
+        if None in self._resolver_logins or self._may_finish(login):
+            return
+        names = yield from dialect.list_finishing_logins()
+        self._finishers[login] = None if names is None else set(map(hash_login, names))
+        if not self._may_finish(login):
+            self._valid_until = -math.inf  # look for new resolvers
+            raise Unavailable(
+                f"this service did not join, because no resolver of {self._owner.name!r} has permission to finish the "
+                f"transactions of user {login}. Start a worker or `raftcoord resolver run` as that database user"
+            )
+
+    def _may_finish(self, login: str) -> bool:
+        finishers = self._finishers.get(login, set())
+        return finishers is None or not finishers.isdisjoint(self._resolver_logins)
+
     def _has_resolver(self) -> bool:
         with self._checking:
             if self.is_valid:
@@ -96,6 +119,7 @@ class ResolverCheck:
                     "databases. Give each database its own name"
                 )
             if databases == {self._prefix} and not all(each["trouble"] for each in reports):
+                self._resolver_logins = {read_login_hash(each["reporter"]) for each in reports if not each["trouble"]}
                 self._valid_until, self._missing_since = monotonic() + _REPORT_INTERVAL_S, -math.inf
                 return True
             if self._missing_since == -math.inf:

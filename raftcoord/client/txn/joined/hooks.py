@@ -26,11 +26,12 @@ Hook = Callable[[bool | None], object]
 
 _log: Final = logging.getLogger("raftcoord.client")
 
-_RUNNER_THREADS_MAX: Final = 4
+_RUNNER_THREADS_MAX: Final = 40
+"""As many as FastAPI has for background tasks."""
 _POLL_S_MIN: Final = 0.02
 _POLL_S_MAX: Final = 2.0
 _REQUEST_TIMEOUT_S: Final = 1.0
-_DRAIN_TIMEOUT_S: Final = 3.0
+_DRAIN_TIMEOUT_S: Final = limits.STOP_DRAIN_MS / 1000
 """How long ``close`` waits for pending hooks (s)."""
 
 
@@ -82,7 +83,7 @@ class WaitingHooks:
             return self._changed.wait_for(lambda: not (self._waiting or self._ready or self._runners), seconds)
 
     def close(self) -> None:
-        """Wait briefly for pending hooks, then drop the rest."""
+        """Wait for pending hooks, then drop the rest."""
         atexit.unregister(self.close)
         self._is_registered = False
         if os.getpid() == self._pid and not self.wait(_DRAIN_TIMEOUT_S):
