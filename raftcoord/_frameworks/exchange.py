@@ -154,7 +154,8 @@ class Exchange(ABC):
         self._last_response, stored = None, None
         with nullcontext() if self.join is None else self.join.track_view():
             response = self.call_view()
-            if self.should_roll_back(getattr(response, "status_code", 0)):
+            status = getattr(response, "status_code", 0)
+            if self.should_roll_back(status) or not (self.join is None or self.join.is_success(status)):
                 raise ErrorResponse(response)
         if self.join is not None and self.split_response(response)[2] is None:
             raise LocalProtocolError("a joined view cannot stream its response, whose code would run after the prepare")

@@ -16,6 +16,8 @@ TICKET_HEADER: Final = "Raftcoord-Transaction"
 RECEIPT_HEADER: Final = "Raftcoord-Receipt"
 NO_CALL: Final = "-"
 """The call id in the receipt for a missing or malformed ticket."""
+RESEND_STATUSES: Final = (307, 308)
+"""The redirects that ask for the same request at another address. They are never success."""
 
 _ID_PATTERN: Final = "[0-9a-f]{16}"
 _NAME_PATTERN: Final = f"[a-z0-9](?:[a-z0-9-]{{0,{limits.NAME_LENGTH_MAX - 2}}}[a-z0-9])?"
@@ -86,6 +88,11 @@ class ReceiptState(enum.StrEnum):
     """The caller must abort, and can retry in a new transaction."""
     INVALID = "invalid"
     """The caller must abort, and must not retry."""
+    UNCONFIRMED = "unconfirmed"
+    """A nested call failed temporarily without a receipt. The caller must not retry, but its own client can.
+
+    Release 0.5 treats this state as a missing receipt, which has the same effect for status 503.
+    """
     UNKNOWN_KEY = "unknown-key"
     """Like FAILED, but the caller must first fetch a new signing key."""
 
@@ -110,6 +117,15 @@ class Receipt(NamedTuple):
     @property
     def header(self) -> str:
         return " ".join((self.call_id, self.state, *self.branches))
+
+
+def is_retryable_status(status: int) -> bool:
+    """Return whether a request that got this status may succeed in a new transaction."""
+    return status >= 500 or status in (408, 429)
+
+
+def is_redirect(status: int) -> bool:
+    return 300 <= status < 400 and status != 304
 
 
 def _match_header(pattern: re.Pattern[str], header: object) -> re.Match[str] | None:

@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, nullcontext, suppress
 from typing import Annotated, Any
+from uuid import uuid4
 
 import pytest
 from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response
@@ -124,6 +125,30 @@ def ending_with(result: Any, method: str = "commit") -> Callable[[Any], Any]:
         return result
 
     return view
+
+
+@pytest.mark.parametrize(("services", "stock"), [*DRIVERS, *MORE_DRIVERS], indirect=True)
+def test_redirect_is_success_only_after_a_write(services: Services, stock: Stock) -> None:
+    def buy(path: str) -> int:
+        with services.order() as order:
+            return int(order.http("stock", stock.web.post, path, headers={"Key": key}).status_code)
+
+    def read(session: Any) -> Response:
+        with suppress(KeyError), session.begin_nested():
+            spend(session)
+            raise KeyError
+        session.get(Account, "alice", with_for_update=True)
+        return Response(status_code=302)
+
+    key, detects_writes = str(uuid4()), services.banks["stock"].kind != "mariadb"
+    for stock.view in [ending_with(Response(status_code=307)), *[read] * detects_writes]:
+        for path in ("/key", "/take"):
+            with pytest.raises(Aborted, match="redirected"):
+                buy(path)
+    assert services.spent() == {}
+    stock.view = ending_with(Response(status_code=303))
+    assert [buy("/key"), buy("/key"), buy("/take")] == [303] * 3
+    assert services.spent() == {"orders": 3, "stock": 2}
 
 
 @pytest.mark.parametrize(("services", "stock"), [*DRIVERS, *MORE_DRIVERS], indirect=True)

@@ -57,6 +57,7 @@ def application(services: Services, name: str) -> Flask:
         "stream": lambda: Response(iter(())),
         "text-status": lambda: ({}, "409 CONFLICT"),
         "nested": lambda: nested("points"),
+        "outage": lambda: db.session().http("points", lambda headers: Response(status=502)),
         "cycle": lambda: nested("stock"),
     }
 
@@ -70,6 +71,12 @@ def application(services: Services, name: str) -> Flask:
         ticket = JoinTicket(request.headers)
         after_this_request(ticket.add_receipt)
         return db.session().run_joined(take_items, ticket)
+
+    @app.post("/redirect/<int:writes>")
+    def redirect(writes: int) -> Any:
+        ticket = JoinTicket(request.headers)
+        after_this_request(ticket.add_receipt)
+        return db.session().run_joined(lambda session: (str(writes and spend(session)), 302), ticket)
 
     @app.post("/mistake/<what>")
     def mistake(what: str) -> Any:
@@ -136,6 +143,20 @@ def test_service_errors_abort_caller(services: Services, post: Recorded, path: s
         order.http("stock", post, f"/{path}")
     assert services.spent() == {}
     assert path != "crash" or post.result == (500, "failed")
+
+
+def test_redirect_is_success_only_after_a_write(services: Services, post: Recorded) -> None:
+    with pytest.raises(Aborted, match="redirected"), services.order() as order:
+        order.http("stock", post, "/redirect/0")
+    with services.order() as order:
+        assert order.http("stock", post, "/redirect/1").status_code == 302
+    assert services.spent() == BOTH
+
+
+def test_nested_outage_is_temporary(services: Services, post: Recorded) -> None:
+    with pytest.raises(Aborted) as raised, services.order() as order:
+        order.http("stock", post, "/outage")
+    assert (answer(raised.value)[1], post.result, services.spent()) == (503, (503, "unconfirmed"), {})
 
 
 @pytest.mark.parametrize("owner", ["session", "connection", "unused session"])

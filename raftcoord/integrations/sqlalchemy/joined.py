@@ -8,8 +8,8 @@ from http import HTTPStatus
 from typing import Any, TypeVar, cast
 
 from raftcoord._frameworks.idempotency import ErrorResponse
-from raftcoord.api.tickets import TICKET_HEADER
-from raftcoord.client.txn.joined.join import InvalidTicket, Join, is_retryable_status, reject_ticket
+from raftcoord.api.tickets import TICKET_HEADER, is_retryable_status
+from raftcoord.client.txn.joined.join import InvalidTicket, Join, reject_ticket
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
@@ -63,9 +63,11 @@ def run_joined(shared: SharedSession, work: Callable[[], _T], ticket: JoinTicket
 
     def view() -> _T:
         with join.track_view():
-            if _response_status(result := work()) >= HTTPStatus.BAD_REQUEST:
+            if (status := _response_status(result := work())) >= HTTPStatus.BAD_REQUEST:
                 raise ErrorResponse(result)
             shared.session.flush()  # the application may turn a violated constraint into a refusal
+            if not join.is_success(status):
+                raise ErrorResponse(result)
         body = result[0] if isinstance(result, tuple) and result else result
         if isinstance(body, Iterator) or getattr(body, "is_streamed", False):
             raise LocalProtocolError("a joined view cannot stream its response, whose code would run after the prepare")

@@ -5,7 +5,10 @@ A status code does not show whether the service prepared, so the result of a cal
 prepared                  the COMMIT must name its branches
 declined                  the transaction can continue
 failed, no response       abort; a retry is safe
-invalid, no receipt       abort without a retry, because a view may have committed alone
+invalid                   abort without a retry
+no receipt, unconfirmed   abort without a retry, because a view may have committed alone
+
+Whether a failure is temporary is a separate fact, which the abort's cause carries. It chooses between 503 and 409.
 """
 
 from __future__ import annotations
@@ -22,9 +25,19 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord._internal.env import wall_ms
 from raftcoord.api import operations
-from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, Receipt, ReceiptState, Ticket
+from raftcoord.api.tickets import (
+    NO_CALL,
+    RECEIPT_HEADER,
+    RESEND_STATUSES,
+    Receipt,
+    ReceiptState,
+    Ticket,
+    is_redirect,
+    is_retryable_status,
+)
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.txn.io import BlockIO
+from raftcoord.client.txn.joined.sending import get_status, is_bug
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.client.txn.rollback_only import RollbackOnly
@@ -35,7 +48,6 @@ from raftcoord.types import TxId, validate_branch
 _log: Final = logging.getLogger("raftcoord.client")
 
 _FINISH_TIMEOUT_S: Final = limits.RELEASE_WAIT_MS / 1000
-_GATEWAY_STATUSES: Final = (502, 503, 504)
 _ROLLED_BACK_MESSAGE: Final = "a savepoint was rolled back after this service had prepared inside it"
 _UNFINISHED_MESSAGE: Final = "the request to this service was interrupted or is still running, so it may have prepared"
 
@@ -62,6 +74,8 @@ class ServiceCalls:
         self._is_closed = False
         self.forbids_retry = False
         """Whether a retry would fail again, or could repeat work that a view committed independently."""
+        self.is_refused = False
+        """Whether a call has failed for a reason that is not temporary."""
         self.are_finished = False
         """Whether the services have applied the outcome."""
 
@@ -111,52 +125,86 @@ class ServiceCalls:
 
     def end(self, call: ServiceCall, response: Any) -> None:
         """Process the response's receipt. Raises Declined or Aborted unless the service prepared."""
-        status, headers = getattr(response, "status_code", None), getattr(response, "headers", None)
-        if not isinstance(status, int) or not hasattr(headers, "get"):
+        if (status := get_status(response)) is None:
             got = type(response).__name__
-            raise self._fail_call(call, f"the function must return a response with status_code and headers, not {got}")
+            raise self._fail_call(call, f"the function must return a response with a status and headers, not {got}")
         receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
         if receipt == (NO_CALL, ReceiptState.INVALID, ()):
             raise self._fail_call(
                 call, "the service received no ticket; the function and any gateway must send its header"
             )
         if receipt is None or receipt.call_id != call.ticket.call_id:
-            self.forbids_retry = True
-            reason = f"status {status} without a receipt"
-            if status in _GATEWAY_STATUSES:
-                raise self._fail_call(call, f"{reason}; the service may be down", AbortCause.NO_ANSWER)
-            raise self._fail_call(call, f"{reason}; a view that lacks join=True may have committed alone")
+            raise self._fail_without_receipt(call, status)
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
             self._record_receipt_state(call, receipt.state)
             raise make_declined_error(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
-            get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
+            self._discard_key(call)
             raise self._fail_call(
                 call,
                 "no node of the service's cluster has the ticket's key. Unless a node has just stopped, give all "
                 "services the same cluster, or the same directory for the local node",
                 AbortCause.UNAVAILABLE,
             )
+        if receipt.state is ReceiptState.UNCONFIRMED:
+            self.forbids_retry = True
+            reason = "the service's own call of another service got no receipt; see its log"
+            raise self._fail_call(call, reason, AbortCause.NO_ANSWER)
+        if status in RESEND_STATUSES or (is_redirect(status) and receipt.state is ReceiptState.INVALID):
+            reason = f"the service redirected with status {status} instead of doing the work"
+            raise self._fail_call(call, f"{reason}; check the URL and the credentials")
         if receipt.state not in (ReceiptState.PREPARED, ReceiptState.FAILED):
             raise self._fail_call(
                 call, f"the service cannot take part in this transaction (status {status}); see its log"
             )
-        if receipt.state is ReceiptState.FAILED or status >= 400:
+        has_failed = receipt.state is ReceiptState.FAILED or status >= 400
+        self._check_not_diamond(call, has_failed=has_failed)
+        if has_failed:
             raise self._fail_call(call, f"the service failed with status {status}", AbortCause.PARTICIPANT_FAILED)
         self._record_receipt_state(call, receipt.state)
 
     def end_with_error(self, call: ServiceCall, error: Exception) -> RaftcoordError:
-        """Handle an ``error`` from the HTTP client, and return the exception to raise.
+        """Handle an ``error`` from the HTTP client, and return the exception to raise. A bug is raised as it is.
 
         If the error carries a response, as after ``raise_for_status``, its receipt is processed.
         """
-        if (response := getattr(error, "response", None)) is not None:
+        response = getattr(error, "response", error)  # aiohttp's errors have the status and the headers themselves
+        if get_status(response) is not None:
             try:
                 self.end(call, response)
             except RaftcoordError as judged:
                 return judged
+        if is_bug(error):
+            self._fail_call(call, f"the function that sends the request raised {type(error).__name__}")
+            raise error
+        self._discard_key(call)
         return self._fail_call(call, f"the service did not respond: {type(error).__name__}", AbortCause.NO_ANSWER)
+
+    def _fail_without_receipt(self, call: ServiceCall, status: int) -> Aborted:
+        self.forbids_retry = True
+        self._discard_key(call)
+        reason = f"status {status} without a receipt"
+        if is_retryable_status(status):
+            return self._fail_call(call, f"{reason}; the service may be down or overloaded", AbortCause.NO_ANSWER)
+        if status == 403:
+            reason += "; a CSRF check may have rejected the request (use @csrf_exempt). Otherwise"
+        elif is_redirect(status):
+            reason += "; the URL may lack its trailing slash, or need a login. Otherwise"
+        else:
+            reason += ";"
+        return self._fail_call(call, f"{reason} a view that lacks join=True may have committed alone")
+
+    def _discard_key(self, call: ServiceCall) -> None:
+        """Sign the next ticket with another key. A gateway or a retrying client can hide ``unknown-key``."""
+        get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
+
+    def _check_not_diamond(self, call: ServiceCall, *, has_failed: bool) -> None:
+        """Raise Aborted if parallel calls have reached the same service, which refuses one of them as a duplicate."""
+        for other in self._calls:
+            if other is not call and (has_failed or other.state is ReceiptState.FAILED):
+                for name in set(call.branches).intersection(other.branches):
+                    raise self._fail_call(call, f"{name!r} was called twice; send all its work in one request")
 
     def _record_receipt_state(self, call: ServiceCall, state: ReceiptState) -> None:
         with self._lock:
@@ -171,7 +219,7 @@ class ServiceCalls:
         the stack frames in its traceback alive.
         """
         if not cause.retryable:  # `|=` could overwrite another thread's True
-            self.forbids_retry = True
+            self.forbids_retry = self.is_refused = True
         self._rollback_only.set(Aborted(self._txid, reason, call.ticket.resource, cause))
         call.state = ReceiptState.FAILED
         return Aborted(self._txid, reason, call.ticket.resource, cause)
@@ -201,6 +249,7 @@ class ServiceCalls:
         names = [*others, *self.prepared_branches]
         for call in self._calls:
             if call.state is None:
+                self._discard_key(call)
                 self._fail_call(call, _UNFINISHED_MESSAGE, AbortCause.NO_ANSWER)
             elif any(names.count(name) > 1 for name in call.branches):
                 self._fail_call(call, "two databases in this transaction have the same name")
@@ -242,6 +291,6 @@ class ServiceCalls:
 
 
 def make_declined_error(service: str, response: Any, txid: TxId) -> Declined:
-    error = Declined(service, f"status {response.status_code}", txid)
-    error.response, error.args = response, (f"service {service!r} declined with status {response.status_code}",)
+    error = Declined(service, reason := f"status {get_status(response)}", txid)
+    error.response, error.args = response, (f"service {service!r} declined with {reason}",)
     return error

@@ -3,14 +3,24 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import contextmanager
 from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger
-from raftcoord.api.tickets import NO_CALL, RECEIPT_HEADER, TICKET_HEADER, Receipt, ReceiptState, Ticket
+from raftcoord.api.tickets import (
+    NO_CALL,
+    RECEIPT_HEADER,
+    RESEND_STATUSES,
+    TICKET_HEADER,
+    Receipt,
+    ReceiptState,
+    Ticket,
+    is_redirect,
+    is_retryable_status,
+)
 from raftcoord.client.txn.joined.calls import ServiceCalls
 from raftcoord.client.txn.joined.lateness import Arrival
 from raftcoord.client.txn.joined.shared import get_join_state
@@ -38,6 +48,8 @@ class Join:
         self._is_key_unknown = False
         self.nested: ServiceCalls | None = None
         """The view's own joined calls."""
+        self.has_work: Callable[[], bool] = lambda: True
+        """Returns whether the open transaction may contain work of the view. It queries the databases."""
         self.branches: tuple[str, ...] = ()
         """The branches that the request has prepared, including those of nested calls."""
         self._is_done = False
@@ -95,6 +107,16 @@ class Join:
             self._view_error = error
             raise
 
+    def is_success(self, status: int) -> bool:
+        """Return whether to prepare after the view has returned this status. Call it inside the transaction."""
+        if not is_redirect(status):
+            return status < 400
+        if status not in RESEND_STATUSES and self.has_work():
+            return True
+        why = "asks for the request again" if status in RESEND_STATUSES else "wrote nothing, as for a login page"
+        _log.warning("a joined view redirected with status %d, which is not success because it %s", status, why)
+        return False
+
     def headers(self, status: int) -> dict[str, str]:
         """Return the receipt headers for a final response with this HTTP status."""
         call_id, state = NO_CALL if self._ticket is None else self._ticket.call_id, self._choose_receipt_state(status)
@@ -105,7 +127,7 @@ class Join:
     def _choose_receipt_state(self, status: int) -> ReceiptState:
         error, has_nested = self._error, self.nested is not None and bool(self.nested.used_branches)
         if self.nested is not None and self.nested.forbids_retry:
-            return ReceiptState.INVALID
+            return ReceiptState.INVALID if self.nested.is_refused else ReceiptState.UNCONFIRMED
         if self._is_done:
             return ReceiptState.FAILED if has_nested and not self.branches else ReceiptState.PREPARED
         if self._is_key_unknown:
@@ -123,11 +145,6 @@ class Join:
             _log.warning("a joined view %s, so its caller must abort", why)
             return ReceiptState.INVALID
         return ReceiptState.DECLINED
-
-
-def is_retryable_status(status: int) -> bool:
-    """Return whether a request that got this status may succeed in a new transaction."""
-    return status >= 500 or status in (408, 429)
 
 
 def reject_ticket(reason: str) -> InvalidTicket:

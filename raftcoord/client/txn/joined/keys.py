@@ -50,11 +50,12 @@ class TicketKeys:
         return self._signing
 
     def discard_signing_key(self, key_id: str = "") -> None:
-        """Discard the current signing key after a service failed to fetch it.
+        """Discard the current signing key if it has this id, because a service may have failed to fetch it.
 
         This happens if the node that issued the key is down, has restarted, or is unreachable.
         """
-        self._unknown_id, self._signing_until = key_id, -math.inf
+        if key_id in ("", self._signing[0]):
+            self._unknown_id, self._signing_until = key_id, -math.inf
 
     def get_cached(self, key_id: str) -> str | None:
         key, expires_at = self._valid.get(key_id, (None, math.inf))
