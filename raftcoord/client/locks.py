@@ -11,14 +11,18 @@ ttl from when it sent the renewal. The leader counts it from when the renewal ar
 from __future__ import annotations
 
 import asyncio
+import concurrent.futures
 import contextlib
+import copy
+import logging
 import os
 import secrets
 import threading
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from contextvars import ContextVar
+from functools import partial
 from types import TracebackType
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, NamedTuple, Self, cast
 from weakref import WeakKeyDictionary
 
 from raftcoord import limits
@@ -27,6 +31,7 @@ from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import LockAnswer, validate_lock_names
 from raftcoord.client.transport.runtime import ForkGuard
+from raftcoord.client.txn.joined.locks import LockUse
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
 from raftcoord.types import TicketState
@@ -39,6 +44,8 @@ _RELEASE_TIMEOUT_S: Final = 2.0
 
 _CLOSE_TIMEOUT_S: Final = 1.0
 """How long closing a client waits for the cluster to clear its unused tickets (s)."""
+
+_log: Final = logging.getLogger("raftcoord.client")
 
 SendRequest = Callable[..., Coroutine[Any, Any, Any]]
 """The type of ``AsyncClient.ask``."""
@@ -62,6 +69,8 @@ class AsyncLock:
         self._why = ""
         self._pid = os.getpid()
         self._flow: LockOwner
+        self._use: LockUse
+        self._loop: asyncio.AbstractEventLoop
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {', '.join(self.names)}{'' if self._token else ', not held'}>"
@@ -105,12 +114,38 @@ class AsyncLock:
             NotLocked: The lock was not acquired within its timeout.
             Deadlock: The wait was cancelled to break a deadlock.
         """
-        if self._number:
-            raise LocalProtocolError(
-                f"this lock object is already holding or acquiring {', '.join(self.names)}; create another lock "
-                "object with client.lock()"
-            )
-        lease, now, flow = self._lease, self._locking.now, flow or self._locking.current_owner()
+        flow = flow or self._locking.current_owner()
+        return await self._acquire(flow, LockUse(self.names, flow))
+
+    async def _acquire(self, flow: LockOwner, use: LockUse) -> Self:
+        try:
+            if self._number:
+                raise LocalProtocolError(
+                    f"this lock object is already holding or acquiring {', '.join(self.names)}; create another lock "
+                    "object with client.lock()"
+                )
+            self._use = use
+            for kept in use.take_kept():
+                self._reuse_or_release(cast("AsyncLock", kept))
+            return await self._request_ticket(flow)
+        except BaseException:
+            use.is_over = True
+            raise
+        finally:
+            use.is_waiting = False
+
+    def _reuse_or_release(self, kept: AsyncLock) -> None:
+        """Take over the ticket of an equal lock that this joined function held earlier. Release any other lock."""
+        if (kept._lease, kept.names, kept._shared) == (self._lease, self.names, self._shared) and not kept.lost:
+            self._number, self._token, self._until, self._flow = kept._number, kept._token, kept._until, kept._flow
+            self._why, self._pid = "", kept._pid
+            self._lease.move_ticket(self._number, self)
+        else:
+            kept._flow.reset()
+            kept._release_from_thread(waits=False)
+
+    async def _request_ticket(self, flow: LockOwner) -> Self:
+        lease, now = self._lease, self._locking.now
         deadline = now() + self._timeout
         while not self._token:
             self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
@@ -153,6 +188,36 @@ class AsyncLock:
 
     async def release(self) -> None:
         """Release the lock. Raises LockLost if another program may have acquired it."""
+        if self._token:
+            self._use.is_over = True
+            if self._use.transactions and not self.lost:
+                kept = copy.copy(self)  # the application can acquire this object again
+                kept._loop = asyncio.get_running_loop()
+                if self._use.keep(kept):
+                    self._lease.move_ticket(self._number, kept)
+                    self._number = self._token = 0
+        await self._release_now()
+
+    def _release_from_thread(self, *, waits: bool) -> None:
+        """Release a lock that was kept for a joined transaction. If its event loop has ended, the lock expires."""
+
+        async def release() -> None:
+            try:
+                await self._release_now()
+            except LockLost as error:
+                _log.warning("while a joined request was waiting for its caller, %s", error)
+
+        if self._loop.is_running():
+            releasing = asyncio.run_coroutine_threadsafe(release(), self._loop)
+            concurrent.futures.wait([releasing], _RELEASE_TIMEOUT_S if waits else 0)
+
+    def _expire(self) -> None:
+        """Release a kept lock after its ttl. Omitting it from the renewals would release it immediately."""
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
+            release = partial(self._release_from_thread, waits=False)
+            self._loop.call_soon_threadsafe(self._loop.call_later, self._lease.ttl_ms / 1000, release)
+
+    async def _release_now(self) -> None:
         number, self._number = self._number, 0
         if not number:
             return
@@ -244,6 +309,10 @@ class _Lease:
         self._locks[self._next - 1] = lock
         self._start_renewing()
         return self._next - 1
+
+    def move_ticket(self, number: int, lock: AsyncLock) -> None:
+        """Make ``lock`` the holder of the ticket."""
+        self._locks[number] = lock
 
     def iter_held_names(self, flow: LockOwner) -> Iterator[str]:
         """Yield the names of the locks that ``flow`` holds. This method is thread-safe."""
@@ -454,6 +523,9 @@ class Lock(ForkGuard):
 
     Use it as a context manager, or call ``acquire`` and ``release``. Any thread can use the lock. Deadlock detection
     treats the acquiring thread as the holder.
+
+    If the lock is held around a joined function or inside it, its release takes effect when the caller's transaction
+    has ended.
     """
 
     def __init__(self, lock: AsyncLock, run: Callable[[_CoroutineFactory], Any]) -> None:
@@ -488,15 +560,20 @@ class Lock(ForkGuard):
             Deadlock: The wait was cancelled to break a deadlock.
         """
         flow, taken = current_lock_owner(), list[AsyncLock]()
+        use = LockUse(self.names, flow)
 
         async def acquire_lock() -> None:
-            taken.append(await self._lock.acquire(flow))
+            taken.append(await self._lock._acquire(flow, use))
 
         async def release_if_acquired() -> None:
             for lock in taken:
                 await lock.release()
 
-        self._run_with_cleanup(acquire_lock, release_if_acquired)
+        try:
+            self._run_with_cleanup(acquire_lock, release_if_acquired)
+        except BaseException:
+            use.is_waiting, use.is_over = False, True
+            raise
         return self
 
     def release(self) -> None:

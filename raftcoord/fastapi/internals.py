@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 from fastapi import Request, Response
@@ -49,6 +50,19 @@ def wrap_send(wrap: Callable[[Scope, Send], Send]) -> None:
     @functools.wraps(original)
     async def call(app: Starlette, scope: Scope, receive: Receive, send: Send) -> None:
         await original(app, scope, receive, wrap(scope, send))
+
+    setattr(Starlette, "__call__", call)  # noqa: B010
+
+
+@functools.cache
+def wrap_requests(block: Callable[[], AbstractContextManager[None]]) -> None:
+    """Patch all Starlette applications to handle each HTTP request, including its middleware, inside ``block``."""
+    original = Starlette.__call__
+
+    @functools.wraps(original)
+    async def call(app: Starlette, scope: Scope, receive: Receive, send: Send) -> None:
+        with block() if scope["type"] == "http" else nullcontext():
+            await original(app, scope, receive, send)
 
     setattr(Starlette, "__call__", call)  # noqa: B010
 

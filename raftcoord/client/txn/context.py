@@ -11,6 +11,7 @@ from weakref import ref
 
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
+from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -54,6 +55,7 @@ class TransactionBlock:
         self._operations = coordinator.operations
         self._home: HomeBranch | None = None
         self._steps: StepCalls | None = None
+        self._joined_locks: JoinedLocks | None = None
         self._resolves_doubt = False
         self._defers_undo = False
         """Whether an integration calls ``_undo`` itself after its framework has left the transaction."""
@@ -175,6 +177,16 @@ class TransactionBlock:
             if not self._resolves_doubt:
                 raise
             await self._coordinator.resolve(doubt)
+        finally:
+            if self._joined_locks is not None:
+                self._joined_locks.end(self._coordinator.defer if self._coordinator.has_committed else None)
+
+    async def _abandon(self, error: BaseException | None) -> None:
+        try:
+            await self._coordinator.abandon(error)
+        finally:
+            if self._joined_locks is not None:
+                self._joined_locks.end(None)
 
     async def _end_with_home_branch(self, is_ok: bool, error: BaseException | None) -> None:
         """End a transaction that uses the home database: commit if ``is_ok`` is true, and otherwise roll back.
@@ -185,7 +197,7 @@ class TransactionBlock:
         home = self._home_branch()
         request, failure = home.request, error
         try:
-            await (self._commit() if is_ok else self._coordinator.abandon(error))
+            await (self._commit() if is_ok else self._abandon(error))
             if is_ok and request.join is None:
                 request.on_committed()
             elif is_ok and (hook := request.on_prepared()) is not None:
@@ -211,7 +223,7 @@ class TransactionBlock:
     def _commit_or_roll_back(self, is_ok: bool, error: BaseException | None) -> Coroutine[Any, Any, None]:
         if self._home is not None:
             return self._end_with_home_branch(is_ok, error)
-        return self._commit() if is_ok else self._coordinator.abandon(error)
+        return self._commit() if is_ok else self._abandon(error)
 
     def _mark_entered(self) -> None:
         if self._entered:
@@ -221,6 +233,8 @@ class TransactionBlock:
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
         self._token = _block.set(ref(self))
+        if self._request is not None and self._request.join is not None:
+            self._joined_locks = JoinedLocks()
 
     def _unset_as_current(self) -> None:
         token, self._token = self._token, None

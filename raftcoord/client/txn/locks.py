@@ -10,6 +10,7 @@ deadlock with itself when it requests the same locks again.
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -29,6 +30,10 @@ class LockOwner:
     """Identifies a thread or task for deadlock detection."""
 
     number: int
+
+    def reset(self) -> None:
+        """Choose a new id, so that waiting for a lock that is held under the old id is not reported as a deadlock."""
+        self.number = secrets.randbits(62) + 1
 
 
 class HeldLocks(Protocol):

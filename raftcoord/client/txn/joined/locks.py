@@ -1,0 +1,139 @@
+"""Keeps the locks of a joined request until its caller's transaction has ended.
+
+A joined function only prepares. If its lock were released at the end of the ``with`` block, the next holder would read
+the old rows. The block therefore passes its ticket to a KeptLock, which the client renews like any other lock.
+
+A lock belongs to a joined transaction if it is held when the transaction begins, or is acquired inside it. Context
+variables separate the locks of concurrent requests.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from functools import partial
+from typing import Final, Protocol
+
+from raftcoord.client.txn.joined.hooks import Hook
+from raftcoord.client.txn.locks import LockOwner
+
+_context_uses: Final[ContextVar[tuple[LockUse, ...]]] = ContextVar("raftcoord_lock_uses", default=())
+_request_uses: Final[ContextVar[list[LockUse] | None]] = ContextVar("raftcoord_request_lock_uses", default=None)
+_running: Final[ContextVar[tuple[JoinedLocks, ...]]] = ContextVar("raftcoord_joined_locks", default=())
+
+
+class KeptLock(Protocol):
+    """A lock that the application has released, and that the client still holds."""
+
+    def _release_from_thread(self, *, waits: bool) -> None: ...
+
+    def _expire(self) -> None: ...
+
+
+class LockUse:
+    """One acquisition of a lock, from the request to the application's release. Create it in the acquiring context."""
+
+    def __init__(self, names: tuple[str, ...], owner: LockOwner) -> None:
+        self.names, self.owner = frozenset(names), owner
+        self.is_waiting, self.is_over = True, False
+        self.transactions: list[JoinedLocks] = []
+        _context_uses.set((*(each for each in _context_uses.get() if not each.is_over), self))
+        if (of_request := _request_uses.get()) is not None:
+            of_request.append(self)
+        for each in _running.get():
+            each.add(self)
+
+    def take_kept(self) -> list[KeptLock]:
+        """Remove and return the locks that this request would wait for, although its own transaction keeps them."""
+        return [lock for each in tuple(self.transactions) for lock in each.take_kept(self.names)]
+
+    def keep(self, lock: KeptLock) -> bool:
+        """Pass ``lock`` to a transaction that still needs it. Return False if there is none."""
+        return any(each.keep(self, lock) for each in tuple(self.transactions))
+
+    def finish(self, lock: KeptLock, is_committed: bool | None, *, waits: bool = True) -> None:
+        """Release ``lock`` after one of its transactions has ended, unless another one still needs it."""
+        if is_committed is None:
+            lock._expire()
+        elif not self.keep(lock):
+            lock._release_from_thread(waits=waits)
+
+
+class JoinedLocks:
+    """The locks of one joined transaction. Create it when the transaction begins."""
+
+    def __init__(self) -> None:
+        self._mutex = threading.Lock()
+        self._is_running = True
+        self._defer: Callable[[Hook], None] | None = None
+        """Set from the prepare until the outcome is known."""
+        self._uses: list[LockUse] = []
+        self._kept: list[tuple[LockUse, KeptLock]] = []
+        """The locks that were released before the prepare."""
+        for use in {*_context_uses.get(), *(_request_uses.get() or ())}:
+            self.add(use)
+        _running.set((*(each for each in _running.get() if each._is_running), self))
+
+    def add(self, use: LockUse) -> None:
+        with self._mutex:
+            if self._is_running and not use.is_over:
+                self._uses.append(use)
+                use.transactions.append(self)
+
+    def take_kept(self, names: frozenset[str]) -> list[KeptLock]:
+        with self._mutex:
+            found = [each for each in self._kept if self._is_running and names & each[0].names]
+            self._kept = [each for each in self._kept if each not in found]
+        return [lock for _, lock in found]
+
+    def keep(self, use: LockUse, lock: KeptLock) -> bool:
+        with self._mutex:
+            if self._is_running:
+                if any(each.is_waiting and each.names & use.names for each in self._uses):
+                    return False  # another task of the function needs the lock before the prepare
+                self._kept.append((use, lock))
+            elif self._defer is not None:  # this is queued after the commit hooks, so the lock covers them too
+                self._defer(partial(self._finish_late, use, lock))
+            return self._is_running or self._defer is not None
+
+    def end(self, defer: Callable[[Hook], None] | None) -> None:
+        """End the transaction's function. ``defer`` is None if nothing was prepared."""
+        with self._mutex:
+            if not self._is_running:
+                return
+            self._is_running, self._defer = False, defer if self._uses else None
+        for use in self._uses:  # the thread's next request must wait for these locks, which is not a deadlock
+            use.owner.reset()
+        if self._defer is not None:
+            self._defer(self._finish)
+        else:
+            self._finish(False, waits=False)  # this may be the thread of the lock's event loop
+
+    def _finish(self, is_committed: bool | None, *, waits: bool = True) -> None:
+        if is_committed is not None:
+            with self._mutex:
+                self._defer = None
+            for use in self._uses:
+                if not use.is_over:  # a lock can outlast many transactions
+                    use.transactions.remove(self)
+        kept, self._kept, self._uses = self._kept, [], []
+        for use, lock in kept:
+            use.finish(lock, is_committed, waits=waits)
+
+    def _finish_late(self, use: LockUse, lock: KeptLock, is_committed: bool | None) -> None:
+        if is_committed is not None:
+            with self._mutex:
+                self._defer = None
+        use.finish(lock, is_committed)
+
+
+@contextmanager
+def share_locks_in_request() -> Iterator[None]:
+    """Treat all locks acquired in the block as the request's, even those acquired in a copy of its context."""
+    token = _request_uses.set([each for each in _request_uses.get() or () if not each.is_over])
+    try:
+        yield
+    finally:
+        _request_uses.reset(token)
