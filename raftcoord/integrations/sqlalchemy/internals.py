@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
@@ -80,6 +80,29 @@ def precede_after_begin(session: Any, sql: str) -> AbstractContextManager[None]:
         listeners(session, transaction, connection)
 
     return replace_after_begin(session, after_begin)
+
+
+def get_listeners(session: Any, name: str) -> list[Callable[..., object]]:
+    return list(getattr(session.dispatch, name))
+
+
+class _Listeners(list[Callable[..., object]]):
+    def __call__(self, *arguments: Any) -> None:
+        for listener in self:
+            listener(*arguments)
+
+
+@contextmanager
+def filter_listeners(session: Any, names: Iterable[str], is_kept: Callable[[object], bool]) -> Iterator[None]:
+    """During the block, call only those listeners for the events ``names`` that ``is_kept`` accepts."""
+    saved = {name: getattr(session.dispatch, name) for name in names}
+    try:
+        for name, listeners in saved.items():
+            setattr(session.dispatch, name, _Listeners(filter(is_kept, listeners)))
+        yield
+    finally:
+        for name, listeners in saved.items():
+            setattr(session.dispatch, name, listeners)
 
 
 def fire_after_begin(transaction: SessionTransaction, connection: Connection) -> None:
