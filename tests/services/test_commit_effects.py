@@ -1,0 +1,221 @@
+"""Locks, SQLAlchemy's events and django-cachalot wait for the caller of a joined service."""
+
+import asyncio
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+from fastapi import Depends
+from sqlalchemy import event
+
+from raftcoord import Deadlock, Declined, NotLocked, Refused
+from raftcoord.client.txn.joined.shared import get_join_state
+from raftcoord.fastapi import AsyncSession, atomic
+from raftcoord.integrations.sqlalchemy import JoinTicket
+from tests.services.orm import Services, services, spend, started
+from tests.services.test_fastapi import SYNC_AND_ASYNC, Stock, stock
+from tests.support.until import until
+
+__all__ = ["services", "started", "stock"]
+
+COMMIT_AND_ABORT = pytest.mark.parametrize("commits", [True, False])
+
+
+@contextmanager
+def checkout(services: Services, send: Callable[..., Any], *args: str, commits: bool = True) -> Iterator[None]:
+    """Run the block between the service's prepare and the caller's decision."""
+    with suppress(KeyError), services.client.transaction(timeout=60) as tx:
+        tx.http("stock", send, *args)
+        yield
+        if not commits:
+            raise KeyError
+
+
+def serve(session: Any, view: Callable[[Any], Any]) -> Callable[..., Any]:
+    """Return a service that runs in the caller's thread."""
+
+    def send(headers: dict[str, str]) -> Any:
+        ticket, status = JoinTicket(headers), 200
+        try:
+            session.run_joined(view, ticket)
+        except Refused:
+            status = 409
+        finally:
+            session.close()
+        return SimpleNamespace(status_code=status, headers=ticket.receipt(status))
+
+    return send
+
+
+def is_locked(services: Services, name: str = "alice", timeout: float = 0.05) -> bool:
+    try:
+        with services.client.lock(name, timeout=timeout):
+            return False
+    except Deadlock:
+        raise
+    except NotLocked:
+        return True
+
+
+def wait_for_hooks(services: Services) -> None:
+    assert get_join_state(services.client._services()).hooks.wait(60)
+
+
+@COMMIT_AND_ABORT
+@pytest.mark.parametrize("place", ["around", "inside"])
+def test_lock_is_held_until_caller_ends(services: Services, place: str, commits: bool) -> None:
+    session, lock = services.sessions("stock")(), services.client.lock("alice")
+    locked = contextmanager(hold)(lock)
+    send = locked(serve(session, spend)) if place == "around" else serve(session, locked(spend))
+    with checkout(services, send, commits=commits):
+        assert is_locked(services), "the same thread waits, and is not in a deadlock"
+    with lock:
+        assert services.banks["stock"].balance() == 100 - commits
+
+
+def hold(lock: Any) -> Iterator[None]:
+    with lock:
+        yield
+
+
+@pytest.mark.nightly
+def test_kept_lock_is_renewed(services: Services) -> None:
+    def view(session: Any) -> None:
+        with services.client.lock("alice", ttl=2):
+            spend(session)
+
+    with checkout(services, serve(services.sessions("stock")(), view)):
+        assert is_locked(services, timeout=5)
+    assert not is_locked(services, timeout=60)
+
+
+def test_function_can_acquire_its_lock_again(services: Services) -> None:
+    def view(session: Any) -> None:
+        for names in ["alice"], ["alice"], ["alice", "bob"]:
+            with services.client.locks(names) as lock:
+                tokens.append(lock.token)
+
+    tokens: list[int] = []
+    with checkout(services, serve(services.sessions("stock")(), view)):
+        assert tokens[0] == tokens[1] < tokens[2]
+        assert is_locked(services)
+    assert not is_locked(services, timeout=60)
+
+
+def test_refusal_releases_lock_before_caller_ends(services: Services) -> None:
+    def view(session: Any) -> None:
+        with services.client.lock("alice"):
+            raise Refused("sold out")
+
+    with services.client.transaction(timeout=60) as tx:
+        with pytest.raises(Declined):
+            tx.http("stock", serve(services.sessions("stock")(), view))
+        assert not is_locked(services, timeout=30)
+
+
+def test_lock_outlasts_dropped_hooks(services: Services) -> None:
+    def view(session: Any) -> None:
+        with services.client.lock("dropped"):
+            spend(session)
+
+    hooks = get_join_state(services.client._services()).hooks
+    with checkout(services, serve(services.sessions("stock")(), view)):
+        for key in list(hooks._waiting):
+            hooks._drop_hooks(key, "the process is stopping")
+        wait_for_hooks(services)
+        assert is_locked(services, "dropped")
+
+
+@SYNC_AND_ASYNC
+def test_dependency_lock_is_held_until_caller_ends(services: Services, stock: Stock) -> None:
+    def plain() -> Iterator[None]:
+        with stock.client.lock("earlier"):
+            pass
+        yield from hold(stock.client.lock("alice"))
+
+    async def asynchronous() -> AsyncIterator[None]:
+        async with stock.client.lock("alice"):
+            yield
+
+    endpoint = stock._asynchronous() if stock.is_async else stock._plain()
+    lock = Depends(asynchronous if stock.is_async else plain)
+    stock.app.post("/locked", dependencies=[lock])(atomic(join=True)(endpoint))
+    with checkout(services, stock.post, "/locked"):
+        assert is_locked(services)
+        assert not is_locked(services, "earlier", 30)
+    assert not is_locked(services, timeout=60)
+    stock.wait_for_tasks()
+
+
+@pytest.mark.parametrize("stock", ["asyncpg"], indirect=True)
+def test_tasks_of_one_function_share_a_lock(services: Services, stock: Stock) -> None:
+    async def work() -> None:
+        async with stock.client.lock("alice"):
+            await asyncio.sleep(0.01)
+
+    @stock.app.post("/tasks")
+    @atomic(stock.sessions, join=True)
+    async def tasks(session: AsyncSession) -> None:
+        await asyncio.gather(work(), work())
+
+    with checkout(services, stock.post, "/tasks"):
+        assert is_locked(services)
+    stock.wait_for_tasks()
+    assert not is_locked(services, timeout=60)
+
+
+@SYNC_AND_ASYNC
+@COMMIT_AND_ABORT
+def test_listeners_run_after_caller_ends(services: Services, stock: Stock, commits: bool) -> None:
+    def view(session: Any) -> None:
+        def on_commit(given: Any) -> None:
+            in_loop = asyncio._get_running_loop() is not None
+            seen.append((given is session, in_loop, given.info["account"].amount, services.banks["stock"].balance()))
+
+        session.info["account"] = spend(session)
+        event.listen(session, "after_commit", on_commit)
+        event.listen(session, "after_rollback", lambda _: seen.append("rollback"))
+        event.listen(session, "after_transaction_end", lambda given, _: given.info.clear())
+
+    seen: list[object] = []
+    stock.view = view  # its dependency then commits and closes the session
+    with checkout(services, stock.post, "/take", commits=commits):
+        assert seen == []
+    stock.wait_for_tasks()
+    assert seen == [(True, stock.is_async, 99, 99) if commits else "rollback"]
+
+
+@COMMIT_AND_ABORT
+def test_reused_session_keeps_the_info_of_each_transaction_apart(services: Services, commits: bool) -> None:
+    session, sent = services.sessions("stock", info={"tenant": "a"})(), list[object]()
+    event.listen(session, "after_commit", lambda given: sent.append((given.info["tenant"], given.info.pop("mails"))))
+
+    def mail(name: str) -> Callable[[Any], None]:
+        return lambda given: given.info.setdefault("mails", []).append(name)
+
+    with checkout(services, serve(session, mail("joined")), commits=commits):
+        session.run(mail("alone"))
+        assert sent == [("a", ["alone"])]
+    wait_for_hooks(services)
+    assert sent[1:] == [("a", ["joined"])] * commits
+
+
+def test_connection_of_a_late_listener_is_returned(services: Services) -> None:
+    session, seen = services.sessions("stock")(), list[object]()
+    event.listen(session, "after_soft_rollback", lambda given, _: seen.append(given.connection()))
+    with checkout(services, serve(session, spend), commits=False):
+        pass
+    until(lambda: seen and not session.bind.pool.checkedout())
+
+
+def test_django_lock_and_caches_follow_the_callers_commit(tmp_path: Path) -> None:
+    """It runs in its own process, because django-cachalot changes Django's classes."""
+    pytest.importorskip("cachalot")
+    program = Path(__file__).with_name("cached_shop.py")
+    done = subprocess.run([sys.executable, "-P", program], cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
