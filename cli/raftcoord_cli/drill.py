@@ -41,7 +41,11 @@ _FAULT_OPTIONS: Final = (
     click.option(
         "--rounds", type=click.IntRange(1), help="Inject this many faults instead of running for a fixed duration."
     ),
-    click.option("--rate", type=FiniteFloatRange(0, min_open=True), help="Orders per second. [default: 200]"),
+    click.option(
+        "--rate",
+        type=FiniteFloatRange(0, min_open=True),
+        help="Orders per second. [default: 200; 5 for databases-services]",
+    ),
 )
 _CLUSTER_OPTIONS: Final = (
     click.option(
@@ -97,6 +101,13 @@ _CRASH_OPTIONS: Final = (
 )
 _MYSQL_OPTION: Final = click.option(
     "--mysql", is_flag=True, help="Use MySQL instead of MariaDB, and kill the MySQL server too."
+)
+_EVENT_OPTION: Final = click.option(
+    "--event",
+    "events",
+    multiple=True,
+    metavar="NAME",
+    help="The everyday event to run, such as slow-request or deploy-service. Repeatable. [default: all]",
 )
 _DRILLS_META_KEY: Final = "raftcoord.drills"
 
@@ -230,6 +241,7 @@ def _complete_drill_name(ctx: click.Context, parameter: click.Parameter, incompl
     *_TRANSFER_OPTIONS,
     *_CRASH_OPTIONS,
     _MYSQL_OPTION,
+    _EVENT_OPTION,
     _SEED_OPTION,
     _NODES_OPTION,
     _KEEP_OPTION,
@@ -244,8 +256,8 @@ def run(names: tuple[str, ...], files: tuple[Path, ...], dry_run: bool, output: 
     Ctrl-C ends a drill early; it still checks the outcomes so far.
 
     --duration, --rounds and --rate apply to drills with faults under load. --transfers, --workers and --orders apply to
-    databases-transfers, and the other options to databases-crash-matrix. If you run several drills, each uses the
-    options that apply to it.
+    databases-transfers, --event and --rate to databases-services, and the other options to databases-crash-matrix. If
+    you run several drills, each uses the options that apply to it.
 
     On a running cluster (--cluster) the drill uses its own participants and accounts. It kills nodes only with the
     commands that you specify with --hook.

@@ -18,6 +18,8 @@ from raftcoord.tools.drills.faults.databases import describe_missing_databases
 from raftcoord.tools.drills.faults.table import CRASH_POINT_FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from raftcoord.tools.drills.report import DrillReport, OnEvent, RunDetails
+from raftcoord.tools.drills.traffic import run as traffic
+from raftcoord.tools.drills.traffic.site import describe_missing_software
 
 _BUILT_IN_DRILLS: Final = (
     Drill(
@@ -253,6 +255,14 @@ _BUILT_IN_DRILLS: Final = (
         run=partial(shop.run, shop.POSTGRESQL_DRILL_NAME),
         lacks=lambda options: shop.describe_missing_postgresql(),
         takes=shop.SUPPORTED_OPTIONS,
+    ),
+    Drill(
+        traffic.NAME,
+        "joined services behind nginx; a slow request, a burst, deploys, a migration and outages",
+        "A rolling deploy or restart costs no order. After every other event, orders succeed again without help.",
+        run=traffic.run,
+        lacks=lambda options: describe_missing_software(),
+        takes=traffic.SUPPORTED_OPTIONS,
     ),
     Drill(
         transfers.NAME,

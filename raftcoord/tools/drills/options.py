@@ -18,6 +18,11 @@ WORKERS_MAX: Final = 32
 LANES_MAX: Final = 16
 CLUSTER_SIZES: Final = (1, 3, 5, 7)
 PROGRAM, SERVER = "program", "server"
+EVENT_NAMES: Final = (
+    *("slow-request", "burst", "deploy-caller", "deploy-service", "deploy-participant"),
+    *("migrate", "restart-nodes", "throttle", "cut-off-store"),
+)
+"""The keys of the table in traffic/events.py, which imports this module indirectly."""
 
 FLAGS: Final = {
     "duration_s": "--duration",
@@ -34,6 +39,7 @@ FLAGS: Final = {
     "victims": "--kill",
     "lanes": "--at-a-time",
     "mysql": "--mysql",
+    "events": "--event",
 }
 """Command-line flags for drill-specific options, keyed by field name."""
 
@@ -59,6 +65,7 @@ class DrillOptions:
         victims: PROGRAM, SERVER or both.
         lanes: The number of concurrent programs.
         mysql: Whether to use MySQL instead of MariaDB.
+        events: The everyday events to run, in order.
     """
 
     seed: int = 1
@@ -79,6 +86,7 @@ class DrillOptions:
     victims: tuple[str, ...] = ()
     lanes: int | None = None
     mysql: bool = False
+    events: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
         if self.nodes not in CLUSTER_SIZES:
@@ -99,6 +107,8 @@ class DrillOptions:
             )
         if unknown := set(self.victims) - {PROGRAM, SERVER}:
             raise ConfigError(f"{min(unknown)!r} cannot be killed; use program or server")
+        if unknown := set(self.events) - set(EVENT_NAMES):
+            raise ConfigError(f"there is no event {min(unknown)!r}; the events are {', '.join(EVENT_NAMES)}")
 
     def restrict_to(self, takes: frozenset[str]) -> DrillOptions:
         """Return a copy in which drill-specific options outside ``takes`` are reset to their defaults."""

@@ -139,7 +139,8 @@ class DrillReport:
     @property
     def audit_summary(self) -> str:
         """A summary of the checks that passed."""
-        return summarize_audit(self.figures) if self.interrupted or not self.if_held else self.if_held
+        is_partial_audit = self.interrupted and "transactions" in self.figures
+        return summarize_audit(self.figures) if is_partial_audit or not self.if_held else self.if_held
 
     def with_figures(self, figures: Mapping[str, int | float], **changes: Any) -> DrillReport:
         """Return a copy with ``figures`` merged in and the fields in ``changes`` replaced."""

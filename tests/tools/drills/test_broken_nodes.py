@@ -184,6 +184,7 @@ TESTED_ELSEWHERE = {
     "databases-crash-matrix": "test_crash_matrix.py",
     "shop": "test_shop.py",
     "databases-shop": "test_shop.py",
+    "databases-services": "test_traffic.py",
 }
 """For these drills the injected bug is in the resolver, the programs or the workers."""
 

@@ -1,0 +1,112 @@
+"""The table of everyday events. Each is a fault that yields when it has begun and when it is over."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftcoord._internal.loops import wait_until
+from raftcoord.tools.drills.cluster import DrillCluster
+from raftcoord.tools.drills.faults.nodes import rolling_restart
+from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
+from raftcoord.tools.drills.traffic.customers import Customers
+from raftcoord.tools.drills.traffic.programs import RESERVE_S
+from raftcoord.tools.drills.traffic.site import ITEMS, PARTICIPANT, Site
+
+RECOVERY_TIMEOUT_S: Final = 25.0
+"""Timeout for orders to succeed again after an event."""
+
+_SLOW_REQUEST_S: Final = 6.0
+_BURST_ORDERS: Final = 40
+_QUEUED_ORDERS: Final = 8
+"""Extra orders that arrive just before a participant instance stops, so that it has a queue even at a low rate."""
+_THROTTLE_S: Final = 2.0
+_CARD_PAYMENT_S: Final = 2.0
+
+
+class EverydayEvent(NamedTuple):
+    """An event. If ``is_free``, it is planned and leaves another instance running, so no order may fail."""
+
+    act: Callable[[Site, Customers, DrillCluster], FaultSteps]
+    is_free: bool = False
+
+
+async def _slow_request(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    slow = customers.order(pause_s=_SLOW_REQUEST_S)
+    yield FaultStep(f"one checkout holds the popular item for {_SLOW_REQUEST_S:g} s")
+    await customers.wait_for_open_orders()
+    yield FaultStep(f"the slow checkout has ended with status {slow.status}")
+
+
+async def _burst(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    for _ in range(_BURST_ORDERS):
+        customers.order()
+    yield FaultStep(f"{_BURST_ORDERS} more orders for the popular item arrive at once")
+    await customers.wait_for_open_orders()
+    yield FaultStep("the burst has ended")
+
+
+async def _deploy(service: str, site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    yield FaultStep(f"rolling deploy of {service}")
+    for instance in site.instances[service]:
+        drained = site.directory / f"{instance.process.what}.drained"
+        if service == PARTICIPANT:
+            for item in range(_QUEUED_ORDERS):
+                customers.order(ITEMS - item)
+            await asyncio.sleep(2 * RESERVE_S)
+        else:
+            drained.touch()
+            await customers.wait_for_open_orders()  # gunicorn drops the connections that it has not accepted yet
+        await site.stop(instance)
+        await site.start(instance)
+        drained.unlink(missing_ok=True)
+    yield FaultStep(f"both instances of {service} were replaced")
+
+
+async def _migrate(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    instances = site.instances["stock"]
+    site.add_migration(f"ALTER TABLE items ADD price_{len(customers.checkouts)} int")
+    customers.order(pause_s=_CARD_PAYMENT_S)
+    waiting = "SELECT gid FROM pg_prepared_xacts WHERE database = 'stock' AND prepared < now() - interval '0.3 s'"
+    await wait_until(lambda: site.fetch_values("stock", waiting), _CARD_PAYMENT_S)
+    yield FaultStep("stop, migrate and start stock, while one checkout is between its call and its commit")
+    await asyncio.gather(*map(site.stop, instances))
+    await site.migrate("stock")
+    await asyncio.gather(*map(site.start, instances))
+    yield FaultStep("stock is running again")
+
+
+async def _throttle(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    throttled = site.directory / "stock.throttled"
+    throttled.touch()
+    yield FaultStep("nginx responds to calls of stock with 429")
+    await asyncio.sleep(_THROTTLE_S)
+    await customers.wait_for_open_orders()
+    throttled.unlink()
+    yield FaultStep("stock is no longer throttled")
+
+
+async def _cut_off_store(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    site.route.cut()
+    yield FaultStep(f"one instance of {PARTICIPANT} is cut off from its database")
+    has_recovered = await customers.wait_for_recovery(RECOVERY_TIMEOUT_S)
+    site.route.is_cut = False
+    if not has_recovered:
+        raise PromiseBroken("stalled", f"orders kept failing although one instance of {PARTICIPANT} was healthy")
+    yield FaultStep("the other instance took the orders, and the route is restored")
+
+
+EVENTS: Final = {
+    "slow-request": EverydayEvent(_slow_request),
+    "burst": EverydayEvent(_burst),
+    "deploy-caller": EverydayEvent(partial(_deploy, "orders"), is_free=True),
+    "deploy-service": EverydayEvent(partial(_deploy, "stock"), is_free=True),
+    "deploy-participant": EverydayEvent(partial(_deploy, PARTICIPANT), is_free=True),
+    "migrate": EverydayEvent(_migrate),
+    "restart-nodes": EverydayEvent(lambda site, customers, cluster: rolling_restart(cluster), is_free=True),
+    "throttle": EverydayEvent(_throttle),
+    "cut-off-store": EverydayEvent(_cut_off_store),
+}
+"""The events in the order in which they run, keyed by name."""
