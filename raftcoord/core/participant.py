@@ -46,6 +46,12 @@ from raftcoord.types import TxId
 
 __all__ = ["TABLE", "Action", "Ask", "BranchState", "Rule"]
 
+STOPPING: Final = "stopping"
+"""The detail key of the ``unavailable`` error with which a stopping instance returns a request.
+
+A node's hello has the same key if the node then sends its requests to other instances.
+"""
+
 
 class ParticipantFailed(RaftcoordError):
     """A participant raised an unexpected error. The branch may or may not be prepared."""

@@ -209,7 +209,7 @@ class _DeliveryQueue:
     def _on_timeout(self, outcome: _PendingDelivery) -> None:
         """Handle a response timeout by sending the outcome to another instance, if there is one."""
         other = self._delivery.sessions.pick(self._name, but=outcome.session)
-        if other is None:
+        if other is None or (other.has_outage and outcome.session is not None and not outcome.session.has_outage):
             outcome.timer = self._timers.call_after(self._bounds.delivery_answer_ms, partial(self._on_timeout, outcome))
             return
         self._end_attempt(outcome)

@@ -17,6 +17,7 @@ from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, Operation
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY
+from raftcoord.core.participant import STOPPING
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.errors import (
     AbortCause,
@@ -42,7 +43,7 @@ from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote, Partici
 from raftcoord.node.trust import Authenticator
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError, unknown_method_error
-from raftcoord.rpc.connection import Connection
+from raftcoord.rpc.connection import Connection, OnReply
 from raftcoord.rpc.frames import Message
 from raftcoord.tls.issued import token_id
 from raftcoord.tls.principals import Principal, Role
@@ -66,19 +67,20 @@ class RpcEndpoint:
     version that it supports.
     """
 
-    __slots__ = ("_busy_from", "_conn", "_version")
+    __slots__ = ("_busy_from", "_conn", "_is_stopping", "_version")
 
     def __init__(self, conn: Connection, busy_from: int, version: int = OLDEST) -> None:
         self._version = version
         self._conn = conn
         self._busy_from = busy_from
+        self._is_stopping = False
 
     def __str__(self) -> str:
         return self._conn.peername
 
     @property
     def gone(self) -> bool:
-        return self._conn.closed
+        return self._conn.closed or self._is_stopping
 
     @property
     def busy(self) -> bool:
@@ -92,13 +94,18 @@ class RpcEndpoint:
         params = [txid, payload, timeout_ms]
         if is_call and self._version >= CAUSES:
             params.append(True)
-        self._conn.call("prepare", params, partial(_on_prepare_response, voted))
+        self._conn.call("prepare", params, partial(self._on_response, partial(_on_prepare_response, voted)))
 
     def finish(self, txid: TxId, verdict: Verdict, finished: OnFinished) -> None:
-        self._conn.call(_METHOD[verdict], [txid], partial(_on_finish_response, finished))
+        self._conn.call(_METHOD[verdict], [txid], partial(self._on_response, partial(_on_finish_response, finished)))
 
     def close(self, reason: str) -> None:
         self._conn.close(reason)
+
+    def _on_response(self, handle: OnReply, error: RpcError | None, result: Any) -> None:
+        if error is not None and error.detail.get(STOPPING):
+            self._is_stopping = True
+        handle(error, result)
 
 
 def _on_prepare_response(voted: OnVote, error: RpcError | None, result: Any) -> None:
@@ -281,6 +288,7 @@ class ClientPort:
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
+            **({STOPPING: True} if role == "participant" else {}),
             LEADER_HINT_KEY: self._leader_hints.on_connected(conn, details),
             **({} if other else self._rosters.on_connected(conn, details)),
         }

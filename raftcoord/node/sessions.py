@@ -1,8 +1,8 @@
 """The participants that are connected to a node.
 
 Several instances can serve one participant name if they share its state. ``Sessions.pick`` returns the one with the
-fewest open requests. A participant cannot have the name of a resource in cluster.yaml, because the resolver finishes
-the branches of resources.
+fewest open requests, and avoids those that report an outage. A participant cannot have the name of a resource in
+cluster.yaml, because the resolver finishes the branches of resources.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ class VoteUnknown(NamedTuple):
 
     why: str
     cause: AbortCause = AbortCause.CONNECTION_LOST
+    refusal: Vote | None = None
+    """The no vote of another instance that received the request afterwards."""
 
 
 class DeliveryFailure(NamedTuple):
@@ -54,7 +56,7 @@ class Endpoint(Protocol):
 
     @property
     def gone(self) -> bool:
-        """Whether the connection is closed."""
+        """Whether the connection is closed, or the instance is stopping and accepts no more requests."""
 
     @property
     def busy(self) -> bool:
@@ -215,7 +217,10 @@ class Sessions:
                 session.has_outage = bool(report.trouble)
 
     def pick(self, name: str, *, but: ParticipantSession | None = None) -> ParticipantSession | None:
-        """Return the least loaded live session of ``name`` other than ``but``, or None."""
+        """Return the least loaded live session of ``name`` other than ``but``, or None.
+
+        A session with an outage is returned only if all of these sessions have one.
+        """
         sessions = self._by_name.get(name)
         if sessions is None:
             return None

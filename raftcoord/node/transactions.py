@@ -57,6 +57,7 @@ from raftcoord.errors import AbortCause, Halt, LocalProtocolError, NotKnown, Ove
 from raftcoord.limits import NodeBounds
 from raftcoord.node.callers import attribute_reason
 from raftcoord.node.delivery import Delivery
+from raftcoord.node.failover import PrepareRequest
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.sessions import OnConnected, ParticipantSession, Sessions, VoteUnknown
@@ -420,9 +421,15 @@ class RunningTransaction:
             payload = self._build_step_payload(branch) if request.in_order else request.payloads[branch]
             if owner.events.transactions_wanted:
                 owner.events.emit(events.Asking(request.txid, branch))
-            session.endpoint.prepare(request.txid, payload, left_ms, partial(self._on_vote, branch))
+            voted = partial(self._on_vote, branch)
+            prepare = PrepareRequest(owner.sessions, owner.timers.time, request.txid, payload, voted, self._needs_votes)
+            prepare.send(session, left_ms)
         except (LocalProtocolError, NoSuchResult) as error:
             self._feed_later(BranchVoted(branch, Vote.no(str(error))))
+
+    def _needs_votes(self) -> bool:
+        is_preparing = self.coordinator.phase is Phase.PREPARING
+        return is_preparing and self._owner.replica.ledger.decision(self._request.txid) is None
 
     def _build_step_payload(self, step: str) -> Payload:
         """Return the payload of ``step``, with references to earlier steps' results filled in.
@@ -434,7 +441,8 @@ class RunningTransaction:
         return build_step_payload(step, self._request.payloads[step], self._results)
 
     def _on_vote(self, branch: str, vote: Vote | VoteUnknown) -> None:
-        vote = sanitize_vote(branch, vote, needs_result=self._request.in_order)
+        refusal = vote.refusal if isinstance(vote, VoteUnknown) else None
+        vote = sanitize_vote(branch, vote if refusal is None else refusal, needs_result=self._request.in_order)
         if self._request.in_order and isinstance(vote, Vote) and vote.result is not None:
             self._results[branch] = vote.result
         observers = self._owner.events
@@ -442,7 +450,10 @@ class RunningTransaction:
             observers.emit(
                 events.Voted(self._request.txid, branch, vote.why if isinstance(vote, VoteUnknown) else vote)
             )
-        self.feed(Lost(branch, *vote) if isinstance(vote, VoteUnknown) else BranchVoted(branch, vote))
+        if isinstance(vote, VoteUnknown):
+            self.feed(Lost(branch, vote.why, vote.cause))
+        else:
+            self.feed(BranchVoted(branch, vote, may_be_prepared=refusal is not None))
 
     # -- the decision ---------------------------------------------------------------------------------------------
 

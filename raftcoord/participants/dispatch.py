@@ -104,15 +104,18 @@ class Dispatcher:
         with self._changed:
             self._changed.wait_for(lambda: not source.branches or self._is_closed)
 
-    def drop_waiting(self, source: RequestSource) -> None:
-        """Drop the requests of ``source`` that have not started. They get no reply."""
+    def drop_waiting(self, source: RequestSource) -> list[Request]:
+        """Drop the requests of ``source`` that have not started, and return those whose branch has no earlier one."""
+        dropped = []
         with self._changed:
             for queue in self._new, self._retries:
                 for entry in [each for each in queue if each[0] is source]:
                     queue.remove(entry)
+                    dropped.append(entry[1])
                     del source.branches[entry[1].txid]
             for txid, waiting in source.branches.items():
                 source.branches[txid] = deque([waiting[0]])
+        return dropped
 
     def close(self, *, wait: bool) -> None:
         """Stop starting requests. If ``wait`` is true, block until the running requests have completed."""

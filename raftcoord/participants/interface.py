@@ -216,7 +216,7 @@ class Participant(abc.ABC):
         return False
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
-        """Undo ``_start_threads``. Drop the queued requests, and return the replies to those that were running."""
+        """Undo ``_start_threads``. Return the replies to the running requests, and NotStarted for the queued ones."""
         return ()
 
     def _serve(self, request: Request) -> Reply:

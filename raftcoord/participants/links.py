@@ -13,6 +13,7 @@ from raftcoord._internal.env import Env
 from raftcoord.api.payloads import validate_result
 from raftcoord.api.roster import ROSTER, NodeAddress
 from raftcoord.config import Address
+from raftcoord.core.participant import STOPPING
 from raftcoord.core.tables.version import CAUSES, NEWEST
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.participants.interface import (
@@ -25,6 +26,7 @@ from raftcoord.participants.interface import (
     Reply,
     Request,
 )
+from raftcoord.rpc.codes import UNAVAILABLE, RpcError
 from raftcoord.rpc.connection import Connection
 from raftcoord.rpc.dial import Dialer
 from raftcoord.tls.session import TlsSessionFactory
@@ -49,9 +51,10 @@ class IncomingRequest:
         conn: The connection, or None if the worker created the request itself.
         is_call: Whether this is a prepare from ``tx.call``.
         sends_cause: Whether the node supports the cause and code fields of a no vote.
+        can_return: Whether the node sends a returned request to another instance.
     """
 
-    __slots__ = ("conn", "is_call", "number", "request", "sends_cause")
+    __slots__ = ("can_return", "conn", "is_call", "number", "request", "sends_cause")
 
     def __init__(
         self,
@@ -60,7 +63,9 @@ class IncomingRequest:
         number: int = 0,
         is_call: bool = False,
         sends_cause: bool = False,
+        can_return: bool = False,
     ) -> None:
+        self.can_return = can_return
         self.is_call = is_call
         self.sends_cause = sends_cause
         self.request = request
@@ -74,6 +79,14 @@ class IncomingRequest:
         Commits and aborts are always applied.
         """
         return self.conn is not None and self.conn.closed and isinstance(self.request, Prepare)
+
+    def return_to_node(self, name: str) -> None:
+        """Return a request that the stopping participant ``name`` has not started.
+
+        A node of an earlier release gets no reply, because it would prefer an instance that fails immediately.
+        """
+        if self.can_return:
+            self.reply(RpcError(UNAVAILABLE, f"participant {name} is stopping", {STOPPING: True}))
 
     def reply_from_participant(self, reply: Reply) -> None:
         """Validate and send the participant's reply.
@@ -144,6 +157,7 @@ class WorkerLink:
         self._conn: Connection | None = None
         self._admitted = False
         self._sends_cause = False
+        self._can_return = False
         self._roster: object = None
         self._waiting: list[IncomingRequest] = []
         self._dialer = Dialer(
@@ -215,6 +229,7 @@ class WorkerLink:
         self._roster = self._roster or hello.get(ROSTER)  # a notification may have overtaken the hello
         version = hello.get("newest_version")
         self._sends_cause = type(version) is int and version >= CAUSES
+        self._can_return = hello.get(STOPPING) is True
         self._worker.connected(self, conn, str(hello.get("cluster", "")), str(hello.get("cluster_name", "")))
 
     def on_open(self, conn: Connection) -> None:
@@ -228,7 +243,7 @@ class WorkerLink:
         """Pass a prepare, commit or abort to the worker, or buffer it until the node is admitted."""
         is_call = method == "prepare" and params[3:] == [True]
         request = _parse_request(method, params[:3] if is_call else params, self._env.wall_ms)
-        incoming = IncomingRequest(request, conn, request_id, is_call, self._sends_cause)
+        incoming = IncomingRequest(request, conn, request_id, is_call, self._sends_cause, self._can_return)
         if self._admitted:
             self._worker.enqueue(incoming)
         else:

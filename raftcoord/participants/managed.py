@@ -45,6 +45,7 @@ from raftcoord.participants.interface import (
     WrongCluster,
     failure_of,
 )
+from raftcoord.participants.outages import NotStarted
 from raftcoord.participants.pending import BlockedPrepares, PreparedCache
 from raftcoord.participants.records import (
     RETRY_DELAYS_S,
@@ -90,6 +91,8 @@ class _CurrentCall(threading.local):
 
     cluster = ""
     deadline_ms: int | None = None
+    begun: TxId | None = None
+    """The txid of a RemoteStep's prepare, if no earlier request had recorded its branch."""
 
 
 class ManagedParticipant(SeveralClusters):
@@ -222,11 +225,13 @@ class ManagedParticipant(SeveralClusters):
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         part = self._current_branches
-        self._request_dispatcher.drop_waiting(part.source)
+        dropped = [*self._request_dispatcher.drop_waiting(part.source), *part.backlog]
         self._request_dispatcher.wait(part.source)
+        # A blocked prepare has run before, and may have taken effect.
+        returned = [(request, NotStarted("not started")) for request in dropped if request not in part.blocked]
         part.backlog.clear()
         part.source.on_reply, part.is_served, part.blocked = None, False, BlockedPrepares()
-        return self._request_dispatcher.collect(part.source)
+        return [*self._request_dispatcher.collect(part.source), *returned]
 
     def due_ms(self) -> int | None:
         """Return the Unix time (ms) at which to call ``run`` next, or None.

@@ -8,7 +8,7 @@ from typing import Final
 
 from raftcoord.core.participant import ParticipantFailed
 from raftcoord.databases.programs import LoginRefused, SqlError
-from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError
+from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, StorageError, Unavailable
 
 _CONNECTION_ERRORS: Final = frozenset(
     ("ConnectionError", "ConnectionFailure", "ConnectionLost", "OperationalError", "TimeoutError", "gaierror")
@@ -21,6 +21,10 @@ _PERMANENT_ERRORS: Final = (ConfigError, LocalProtocolError, LoginRefused, SqlEr
 
 class StoreUnavailable(ParticipantFailed):
     """A request failed because of an outage. The worker logs the outage instead of each request."""
+
+
+class NotStarted(Unavailable):
+    """The instance is stopping, and returns a request that it has not started."""
 
 
 class RestartNeeded(Exception):

@@ -140,6 +140,7 @@ class RemoteStep(_Step):
         """Record the branch, call ``do``, and record its result."""
         key, call = self._provider_txid(txid), self._current_call
         request = Prepare(txid, payload, call.deadline_ms or wall_ms() + limits.TIMEOUT_MS_MAX)
+        call.begun = None
         try:
             vote = super().prepare(txid, payload)
         except DatabaseBusy as error:
@@ -166,6 +167,10 @@ class RemoteStep(_Step):
             self._unstored_results[place] = returned
             done = self._with_result(begun, returned, in_list=True)  # the list distinguishes None from no result
         except VoteNo as refused:
+            if self._current_call.begun != txid:  # the branch stays prepared, so that the abort calls undo()
+                raise ParticipantFailed(
+                    f"the step was refused, but an earlier call may have taken effect: {refused}"
+                ) from None
             if not self._end_if_unchanged(txid, begun.text) and self._find_branch(txid)[0] is BranchState.PREPARED:
                 raise ParticipantFailed(
                     "the step was refused in this instance of the participant, although another instance has "
@@ -266,7 +271,8 @@ class RemoteStep(_Step):
         return is_ended
 
     def _run_branch_work(self, session: DriverSession, request: Prepare, payload: Any) -> None:
-        """Do nothing. This transaction only records the branch, and ``prepare`` calls ``do`` afterwards."""
+        """Note that the branch is new. This transaction only records it, and ``prepare`` calls ``do`` afterwards."""
+        self._current_call.begun = request.txid
 
     def _apply_outcome(self, session: DriverSession, request: Commit | Abort, stored: StoredBranch) -> None:
         """Raise _ConcurrentStart if ``request`` is an abort, and do nothing if it is a commit.

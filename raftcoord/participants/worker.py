@@ -57,7 +57,7 @@ from raftcoord.participants.interface import (
     check_methods,
 )
 from raftcoord.participants.links import IncomingRequest, WorkerLink
-from raftcoord.participants.outages import RestartNeeded, StoreUnavailable, describe, is_outage
+from raftcoord.participants.outages import NotStarted, RestartNeeded, StoreUnavailable, describe, is_outage
 from raftcoord.participants.records import DatabaseBusy
 from raftcoord.rpc.codes import RpcError
 from raftcoord.rpc.connection import Connection
@@ -252,7 +252,7 @@ class Worker:
             if has_threads:
                 self._send_replies(await loop.run_in_executor(batches, self._participant._stop_threads))
             else:
-                self._participant._stop_threads()
+                self._send_replies(self._participant._stop_threads())
         finally:
             self.ready.clear()
             if self._sweeping is not None:
@@ -272,8 +272,10 @@ class Worker:
         return bool(self._queue or self._running or self._doubts.txids())
 
     def stop(self) -> None:
-        """Make ``run`` return once the running requests are answered. The nodes resend all other requests."""
+        """Make ``run`` return once the running requests are answered. The nodes send the others to another instance."""
         self._stopping = True
+        while self._queue:
+            self._queue.popleft().return_to_node(self._name)
         self._wake.set()
 
     # -- called by the links --------------------------------------------------------------------------------------
@@ -308,7 +310,10 @@ class Worker:
         )
 
     def enqueue(self, incoming: IncomingRequest) -> None:
-        """Queue a request. Raises Overloaded if the queue is full."""
+        """Queue a request, or return it if the worker is stopping. Raises Overloaded if the queue is full."""
+        if self._stopping:
+            incoming.return_to_node(self._name)
+            return
         waiting = len(self._queue) + len(self._running)
         if waiting >= self._queue_max:
             raise Overloaded(
@@ -404,6 +409,8 @@ class Worker:
                 if link.conn is not None:
                     self.ready.set()
                     self._send_queries()
+                    if self._outage_since is not None:
+                        self._send_health_report()
 
     def _check_cluster_name(self, cluster_name: str) -> None:
         """Raise WrongCluster if a node's cluster name differs from the configured one.
@@ -462,19 +469,26 @@ class Worker:
             delay = min(max(due_ms - self._env.wall_ms(), 0) / 1000, _RUN_DELAY_S_MAX)
             self._set_timer("due", loop.time() + delay, self._request_run)
         self._schedule_queries()
-        self._report_store_health()
 
     def _run_in_thread(self, batch: Sequence[Request]) -> tuple[Sequence[tuple[Request, Reply]], int | None]:
         return call_in_new_loop(self._participant.run, batch), call_in_new_loop(self._participant.due_ms)
 
     def _send_replies(self, replies: Sequence[tuple[Request, Reply]]) -> None:
+        served: list[tuple[IncomingRequest, Reply]] = []
         for request, reply in replies:
             answered = self._running.pop(id(request), None)
             if answered is None:
                 _log.error("participant %s replied to a request that it did not receive: %r", self._label, request)
-                continue
-            self._record_reply(request, reply, answered.conn, answered.is_call)
-            answered.reply_from_participant(reply)
+            elif isinstance(reply, NotStarted):
+                answered.return_to_node(self._name)
+            else:
+                self._record_reply(request, reply, answered.conn, answered.is_call)
+                served.append((answered, reply))
+        try:
+            self._report_store_health()  # first, so that the node moves the failed prepares to another instance
+        finally:
+            for answered, reply in served:
+                answered.reply_from_participant(reply)
 
     def _request_run(self) -> None:
         self._due = True

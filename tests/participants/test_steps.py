@@ -389,6 +389,24 @@ def test_abort_undoes_concurrently_started_step(is_begun: bool, tmp_path: Path) 
         each.close()
 
 
+def test_step_is_undone_if_its_repeat_is_refused(tmp_path: Path) -> None:
+    """The first call may have taken effect, whatever the second one reports."""
+
+    class Refused(BoughtSeats):
+        def do(self, txid: TxId, payload: Any) -> Any:
+            raise VoteNo("the service is closed")
+
+    txid, first, second = TxId.new(), Uncertain(tmp_path), Refused(tmp_path)
+    first.run([Prepare(txid, {"seat": "A1"}, txid.ms + 60_000)])
+    assert first.service.seats() == ["A1"]
+    with pytest.raises(ParticipantFailed, match="an earlier call"):
+        second.prepare(txid, {"seat": "A1"})
+    second.abort(txid)
+    assert first.service.seats() == []
+    first.close()
+    second.close()
+
+
 def test_voting_no_keeps_step_completed_by_another_instance(tmp_path: Path) -> None:
     txid = TxId.new()
 

@@ -70,8 +70,11 @@ class Connected(NamedTuple):
 
 
 class BranchVoted(NamedTuple):
+    """A branch has voted. ``may_be_prepared`` marks a no that followed an unanswered request to another instance."""
+
     branch: str
     vote: Vote
+    may_be_prepared: bool = False
 
 
 class Lost(NamedTuple):
@@ -335,8 +338,11 @@ class Coordinator:
         if move is None:
             broken(f"a coordinator that is {self.phase.value} was given {type(event).__name__}")
         match move, event:  # the table chooses the move; the event supplies its arguments
-            case Move.COUNT, BranchVoted(branch, vote):
+            case Move.COUNT, BranchVoted(branch, vote, False):
                 return self._on_vote(branch, vote)
+            case Move.COUNT, BranchVoted(branch, vote):
+                self._update_ballot(branch, BallotEvent.LOST)
+                return self._abort_after_no(branch, vote)
             case Move.COUNT, Connected(branch):
                 return self._on_connected(branch)
             case Move.COUNT, Lost(branch, why, cause):
@@ -385,8 +391,7 @@ class Coordinator:
     def _on_vote(self, branch: str, vote: Vote) -> list[Effect]:
         self._update_ballot(branch, _BALLOT_EVENT_BY_VOTE[vote.kind])
         if vote.kind is VoteKind.NO:
-            reason = vote.reason or f"participant {branch!r} voted no and gave no reason"
-            return self._abort(reason, branch, vote.cause, vote.code)
+            return self._abort_after_no(branch, vote)
         if not _COMMIT_BALLOTS.issuperset(self.ballots.values()):
             return []
         prepared = tuple(branch for branch, ballot in self.ballots.items() if ballot is Ballot.YES)
@@ -400,6 +405,10 @@ class Coordinator:
                 f"branch {branch!r} said {said.value!r} when its ballot was {before.value if before else 'unknown'!r}"
             )
         self.ballots[branch] = after
+
+    def _abort_after_no(self, branch: str, vote: Vote) -> list[Effect]:
+        reason = vote.reason or f"participant {branch!r} voted no and gave no reason"
+        return self._abort(reason, branch, vote.cause, vote.code)
 
     def _abort_if_not_connected(self) -> list[Effect]:
         absent = self._first_branch_with(Ballot.ABSENT)

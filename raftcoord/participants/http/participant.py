@@ -40,6 +40,7 @@ from raftcoord.participants.interface import (
     Request,
     WrongCluster,
 )
+from raftcoord.participants.outages import NotStarted
 from raftcoord.participants.pending import PreparedCache
 from raftcoord.rpc.http_service import CALL_S, Service, ServiceFailed
 from raftcoord.types import Payload, TxId, Vote, VoteKind, validate_cluster_id
@@ -163,9 +164,9 @@ class HttpParticipant(Participant):
 
     def _stop_threads(self) -> Sequence[tuple[Request, Reply]]:
         """Stop without waiting for running calls. The service completes them anyway, and the nodes retry."""
-        self._dispatcher.drop_waiting(self._source)
+        returned = [(request, NotStarted("not started")) for request in self._dispatcher.drop_waiting(self._source)]
         self._source.on_reply = None
-        return self._dispatcher.collect(self._source)
+        return [*self._dispatcher.collect(self._source), *returned]
 
     def state_trouble(self) -> str:
         """Return the reason why the service is unreachable, or ""."""
