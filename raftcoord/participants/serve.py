@@ -37,6 +37,7 @@ from raftcoord.participants.clusters import split_by_cluster, warn_of_unserved_c
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.outages import RestartNeeded, describe, is_outage
+from raftcoord.participants.reloaders import wait_for_reloader
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker, require_instance
 from raftcoord.processes import daemon
@@ -142,7 +143,8 @@ def serve_in_thread(
     """Serve a participant from a background thread until the process exits, and then close it.
 
     The call returns immediately. Every worker of a web server can make it, if the participant's instances share their
-    store. A forked process does not inherit the thread.
+    store. A forked process does not inherit the thread. In the parent process of a development server's reloader, the
+    participant stops when the reloader starts.
 
     Args:
         participant: A function that creates the participant. If the function or the participant fails, the error is
@@ -184,6 +186,15 @@ def serve_in_thread(
                 return
             stopping.wait(_RESTART_DELAY_S)
 
+    def stop_in_reloader() -> None:
+        if wait_for_reloader(stopping):
+            _log.warning(
+                "participant %s does not run in the reloader's parent process; the server process serves it if it also "
+                "calls serve_in_thread",
+                name,
+            )
+            stopping.set()
+
     def stop() -> None:
         if os.getpid() == pid:
             stopping.set()
@@ -191,6 +202,7 @@ def serve_in_thread(
 
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
+    threading.Thread(target=stop_in_reloader, name="raftcoord reloader check", daemon=True).start()
     # The worker needs its executors to stop, and they shut down before atexit handlers run.
     threading._register_atexit(stop)  # type: ignore[attr-defined]
     return stop
