@@ -240,6 +240,14 @@ def test_declined_call_rolls_back_and_allows_retry(caller: Caller) -> None:
 
 
 @pytest.mark.nightly
+def test_late_request_prepares_only_if_undecided(caller: Caller) -> None:
+    sent = time.time_ns() // 10**6 - 5000
+    assert caller.call(caller.ticket(sent=sent)) == f"200 prepared {caller.name}"
+    assert caller.end(commits=False) == 0
+    assert caller.call(caller.ticket(sent=sent - 5000)) == "503 failed"
+
+
+@pytest.mark.nightly
 def test_bad_tickets_are_refused(caller: Caller) -> None:
     ticket = caller.ticket
     for header in (

@@ -12,10 +12,10 @@ class Invalid extends Error {}
 // Returns join(header, view). view(db) returns an object with an HTTP status, and join adds the receipt to it.
 export function joiner(resource, pool, nodes) {
   const keys = new Map();
-  let fetching, cluster, servedUntil = 0;
+  let fetching, cluster, servedUntil = 0, usual = { age: 0, at: -Infinity };
 
-  async function askAll(operation) {
-    const options = { method: "POST", body: "{}", headers: { "Content-Type": "application/json" } };
+  async function askAll(operation, body = {}) {
+    const options = { method: "POST", body: JSON.stringify(body), headers: { "Content-Type": "application/json" } };
     const ask = (node) => fetch(`${node}/v1/${operation}`, { ...options, signal: AbortSignal.timeout(1000) })
       .then((response) => (response.ok ? response.json() : null)).catch(() => null);
     return (await Promise.all(nodes.map(ask))).filter(Boolean);
@@ -53,16 +53,28 @@ export function joiner(resource, pool, nodes) {
     servedUntil = performance.now() + 2000;
   }
 
-  async function runBranch(gid, leftMs, view) {
+  // The smallest recent age of a ticket estimates the difference between the clocks.
+  async function checkUndecided(txid, arrival) {
+    if (Math.max(0, arrival.age - usual.age) + performance.now() - arrival.at > 250) {
+      const rows = await askAll("show", { txid });
+      if (rows.some((row) => row.state && row.state !== "UNDECIDED")) throw new Error("the transaction has already ended");
+    }
+    if (arrival.age <= usual.age || arrival.at - usual.at > 60000) usual = arrival;
+  }
+
+  async function runBranch(gid, leftMs, view, check) {
     const lock = BigInt(`0x${createHash("sha256").update(gid).digest("hex").slice(0, 14)}`);
     const db = await pool.connect();
     try {
+      await check();
       await db.query(`BEGIN; SET LOCAL joined.gid = '${gid}'; SET LOCAL statement_timeout = ${leftMs};
         SET LOCAL idle_in_transaction_session_timeout = ${leftMs}`);
       const claim = await db.query(`INSERT INTO raftcoord.marks (gid) SELECT '${gid}'
         WHERE pg_try_advisory_xact_lock(${lock}) ON CONFLICT DO NOTHING`);
       if (claim.rowCount !== 1) throw new Error("another request has already joined this transaction");
       const result = await view(db);
+      if (result.status >= 300 && result.status < 400) throw new Invalid("a joined view must not redirect");
+      if (result.status < 400) await check();
       // The SELECT fails if the view has swallowed an error or ended the transaction. PREPARE would not.
       await db.query(result.status < 400
         ? `SELECT 1 / (current_setting('joined.gid') = '${gid}')::int; PREPARE TRANSACTION '${gid}'` : "ROLLBACK");
@@ -78,6 +90,7 @@ export function joiner(resource, pool, nodes) {
     const found = header.length <= 1300 && TICKET.exec(header);
     if (!found) return { status: 403, receipt: "- invalid" };
     const [, content, keyId, txid, call, name, sentMs, leftMs, used, signature] = found;
+    const arrival = { age: Date.now() - Number(sentMs), at: performance.now() };
     try {
       if (Date.now() > Number(sentMs) + Number(leftMs) + 30000) throw new Invalid("the ticket has expired");
       const key = await keyOf(keyId);
@@ -86,7 +99,8 @@ export function joiner(resource, pool, nodes) {
       if (!timingSafeEqual(expected, Buffer.from(signature, "hex"))) throw new Invalid("the signature is wrong");
       if (name !== resource || used.split("+").includes(name)) throw new Invalid("the ticket is for another service");
       await checkResolver();
-      const result = await runBranch(`rc1.${cluster}.${txid}.${resource}`, leftMs, view);
+      const gid = `rc1.${cluster}.${txid}.${resource}`;
+      const result = await runBranch(gid, leftMs, view, () => checkUndecided(txid, arrival));
       const isRefusal = result.status < 500 && ![408, 429].includes(result.status);
       const state = result.status < 400 ? `prepared ${resource}` : isRefusal ? "declined" : "failed";
       return { ...result, receipt: `${call} ${state}` };

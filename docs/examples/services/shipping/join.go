@@ -33,7 +33,7 @@ var (
 	nodeClient    = &http.Client{Timeout: time.Second}
 )
 
-// Result is a view's response. A status of 400 or higher rolls its work back.
+// Result is a view's response. A status of 300 or higher rolls its work back.
 type Result struct {
 	Status int    `json:"-"`
 	Detail string `json:"detail,omitempty"`
@@ -55,6 +55,15 @@ type Service struct {
 	checking    sync.Mutex
 	cluster     string
 	servedUntil time.Time
+
+	timing sync.Mutex
+	usual  arrival // the smallest recent age estimates the difference between the clocks
+}
+
+// arrival has the time at which a ticket arrived, and its age then.
+type arrival struct {
+	at    time.Time
+	ageMs int64
 }
 
 // Join returns a handler that runs the view in the caller's transaction.
@@ -72,6 +81,7 @@ func (s *Service) Join(view View) http.HandlerFunc {
 type ticket struct {
 	content, keyID, txid, call, resource, used, signature string
 	sentMs, leftMs                                        int64
+	arrival
 }
 
 func parse(header string) *ticket {
@@ -84,7 +94,8 @@ func parse(header string) *ticket {
 	}
 	sentMs, _ := strconv.ParseInt(f[6], 10, 64)
 	leftMs, _ := strconv.ParseInt(f[7], 10, 64)
-	return &ticket{f[1], f[2], f[3], f[4], f[5], f[8], f[9], sentMs, leftMs}
+	now := time.Now()
+	return &ticket{f[1], f[2], f[3], f[4], f[5], f[8], f[9], sentMs, leftMs, arrival{now, now.UnixMilli() - sentMs}}
 }
 
 func (s *Service) respond(request *http.Request, view View) (result Result, receipt string) {
@@ -153,6 +164,10 @@ func (s *Service) runBranch(t *ticket, request *http.Request, view View) (result
 		}
 		db.Close()
 	}()
+	if err = s.checkUndecided(t); err != nil {
+		isClean = true
+		return
+	}
 	gid := "rc1." + s.cluster + "." + t.txid + "." + s.Resource
 	hash := sha256.Sum256([]byte(gid))
 	claim, err := db.ExecContext(ctx, fmt.Sprintf(`BEGIN; SET LOCAL joined.gid = '%[1]s';
@@ -170,12 +185,38 @@ func (s *Service) runBranch(t *ticket, request *http.Request, view View) (result
 	}
 	end := "ROLLBACK"
 	if result.Status < 400 {
+		if result.Status >= 300 {
+			return result, fmt.Errorf("%w: a joined view must not redirect", errInvalid)
+		}
+		if err = s.checkUndecided(t); err != nil {
+			return
+		}
 		// The SELECT fails if the view has swallowed an error or ended the transaction. PREPARE would not.
 		end = fmt.Sprintf("SELECT 1 / (current_setting('joined.gid') = '%[1]s')::int; PREPARE TRANSACTION '%[1]s'", gid)
 	}
 	_, err = db.ExecContext(ctx, end)
 	isClean = err == nil
 	return
+}
+
+// checkUndecided returns an error if the request is late, and its transaction is already decided.
+func (s *Service) checkUndecided(t *ticket) error {
+	s.timing.Lock()
+	isLate := max(0, t.ageMs-s.usual.ageMs)+time.Since(t.at).Milliseconds() > 250
+	s.timing.Unlock()
+	if isLate {
+		for _, row := range s.askAll("show", `{"txid": "`+t.txid+`"}`) {
+			if row.State != "" && row.State != "UNDECIDED" {
+				return errors.New("the transaction has already ended")
+			}
+		}
+	}
+	s.timing.Lock()
+	defer s.timing.Unlock()
+	if t.ageMs <= s.usual.ageMs || t.at.Sub(s.usual.at) > time.Minute {
+		s.usual = t.arrival
+	}
+	return nil
 }
 
 func (s *Service) fetchKeys() {
@@ -187,7 +228,7 @@ func (s *Service) fetchKeys() {
 	}
 	time.Sleep(time.Until(s.fetchedAt.Add(200 * time.Millisecond))) // invented ids must not flood the nodes
 	s.fetchedAt = time.Now()
-	for _, node := range s.askAll("ticket_key") {
+	for _, node := range s.askAll("ticket_key", "{}") {
 		for _, each := range node.Valid {
 			id := each.ID
 			if _, isKnown := s.keys.LoadOrStore(id, each.Key); !isKnown {
@@ -204,7 +245,7 @@ func (s *Service) checkResolver(ctx context.Context) error {
 		return ctx.Err()
 	}
 	isServed := map[string]bool{} // by database id
-	for _, node := range s.askAll("node") {
+	for _, node := range s.askAll("node", "{}") {
 		if s.cluster == "" {
 			s.cluster = node.Cluster
 		}
@@ -231,12 +272,13 @@ func (s *Service) checkResolver(ctx context.Context) error {
 	return err
 }
 
-// answer has the fields of the operations "ticket_key" and "node". It is empty if the node did not respond.
+// answer has the fields of the operations "ticket_key", "node" and "show". It is empty if the node did not respond.
 type answer struct {
 	Valid []struct {
 		ID, Key string
 		LeftMs  int64 `json:"left_ms"`
 	}
+	State   string
 	Cluster string
 	Reports []struct {
 		Branch, Reporter, Trouble string
@@ -244,12 +286,12 @@ type answer struct {
 	}
 }
 
-func (s *Service) askAll(operation string) (answers []answer) {
+func (s *Service) askAll(operation, body string) (answers []answer) {
 	results := make(chan answer)
 	for _, node := range s.Nodes {
 		go func(url string) {
 			var result answer
-			if response, err := nodeClient.Post(url, "application/json", strings.NewReader("{}")); err == nil {
+			if response, err := nodeClient.Post(url, "application/json", strings.NewReader(body)); err == nil {
 				json.NewDecoder(response.Body).Decode(&result)
 				response.Body.Close()
 			}
