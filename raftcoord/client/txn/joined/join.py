@@ -48,7 +48,7 @@ class Join:
         self._is_key_unknown = False
         self.nested: ServiceCalls | None = None
         """The view's own joined calls."""
-        self.has_work: Callable[[], bool] = lambda: True
+        self.has_work: Callable[[], bool] = _assume_work
         """Returns whether the open transaction may contain work of the view. It queries the databases."""
         self.branches: tuple[str, ...] = ()
         """The branches that the request has prepared, including those of nested calls."""
@@ -93,6 +93,8 @@ class Join:
         except Exception as error:
             self._error = error
             raise
+        finally:
+            self.has_work = _assume_work  # a reference cycle would keep the transaction's connections alive
         self._is_done = True
 
     @contextmanager
@@ -145,6 +147,10 @@ class Join:
             _log.warning("a joined view %s, so its caller must abort", why)
             return ReceiptState.INVALID
         return ReceiptState.DECLINED
+
+
+def _assume_work() -> bool:
+    return True
 
 
 def reject_ticket(reason: str) -> InvalidTicket:

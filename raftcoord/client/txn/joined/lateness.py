@@ -18,7 +18,7 @@ _ESTIMATE_TTL_S: Final = 60.0
 
 
 class Arrival:
-    """The arrival of a ticket that was sent at ``sent_ms`` by the caller's clock."""
+    """The arrival of a ticket. ``sent_ms`` is its time by the caller's clock."""
 
     _estimate: ClassVar[tuple[float, float]] = 0.0, -math.inf
     """The age of a ticket that is on time (s), and the time of that measurement."""
