@@ -36,6 +36,10 @@ class Bug(Exception):
     pass
 
 
+class Unsendable(Bug, TypeError):
+    pass
+
+
 class Refusal(raftcoord.Refused):
     pass
 
@@ -114,6 +118,8 @@ class Visit:
         self.planned: list[Fault] = []
         self.error: Exception | None = None
         self.has_returned = False
+        self.is_too_late = False
+        """Whether the request has waited in a queue until after the decision."""
         self.follows: list[Visit] = []
         """The visits of the same branch that had prepared when this view began."""
         self._parallel: list[tuple[Call, threading.Event, Future[None]]] = []
@@ -268,6 +274,7 @@ class View(Exchange):
         super().__init__(call, ResponseRules(join=True), join=Join(headers.get(TICKET_HEADER)))
         self.call, self.root, self.before_rollback = call, root, before_rollback
         self.visit: Visit | None = None
+        self.is_too_late = False
 
     def serve(self) -> Response | None:
         """Return None if the service has crashed."""
@@ -299,6 +306,7 @@ class View(Exchange):
                 await original()
 
             self.visit = Visit(self.root.run, operations, service, self.call.key, self.root)
+            self.visit.is_too_late = self.is_too_late
             original = self.visit.coordinator._roll_back_all
             vars(self.visit.coordinator)["_roll_back_all"] = roll_back_all
             return work()
@@ -311,7 +319,7 @@ class View(Exchange):
             self.visit.perform(self.call.body)
         except Status:
             return Response(409)
-        return Response(200, str(self.visit.number).encode())
+        return Response(self.call.status, str(self.visit.number).encode())
 
     def split_response(self, response: Response) -> tuple[int, list[tuple[str, str]], bytes]:
         return response.status_code, [], response.content

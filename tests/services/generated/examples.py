@@ -43,6 +43,12 @@ EXAMPLES = {
     "undecorated": _story(Try([Call([], network="undecorated")]), attempts=2),
     "nested-undecorated": _story(Try([Call([Try([Call([], "payment", network="undecorated")]), Raise()])]), attempts=2),
     "nested-bad-gateway": _story(Call([Call([], "payment", network="bad-gateway")]), attempts=2),
+    "nested-throttled": _story(Call([Try([Call([], "payment", network="throttled")]), Raise()]), attempts=2),
+    "unsendable": _story(Try([Call([], network="unsendable")]), attempts=2),
+    "redirect-without-work": _story(Call([Hook()], key="b", status=302), entry="django"),
+    "redirects-after-work": _story(
+        Call([Write(True)], status=302), Call([Call([Task()], "points", status=303)], "payment", status=303)
+    ),
     "no-ticket": _story(Try([Call([Write()], network="no-ticket")])),
     "cached-refusal": _story(Try([Call([Raise()])]), Try([Call([Write()], network="cached")])),
     "key-in-progress": _story(Call([Write()], key="b"), Request([Try([Call([Write()], key="b")])])),

@@ -18,11 +18,12 @@ import sqlalchemy.exc
 from raftcoord import RaftcoordError, Refused, Unavailable
 from raftcoord._internal import failure_points
 from raftcoord.api import operations
+from raftcoord.client.txn.joined.lateness import LATE_S
 from raftcoord.client.txn.request import KeyOptions
 from raftcoord.steps.worker import StepWorker
 from raftcoord.types import State
 from tests.services.generated import application, rules
-from tests.services.generated.application import Bug, Response, Run, Status, View, Visit
+from tests.services.generated.application import Bug, Response, Run, Status, Unsendable, View, Visit
 from tests.services.generated.entries import Entry
 from tests.services.generated.stories import Call, Fault, Request, Step, Story, Task
 from tests.services.generated.world import World
@@ -151,6 +152,13 @@ class Play(failure_points.Hook):
                 response = copies[0]
             case "cached":
                 response = self._cached
+            case "throttled":
+                response = Response(429)
+            case "hidden-error":
+                response = serve()
+                response = Response(500) if response and response.status_code >= 400 else response
+            case "unsendable":
+                raise Unsendable
             case "undecorated":
                 response = Response(409)
             case _:
@@ -191,7 +199,10 @@ class Play(failure_points.Hook):
     def _deliver(self) -> None:
         while self._delayed:
             self.note("a delayed request arrives")
-            _apart(self._delayed.pop(0).serve)
+            view = self._delayed.pop(0)
+            view.join.arrival._at -= 2 * LATE_S
+            view.is_too_late = self._is_decision_visible(view.root)
+            _apart(view.serve)
 
     def _wait_for_threads(self) -> None:
         """A paused resolver resumes after a decision, once the tasks and hooks have had a chance to run too early."""
@@ -247,6 +258,11 @@ class Play(failure_points.Hook):
 
     def _decision(self, root: Visit) -> Any:
         return self.world.operator.ask(operations.SHOW, root.txid, timeout=_PATIENCE_S) or {}
+
+    def _is_decision_visible(self, root: Visit) -> bool:
+        """Whether a service's lookup must find the decision. It reads one node, which may be behind or down."""
+        is_reliable = self.world.nodes == 1 and not any("node" in each.kind for each in find(self.story, Fault))
+        return is_reliable and self._decision(root).get("state", State.UNDECIDED) is not State.UNDECIDED
 
     def _run_jobs(self) -> list[object]:
         """Run the tasks and undos without their grace periods, and return those that remain."""

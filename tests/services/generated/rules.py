@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from raftcoord import Aborted, Declined, InDoubt
 from raftcoord.api import operations
 from raftcoord.errors import AbortCause
-from tests.services.generated.application import Bug, Conflict, Refusal, Status, Visit, Work
+from tests.services.generated.application import Bug, Conflict, Refusal, Response, Status, Unsendable, Visit, Work
 from tests.services.generated.stories import Call, Hook, Step, Task, Write
 from tests.steps.generated.process import Crash
 from tests.steps.generated.stories import find
@@ -68,7 +68,10 @@ def _calls(play: Play, kept: list[Visit]) -> Iterator[str]:
     for visit in play.visits:
         if any(each in kept for each in visit.follows):
             yield f"a view runs although its branch is prepared or committed: {visit}"
+        if visit.is_too_late and (visit.work or visit.has_returned):
+            yield f"a late view runs although its transaction is decided: {visit}"
         for work in visit.work:
+            yield from _reports(play, visit, work)
             if isinstance(work.error, Declined) and not _is_refusal(work):
                 yield f"a call is declined without a clean refusal by its view: {visit} gets {work.response}"
             if visit in kept and isinstance(work.error, Aborted):
@@ -76,6 +79,33 @@ def _calls(play: Play, kept: list[Visit]) -> Iterator[str]:
     for response in (each for visit in kept for each in visit.kept(Call)):
         if not response.content.isdigit() or play.visits[int(response.content)] not in kept:
             yield f"a successful call is not committed: {response}"
+
+
+def _reports(play: Play, visit: Visit, call: Work) -> Iterator[str]:
+    """Check how a call has ended for its caller."""
+    if (response := call.response) is None:
+        if call.error and isinstance(call.error.__cause__, Unsendable):
+            yield f"a bug is reported as {call.error!r}"
+        return
+    if call.value is not None and response.visit and 300 <= response.status_code < 400:
+        has_replayed = response.content != b"%d" % response.visit.number
+        can_tell = play.world.kind in ("postgresql", "sqlite") and not has_replayed
+        is_idle = not response.visit.kept(Write) and all(
+            isinstance(each.statement, Write | Hook) for each in response.visit.work
+        )
+        if response.status_code == 307 or (can_tell and is_idle):
+            yield f"a redirect without work is success: {visit} gets {response}"
+    if _is_outage(response) and isinstance(call.error, Aborted) and not call.error.cause.retryable:
+        yield f"an outage is reported as a refusal: {visit} gets {response}"
+
+
+def _is_outage(response: Response) -> bool:
+    """Whether a gateway has reported an outage, in this call or in the view's only call."""
+    if not response.headers:
+        return response.status_code in (429, 500, 502)
+    calls = [each for each in response.visit.work if isinstance(each.statement, Call)] if response.visit else []
+    is_only_call = len(calls) == 1 and not calls[0].is_rolled_back
+    return is_only_call and calls[0].response is not None and _is_outage(calls[0].response)
 
 
 def _has_refused(visit: Visit) -> bool:
@@ -90,7 +120,9 @@ def _is_refusal(call: Work) -> bool:
 
 
 def _forbids_retry(visit: Visit) -> bool:
-    """Whether it was told that a view may have committed alone, or has refused after a successful call."""
+    """Whether it has a bug, was told that a view may have committed alone, or has refused after a successful call."""
+    if any(isinstance(each.error, Unsendable) for each in visit.work):
+        return True
     for response in (each.response for each in visit.work if each.response):
         called = response.visit
         if not response.headers or (called and _forbids_retry(called)):
@@ -104,6 +136,12 @@ def _has_called(visit: Visit) -> bool:
     """Whether one of its calls has succeeded, and none has failed."""
     calls = [each for each in visit.work if isinstance(each.statement, Call) and not isinstance(each.error, Declined)]
     return bool(calls) and all(each.value and not (each.is_rolled_back and each.statement.thread) for each in calls)
+
+
+def _has_written(call: Work) -> bool:
+    """Whether the view has done work, and has not asked for the request again."""
+    visit = call.response and call.response.visit
+    return bool(visit and visit.kept((Write, Step, Task, Call))) and call.statement.status != 307
 
 
 def _outcomes(play: Play) -> Iterator[str]:
@@ -138,6 +176,8 @@ def _must_succeed(play: Play) -> bool:
         if "order" in names or len(set(names)) < len(names) or isinstance(visit.error, Bug | Conflict):
             return False
         if any(each.is_rolled_back or (each.statement.thread and not each.response) for each in calls):
+            return False
+        if any(each.statement.status != 200 and not _has_written(each) for each in calls):
             return False
         if _has_refused(visit) and (calls or visit.root is visit):
             return False

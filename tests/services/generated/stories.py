@@ -16,6 +16,9 @@ NETWORK = {
     "lost-request": "the request does not arrive",
     "lost-response": "the response does not arrive",
     "bad-gateway": "a proxy replaces the response with 502",
+    "throttled": "a middleware responds with 429",
+    "hidden-error": "a proxy replaces any error response with its own 500",
+    "unsendable": "the HTTP client raises TypeError",
     "late": "the caller times out, and the request arrives later",
     "late-copy": "a copy of the request arrives later",
     "repeat": "a proxy loses the response, and sends the request again",
@@ -66,13 +69,14 @@ class Call(Block):
     """``tx.http``, whose view runs ``body``. ``network``: the fault of its first use.
 
     ``thread``: if "parallel", the response arrives at the next Await or at the end of the view. If "forgotten", it
-    arrives after the transaction.
+    arrives after the transaction. ``status``: what the view returns if it raises nothing.
     """
 
     service: str = "stock"
     key: str | None = None
     network: str = ""
     thread: str = ""
+    status: int = 200
 
 
 class Await(Part):
@@ -179,7 +183,8 @@ class Author:
         self.add_fault(body, _SERVICE_POINTS)
         network = self.pick(*NETWORK, "repeat", "late-copy", "race") if self.one_in(self.fault_odds - 1) else ""
         thread = "forgotten" if self.one_in(30) else self.pick("", "", "parallel")
-        call = Call(body + self.ending(2 if network in ("repeat", "overtaken") else 12), service, key, network, thread)
+        body += self.ending(2 if network in ("repeat", "overtaken") else 12)
+        call = Call(body, service, key, network, thread, self.pick(302, 303, 303, 307) if self.one_in(8) else 200)
         return [*calls, Try([call]) if self.one_in(3) else call]
 
     def add_fault(self, body: list[Part], points: tuple[str, ...]) -> None:

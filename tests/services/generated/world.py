@@ -17,6 +17,7 @@ from sqlalchemy import create_engine, make_url
 
 from raftcoord import Client, TxId, limits
 from raftcoord.client.txn import request
+from raftcoord.client.txn.joined import service as joined_service
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config, Timing
 from raftcoord.databases.resource_config import ResourceConfig
@@ -91,7 +92,9 @@ class World(ExitStack):
         self._idle: dict[str, list[Any]] = {name: [] for name in banks}
 
     def start(self, nodes: int) -> None:
+        self.nodes = nodes
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
+        self.enter_context(mock.patch.object(joined_service, "_LOOKUP_TIMEOUT_S", 5))
         self.enter_context(mock.patch.object(request, "DUPLICATE_WAIT_S", 0.2))
         directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
         resources = tuple(ResourceConfig.from_url(name, bank.url) for name, bank in self.banks.items())
