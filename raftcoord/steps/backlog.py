@@ -3,7 +3,8 @@
 The index is ordered by (state, due_ms), so a query for one function could scan another function's whole backlog. The
 work is therefore split into three operations:
 
-- A survey reads the newest page of due rows. It records each function's range of due times as a Span.
+- A survey reads the newest page of due rows above a floor (see floor.py). It records each function's range of due
+  times as a Span.
 - A sweep does the same for any older rows, one page at a time.
 - A fetch reads the rows within one Span, and then advances the start of that Span.
 """
@@ -17,6 +18,7 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
+from raftcoord.steps.floor import PollFloor
 from raftcoord.steps.jobs import DueRows, Function, Jobs
 from raftcoord.steps.states import Job, JobState, Stage
 
@@ -56,6 +58,7 @@ class Backlog:
 
     def __init__(self, jobs: Jobs, states: Collection[JobState], can_run: Callable[[str, str | None], object]) -> None:
         self.jobs = jobs
+        self.floor = PollFloor(is_needed=jobs.table.keeps_dead_entries)
         self._states = states
         self._can_run = can_run
         self._spans: dict[tuple[JobState, str, Stage], Span] = {}
@@ -73,19 +76,23 @@ class Backlog:
         return bool(self._sweeps)
 
     def build_probe_queries(self, now_ms: int) -> list[str]:
-        """Return cheap queries, at least one of which returns a row if any job is due."""
-        return [
-            self.jobs.table.build_due_probe(self.jobs.where_due_between(state, 0, now_ms)) for state in self._states
-        ]
+        """Return cheap queries, at least one of which returns a row if any job above the floor is due."""
+        jobs, start_ms = self.jobs, self.floor.start_ms(now_ms)
+        return [jobs.table.build_due_probe(jobs.where_due_between(state, start_ms, now_ms)) for state in self._states]
 
     def scan_newest(self, now_ms: int) -> None:
         """Update the spans from the newest page of due rows, and start a sweep if the page is full."""
+        start_ms = self.floor.start_ms(now_ms)
         for state in self._states:
-            found = self.jobs.count_due(state, 0, now_ms, limits.JOB_PAGE_ROWS, newest=True)
+            first_ms = 0 if state in self._sweeps else start_ms  # a sweep must continue while older rows remain
+            found = self.jobs.count_due(state, first_ms, now_ms, limits.JOB_PAGE_ROWS, newest=True)
             if self._update_spans(state, found, now_ms) < limits.JOB_PAGE_ROWS:
                 self._sweeps.pop(state, None)
             elif state not in self._sweeps:
                 self._sweeps[state] = _SweepProgress(monotonic(), monotonic())
+        self.floor.advance(now_ms)
+        for span in self._spans.values():  # these rows stay due if their fetch fails or skips them
+            self.floor.include(span.first_ms)
 
     def sweep(self, now_ms: int) -> None:
         """Read the next page of a long backlog, unless it is too soon after the last page."""

@@ -25,6 +25,7 @@ from raftcoord.databases.programs import SqlError
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import context
 from raftcoord.steps.backlog import Backlog
+from raftcoord.steps.floor import PollFloor
 from raftcoord.steps.functions import STEPS, TASKS
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.scheduler import Kind, Lane, Scheduler
@@ -77,6 +78,7 @@ class Dispatcher(JobRunner):
             "task": Backlog(store.tasks, [JobState.WAITING], TASKS.find),
             "step": Backlog(store.steps, [JobState.OPEN, JobState.UNDOING, JobState.RECHECK], STEPS.find),
         }
+        self._claims_floor = PollFloor(is_needed=store.steps.table.keeps_dead_entries)
         self._leased: dict[Kind, dict[str, Job]] = {"task": {}, "step": {}}
         self._chosen: dict[RequestId | str, float] = {}
         """Maps each request or task dispatched without a lease to the time at which it can be dispatched again."""
@@ -102,13 +104,24 @@ class Dispatcher(JobRunner):
         store = self._store
         if self.has_work or store.file is not None or monotonic() < self._probe_at:
             return False
+        now_ms = store.now_ms()
+        probes = [sql for each in self.backlogs.values() for sql in each.build_probe_queries(now_ms)]
         try:
-            return not store.has_work(
-                [sql for each in self.backlogs.values() for sql in each.build_probe_queries(store.now_ms())]
-            )
+            if store.has_work(probes, self._claims_floor.start_ms(now_ms)):
+                return False
         except SqlError:  # a lock on one table must not delay each poll of the others
             self._probe_at = monotonic() + limits.HOME_REFRESH_MS / 1000
             return False
+        for floor in (self._claims_floor, *(each.floor for each in self.backlogs.values())):
+            floor.advance(now_ms)
+        return True
+
+    def settle_claims(self) -> bool:
+        """Settle a page of committed claims, and return whether more may remain. Another thread can call this."""
+        now_ms = self._store.now_ms()
+        if not (has_more := self._store.settle_claims(self._claims_floor.start_ms(now_ms))):
+            self._claims_floor.advance(now_ms)
+        return has_more
 
     def fetch(self, kind: Kind, *, surveys: bool) -> bool:
         """Fetch jobs for each function with spare capacity. Return whether more may be available.
@@ -165,6 +178,7 @@ class Dispatcher(JobRunner):
                 leased.pop(self._done.popleft(), None)
             self._record_at = now + _RECORD_INTERVAL_S
         if self._unstarted:
+            self.backlogs["task"].floor.include(min(job.at_ms for job in self._unstarted))
             self._store.tasks.requeue(self._unstarted)
             while self._unstarted:
                 self._stop_tracking_lease("task", self._unstarted.pop())

@@ -223,7 +223,11 @@ class Transition(enum.Enum):
     # By an operator
     RETRY = Rule(
         UNFINISHED,
-        sets=(f"due_ms = CASE WHEN failures > 0 THEN changed_ms ELSE {_JITTERED_NOW} END",),
+        # Both move to the present, because workers rarely poll for rows that were due long ago.
+        sets=(
+            f"due_ms = {_JITTERED_NOW}",
+            f"changed_ms = CASE WHEN failures > 0 THEN {_JITTERED_NOW} ELSE changed_ms END",
+        ),
         only="owner = '' AND (failures > 0 OR state = 'recheck')",
     )
     HOLD = Rule(
@@ -330,7 +334,7 @@ class Job(NamedTuple):
     failures: int
     last_error: str | None
     changed_ms: int = 0
-    """The time of the last failure, the completion, or the first undo attempt."""
+    """The time of the last failure or `job retry`, the completion, or the first undo attempt."""
     source: str | None = None
     """Distinguishes the job's function from others with the same name."""
     origin: str | None = None

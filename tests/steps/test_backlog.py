@@ -18,21 +18,10 @@ from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import sync_drivers
 from tests.steps.provider import Provider, confirm
 from tests.steps.shop import EACH, SQLITE, Shop
+from tests.steps.workers import fill
 from tests.support.until import until
 
 ROWS = 10_000
-
-
-def fill(jobs: Jobs, name: str, state: JobState, times: range | list[int]) -> None:
-    rows = [
-        Job(f"{name}-{number}", "", f"{name}{number}", name, "[]", state, "", "t", 1, due_ms, 0, None).to_row(
-            is_step=state is not JobState.WAITING and state is not JobState.DONE
-        )
-        for number, due_ms in enumerate(times)
-    ]
-    values = ", ".join(f"({', '.join(map(jobs.table.literal, row.values()))})" for row in rows)
-    sql = f"INSERT INTO {jobs.table.name} ({', '.join(rows[0])}) VALUES {values}"
-    jobs._pool.run(lambda session: execute(session, sql))
 
 
 class RowCounter:

@@ -99,7 +99,7 @@ def test_hung_tasks_are_capped_and_do_not_block_undos(
     shop.new_client(worker=True, worker_threads=threads)
     until(lambda: len(gate.waiting) >= running)
     buy(shop, Crash)
-    shop.store.steps.update("state = 'open'", due_ms=1)
+    shop.store.steps.update("state = 'open'", due_ms=shop.store.now_ms())
     until(lambda: provider.refunds)
     assert len(gate.waiting) == running
 

@@ -35,7 +35,7 @@ def test_hanging_tasks_stop_neither_refunds_nor_other_tasks(shop: Shop, provider
     start_worker(shop)
     until(lambda: len(gate.waiting) == 4, "all threads hang")
     buy(shop, Crash)
-    shop.store.steps.update("1 = 1", due_ms=1)
+    shop.store.steps.update("1 = 1", due_ms=shop.store.now_ms())
     schedule(shop, confirm, *range(10))
     until(lambda: provider.refunded and len(provider.mails) == 10, "the refund and the mails")
     assert (len(gate.waiting), len(shop.store.tasks.select("name = 'hangs' AND owner = ''"))) == (4, 16)
@@ -118,7 +118,7 @@ def test_cleanup_failure_does_not_block_jobs(
 ) -> None:
     if not hangs:
         gate.set()
-    monkeypatch.setattr(Store, chore, lambda store: (gate.hang(chore), throw(OSError)))
+    monkeypatch.setattr(Store, chore, lambda *_: (gate.hang(chore), throw(OSError)))
     start_worker(shop)
     until(lambda: gate.waiting, "the clean-up")
     buy(shop, key="committed")
@@ -221,7 +221,7 @@ def test_crashing_jobs_are_held_while_others_finish(shop: Shop, config: Config, 
     subprocess.run([*command, "buy"], cwd=tmp_path, env=program_environment(), check=True, timeout=60)
     for _ in range(11):
         pending = "state NOT IN ('held', 'done')"
-        if not sum(jobs.update(pending, due_ms=1) for jobs in (shop.store.steps, shop.store.tasks)):
+        if not sum(jobs.update(pending, due_ms=shop.store.now_ms()) for jobs in (shop.store.steps, shop.store.tasks)):
             break
         subprocess.run(command, cwd=tmp_path, env=program_environment(), check=False, timeout=60)
     assert shop.problems() == [("render", "held"), ("reserve", "held")]
