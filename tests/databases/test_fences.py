@@ -20,6 +20,7 @@ from raftcoord.types import Branch
 from tests.databases.banks import Bank, MariaDbBank
 from tests.databases.connections import ASYNC, ON_MYSQL, SERVERS, SYNC, Made, add, connected, nightly, sync_drivers
 from tests.databases.stale_lock import StaleLock
+from tests.support.pages import block
 
 
 @pytest.fixture(params=["psycopg", "pymysql", "sqlite3"])
@@ -74,6 +75,25 @@ def test_stale_lock_holder_commits_nothing(client: Client, fenced: Bank, driver:
         with pytest.raises(Aborted, match="a later holder"):
             goes_on_all_the_same(client, connection, first)
     assert fenced.balance() - before == 10111
+
+
+def test_documented_cleanup_keeps_the_fences_of_running_programs(client: Client, fenced: Bank, driver: Made) -> None:
+    table = f"{fenced.dialect.home}rc_fences"
+    with contextlib.closing(driver[1](fenced)) as connection:
+        for name in ("alice", "bob"):
+            with client.lock(name) as lock:
+                work(client, connection, lock, 1)
+        ((noted,),) = fenced.sql(f"SELECT max(token) FROM {table}")
+        first, second = tokens(client)  # the holders after the deploy
+        work(client, connection, second, 1)
+        delete = block("sql", "DELETE FROM raftcoord.rc_fences")
+        fenced.sql(delete.replace("raftcoord.rc_fences", table).replace("90210", str(noted)))
+        assert [int(token) for (token,) in fenced.sql(f"SELECT token FROM {table}")] == [second.token]
+        with pytest.raises(LockLost):
+            work(client, connection, first, 1000)
+        with client.lock("bob") as lock:
+            work(client, connection, lock, 1)
+    assert fenced.balance() == 104
 
 
 def test_transaction_lock_fences_stale_holder(client: Client, fenced: Bank, driver: Made) -> None:

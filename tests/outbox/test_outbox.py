@@ -17,6 +17,7 @@ import pytest
 
 import raftcoord.testing
 from raftcoord import LocalProtocolError
+from raftcoord._internal.env import wall_ms
 from raftcoord.databases import registry
 from raftcoord.databases.database import Statements
 from raftcoord.databases.programs import Statement
@@ -29,6 +30,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
 from tests.outbox.programs import made, program
 from tests.outbox.targets import Remembering, relaying, speaking
+from tests.support.pages import block
 from tests.support.until import until
 
 KINDS = ("sqlite", "postgresql", "mariadb", pytest.param("mysql", marks=pytest.mark.nightly))
@@ -564,6 +566,27 @@ def test_single_use_keys_do_not_accumulate(kind: str, request: pytest.FixtureReq
         with relaying(url, Remembering(), bounds=OutboxBounds(page_rows=7)):
             left = Statement(f"SELECT count(*) FROM {table}", reads=True, outside=True)
             until(lambda: other.execute(left).rows[0][0] == 0, 10)
+
+
+def test_only_recent_keys_are_left_for_the_relay_to_search(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    with speaking(made(request, "postgresql", tmp_path)) as other:
+        table = f"{messages.find_outbox_table(other)}_keys"
+        day = f"SELECT 'orders', n, {wall_ms()} - n * 60000::bigint FROM generate_series(0, 24 * 60) n"
+        other.execute(Statement(f"INSERT INTO {table} {day}", outside=True))
+        while messages.prune_keys(other, "orders", OutboxBounds()):
+            pass
+        assert 0 < other.execute(Statement(f"SELECT count(*) FROM {table}", reads=True, outside=True)).rows[0][0] <= 11
+
+
+def test_documented_inbox_cleanup_keeps_recent_ids(request: pytest.FixtureRequest, tmp_path: Path) -> None:
+    url = made(request, "postgresql", tmp_path)
+    with speaking(url) as other, closing(program(url)) as connection:
+        ensure_inbox(other)
+        for days in (0, 29, 31):
+            assert is_new(connection, "mailer", str(days))
+            connection.execute(f"UPDATE raftcoord.rc_inbox SET at_ms = at_ms - {days * 86_400_000} WHERE id = '{days}'")
+        connection.execute(block("sql", "DELETE FROM raftcoord.rc_inbox"))
+        assert [is_new(connection, "mailer", str(days)) for days in (0, 29, 31)] == [False, False, True]
 
 
 def test_key_pruning_does_not_block_writers(
