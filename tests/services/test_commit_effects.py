@@ -3,27 +3,76 @@
 import asyncio
 import subprocess
 import sys
+import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Annotated, Any
 
 import pytest
-from fastapi import Depends
+from fastapi import Depends, FastAPI
 from sqlalchemy import event
 
 from raftcoord import Deadlock, Declined, NotLocked, Refused
 from raftcoord.client.txn.joined.shared import get_join_state
-from raftcoord.fastapi import AsyncSession, atomic
+from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations.sqlalchemy import JoinTicket
 from tests.services.orm import Services, services, spend, started
-from tests.services.test_fastapi import SYNC_AND_ASYNC, Stock, stock
 from tests.support.until import until
 
-__all__ = ["services", "started", "stock"]
+with warnings.catch_warnings(action="ignore"):  # it prefers httpx2
+    from fastapi.testclient import TestClient
+
+__all__ = ["services", "started"]
 
 COMMIT_AND_ABORT = pytest.mark.parametrize("commits", [True, False])
+SYNC_AND_ASYNC = pytest.mark.parametrize("stock", ["psycopg", "asyncpg"], indirect=True)
+
+
+class Stock:
+    """A FastAPI service whose session dependency commits and closes the session."""
+
+    def __init__(self, services: Services, driver: str) -> None:
+        self.app, self.is_async = FastAPI(), driver == "asyncpg"
+        self.web = TestClient(self.app)
+        self.client: Any = services.cluster.async_client() if self.is_async else services.client
+        self.sessions = (
+            services.async_sessions("stock", driver, self.client) if self.is_async else services.sessions("stock")
+        )
+
+    def route(self, view: Callable[[Any], Any], *dependencies: Any) -> None:
+        def plain_session() -> Iterator[Session]:
+            with self.sessions() as session:
+                yield session
+                session.commit()
+
+        async def async_session() -> AsyncIterator[AsyncSession]:
+            async with self.sessions() as session:
+                yield session
+                await session.commit()
+
+        def plain(session: Annotated[Session, Depends(plain_session)]) -> None:
+            view(session)
+
+        async def asynchronous(session: Annotated[AsyncSession, Depends(async_session)]) -> None:
+            await session.run_sync(view)
+
+        self.app.post("/take", dependencies=dependencies)(atomic(join=True)(asynchronous if self.is_async else plain))
+
+    def wait_for_hooks(self) -> None:
+        assert get_join_state(self.client._services()).hooks.wait(60)
+
+
+@pytest.fixture
+def stock(request: pytest.FixtureRequest, services: Services) -> Iterator[Stock]:
+    made = Stock(services, request.param)
+    with made.web:
+        yield made
+        assert made.web.portal is not None
+        if made.is_async:
+            made.web.portal.call(made.client.close)
+            made.web.portal.call(made.sessions.kw["bind"].dispose)
 
 
 @contextmanager
@@ -142,14 +191,12 @@ def test_dependency_lock_is_held_until_caller_ends(services: Services, stock: St
         async with stock.client.lock("alice"):
             yield
 
-    endpoint = stock._asynchronous() if stock.is_async else stock._plain()
-    lock = Depends(asynchronous if stock.is_async else plain)
-    stock.app.post("/locked", dependencies=[lock])(atomic(join=True)(endpoint))
-    with checkout(services, stock.post, "/locked"):
+    stock.route(spend, Depends(asynchronous if stock.is_async else plain))
+    with checkout(services, stock.web.post, "/take"):
         assert is_locked(services)
         assert not is_locked(services, "earlier", 30)
     assert not is_locked(services, timeout=60)
-    stock.wait_for_tasks()
+    stock.wait_for_hooks()
 
 
 @pytest.mark.parametrize("stock", ["asyncpg"], indirect=True)
@@ -163,9 +210,9 @@ def test_tasks_of_one_function_share_a_lock(services: Services, stock: Stock) ->
     async def tasks(session: AsyncSession) -> None:
         await asyncio.gather(work(), work())
 
-    with checkout(services, stock.post, "/tasks"):
+    with checkout(services, stock.web.post, "/tasks"):
         assert is_locked(services)
-    stock.wait_for_tasks()
+    stock.wait_for_hooks()
     assert not is_locked(services, timeout=60)
 
 
@@ -183,10 +230,10 @@ def test_listeners_run_after_caller_ends(services: Services, stock: Stock, commi
         event.listen(session, "after_transaction_end", lambda given, _: given.info.clear())
 
     seen: list[object] = []
-    stock.view = view  # its dependency then commits and closes the session
-    with checkout(services, stock.post, "/take", commits=commits):
+    stock.route(view)
+    with checkout(services, stock.web.post, "/take", commits=commits):
         assert seen == []
-    stock.wait_for_tasks()
+    stock.wait_for_hooks()
     assert seen == [(True, stock.is_async, 99, 99) if commits else "rollback"]
 
 
