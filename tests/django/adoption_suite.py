@@ -15,6 +15,7 @@ from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
+import httpx
 import ninja
 import pytest
 from asgiref.sync import async_to_sync
@@ -621,7 +622,9 @@ def test_guide_checkout_charges_once(monkeypatch: pytest.MonkeyPatch, django_use
 def test_services_guide_views_run(monkeypatch: pytest.MonkeyPatch) -> None:
     for app in ("stock", "orders"):
         monkeypatch.setitem(sys.modules, f"{app}.models", sys.modules["shop.models"])
-    monkeypatch.setattr("requests.post", lambda url, headers, **_: HttpResponse(headers=receipt(headers)))
+    monkeypatch.setattr(
+        "requests.post", lambda url, headers, **_: httpx.Response(200, json={"left": {}}, headers=receipt(headers))
+    )
     names: dict[str, Any] = {"__name__": "guide"}
     # This project has its own database named "stock", so the service needs another name.
     caller = block("python", "# orders/views.py").replace('"stock"', '"warehouse"')
