@@ -23,7 +23,7 @@ from raftcoord.client.txn.request import Request
 from tests.databases.banks import Bank
 from tests.databases.conftest import other, pg
 from tests.databases.prepared_branches import new_name
-from tests.services.test_rules import Start, mock, start
+from tests.services.plain import Start, mock, start
 from tests.steps.shop import SPEND
 
 __all__ = ["other", "pg", "start"]

@@ -6,7 +6,6 @@ import asyncio
 import socket
 import subprocess
 import sys
-from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
@@ -33,7 +32,7 @@ from raftcoord import (
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import retry
-from raftcoord.client.txn.joined import admission, hooks
+from raftcoord.client.txn.joined import hooks
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.request import Request
@@ -45,33 +44,11 @@ from tests.databases.banks import Bank
 from tests.databases.conftest import other, pg
 from tests.databases.prepared_branches import new_name
 from tests.releases.sources import unpack
+from tests.services.plain import Start, mock, start
 from tests.steps.shop import SPEND
 from tests.support.until import until
 
-__all__ = ["other", "pg"]
-
-Start = Callable[..., Client]
-
-
-@pytest.fixture
-def start(config: Config, pg: Bank, other: Bank, monkeypatch: pytest.MonkeyPatch) -> Iterator[Start]:
-    monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
-    monkeypatch.setattr(admission, "_FIRST_REPORT_TIMEOUT_S", 0)
-    monkeypatch.setattr(admission, "_POLL_S", 0)
-    with ExitStack() as stack:
-
-        def start(name: str, bank: Bank, *, resolver: bool = False) -> Client:
-            def reports() -> int:
-                return sum(each["branch"] == name for each in made.node_info()["reports"])
-
-            made = stack.enter_context(Client.from_env(resources={name: bank.url}))
-            if resolver:
-                before = reports()
-                stack.enter_context(Client.from_env(resources={name: bank.url}, resolver=True))
-                until(lambda: reports() > before)
-            return made
-
-        yield start
+__all__ = ["other", "pg", "start"]
 
 
 def spend(service: Client, bank: Bank, errors: list[str], *, headers: dict[str, str]) -> Any:
@@ -123,10 +100,6 @@ def test_expired_or_misaddressed_ticket_is_refused(client: Client, start: Start,
     assert "the ticket is for" in refusal(client, "another", service, pg)[0]
     assert refusal(client, name, service, pg, partial(send, {"key_id": "0" * 16}))[1]
     assert keys._signing_until < 0
-
-
-def mock(state: str = "prepared", *, headers: dict[str, str]) -> Any:
-    return SimpleNamespace(status_code=200, headers=receipt(headers, state))
 
 
 def test_name_of_a_declined_service_stays_reserved(client: Client, pg: Bank) -> None:
