@@ -1,6 +1,6 @@
 """Moves a prepare request to another instance if the first one stops, disconnects or loses its store.
 
-What is safe depends on how the earlier attempts ended:
+The rules depend on how the earlier attempts ended:
 
 - A no vote with the cause UNAVAILABLE proves that nothing was prepared. Any other instance can take the request.
 - After an unknown vote the branch may be prepared, now or later. Only an instance with the same identity can take the

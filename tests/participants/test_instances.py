@@ -144,7 +144,7 @@ def test_stopping_participant_returns_its_own_queue(
         until(lambda: workers[0]._running)
         queued = [pool.submit(order, client, "call", "sold out") for _ in range(5)]
         until(lambda: len(workers[0]._queue) == 5)
-        monkeypatch.setattr(old, "due_ms", lambda: (old.may_run.clear(), None)[1])
+        monkeypatch.setattr(old, "due_ms", old.may_run.clear)  # blocks the second batch
         if concurrency > 1:
             old.may_run.clear()
         may_start.set()
