@@ -18,13 +18,22 @@ _QUERIES: Final = {
         AND (c.oid IS NULL OR c.relkind NOT IN ('i', 't') AND c.relname <> '{keys}') LIMIT 1""",
     "sqlite": "SELECT 1 FROM raftcoord_touched WHERE tbl <> '{keys}' LIMIT 1",
 }
+_WRITE_COUNTERS: Final = (
+    "SHOW SESSION STATUS WHERE Variable_name IN ('Com_insert', 'Com_insert_select', 'Com_update', 'Com_update_multi', "
+    "'Com_delete', 'Com_delete_multi', 'Com_replace', 'Com_replace_select', 'Com_load', 'Com_call_procedure')"
+)
+"""MySQL and MariaDB show an ordinary user only how many statements of each kind the session has run."""
 
 
-def may_have_written(dialect: Dialect, key_table: str) -> SqlProgram[bool]:
-    """Return False if the open branch is known to have written nothing except its marker and ``key_table``.
+def count_writes(dialect: Dialect) -> SqlProgram[int]:
+    """Return the value to pass to ``may_have_written`` later. Only MySQL and MariaDB need a statement for it."""
+    if dialect.name in _QUERIES:
+        return 0
+    return sum(int(count) for _, count in (yield Statement(_WRITE_COUNTERS, reads=True)).rows)
 
-    MySQL and MariaDB do not show an ordinary user what a transaction has written, so the result there is True.
-    """
+
+def may_have_written(dialect: Dialect, key_table: str, writes_before: int) -> SqlProgram[bool]:
+    """Return False if the open branch is known to have written nothing except its marker and ``key_table``."""
     if (query := _QUERIES.get(dialect.name)) is None:
-        return True
+        return (yield from count_writes(dialect)) != writes_before
     return bool((yield Statement(query.format(marks=dialect.marks, keys=key_table), reads=True)).rows)

@@ -21,7 +21,7 @@ from raftcoord._internal import user_code
 from raftcoord._internal.env import wall_ms
 from raftcoord.api.tickets import RECEIPT_HEADER, Receipt, ReceiptState, Ticket
 from raftcoord.client.txn.joined.calls import make_declined_error
-from raftcoord.client.txn.joined.sending import OutgoingRequest
+from raftcoord.client.txn.joined.sending import OutgoingRequest, is_bug
 from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
 from raftcoord.client.txn.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
 from raftcoord.django import handover, private
@@ -172,6 +172,8 @@ class Rehearsal:
         try:
             response = user_code.call(sending.with_ticket(ticket))
         except Exception as error:
+            if is_bug(error):
+                raise
             raise self.aborted(f"the service did not respond: {type(error).__name__}", service) from error
         receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
         if receipt == Receipt(call_id, ReceiptState.DECLINED):

@@ -169,6 +169,8 @@ def test_tx_http_works_with_mock_service() -> None:
     results = [checkout(partial(mock, state)) for state in ("prepared", "declined", "failed")]
     assert (results, rows()) == (["committed", "declined 402", "retry"], (2, 0))
     assert [each.status_code for each in async_to_sync(in_parallel)()] == [200, 200]
+    with pytest.raises(TypeError), caller():
+        tx.http("wallet", lambda headers: len(None))
     for savepoint in (transaction.atomic, caller):
         with pytest.raises(Aborted, match="savepoint"), caller(), suppress(KeyError), savepoint():
             raise KeyError(tx.http("wallet", mock))

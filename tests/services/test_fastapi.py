@@ -134,14 +134,15 @@ def test_redirect_is_success_only_after_a_write(services: Services, stock: Stock
             return int(order.http("stock", stock.web.post, path, headers={"Key": key}).status_code)
 
     def read(session: Any) -> Response:
-        with suppress(KeyError), session.begin_nested():
-            spend(session)
-            raise KeyError
+        if services.banks["stock"].kind != "mariadb":  # there, a write counts even after its rollback
+            with suppress(KeyError), session.begin_nested():
+                spend(session)
+                raise KeyError
         session.get(Account, "alice", with_for_update=True)
         return Response(status_code=302)
 
-    key, detects_writes = str(uuid4()), services.banks["stock"].kind != "mariadb"
-    for stock.view in [ending_with(Response(status_code=307)), *[read] * detects_writes]:
+    key = str(uuid4())
+    for stock.view in [ending_with(Response(status_code=307)), read]:
         for path in ("/key", "/take"):
             with pytest.raises(Aborted, match="redirected"):
                 buy(path)
