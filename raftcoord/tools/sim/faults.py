@@ -495,6 +495,12 @@ def _delay_voter_behind_learner(run: Nemesis, fault: Fault) -> None:
     run.adversaries.append(LaggingVoterAdversary(run.world, run.rng, fault.until, done))
 
 
+@_fault_kind("stop-instance", 6, 0.5, INSTANCE)
+def _stop_instance(run: Nemesis, fault: Fault) -> None:
+    """One instance of a participant is stopped gracefully and restarted, as in a deploy."""
+    run.world.stop_participant(fault.who[0])
+
+
 # -- services and databases ---------------------------------------------------------------------------------------
 
 

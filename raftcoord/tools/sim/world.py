@@ -219,7 +219,7 @@ class World:
         process.spawn(self._serve(machine.name, machine.worker), "worker")
 
     async def _serve(self, name: str, worker: Worker) -> None:
-        """Run a participant's worker, and schedule a restart if the participant or its storage fails."""
+        """Run a participant's worker, and schedule a restart if it stops or fails."""
         try:
             await worker.run()
         except (StorageError, ParticipantFailed) as error:
@@ -229,6 +229,17 @@ class World:
             raise Killed from None
         except RaftcoordError as error:
             self.broken(f"{name}: its worker ended: {error!r}")
+        else:
+            self.log(name, "has stopped")
+            self.loop.schedule_after(_RESTART_DELAY_S, self.start, name)
+            self.kill(name)
+            raise Killed
+
+    def stop_participant(self, name: str) -> None:
+        """Stop a participant's process gracefully, like SIGTERM. It restarts soon after its exit."""
+        machine = self.machines[name]
+        if machine.process is not None and machine.worker is not None:
+            machine.process.call(machine.worker.stop)
 
     def client(self, name: str, at: str = "", prefer: str = "") -> tuple[Process, AsyncClient]:
         """Start a process with a real client that connects to node ``at`` (default: all nodes).
