@@ -124,7 +124,7 @@ class Resource:
         self._is_running = self._is_stopping = self._is_joined_database = False
         self._has_joined = has_joined
         self._busy_at = -math.inf
-        """When the resolver last received the outcome of a joined branch."""
+        """When the resolver last committed a joined branch."""
         self._url = config.url()
         self._database = config.database()
         self.pause = PauseController(
@@ -195,7 +195,7 @@ class Resource:
             if report is None:
                 return
             prepared = len(report.prepared)
-            # While outcomes arrive, paused resolvers may have callers. They resume within one report interval.
+            # While commits arrive, paused resolvers may have callers. They resume within one report interval.
             if not prepared and self._now() > self._busy_at + _SUCCESSOR_WAIT_S:
                 return
             time.sleep(_ONCE_DELAY_S_MAX)
@@ -220,8 +220,9 @@ class Resource:
         sweep = self._sweep
         if sweep is None or not sweep.joins:
             return []
-        self._busy_at = self._now()
         done = self._run_and_record_errors(lambda: sweep.carry_out(outcomes)) or []
+        if any(each.verdict is Verdict.COMMIT for each in done):  # aborts continue to arrive while the service is down
+            self._busy_at = self._now()
         self.tally.outcomes.update(each.verdict for each in done)
         return [each.txid for each in done]
 

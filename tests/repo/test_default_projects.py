@@ -93,7 +93,7 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
 
     run("-m", "django", "startproject", "mysite", ".")
     (readme,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.S)
-    mock = block("python", "from unittest import mock\nfrom django.http")
+    mock = block("python", "from unittest import mock\nimport httpx")
     tags = re.findall(r"`(\{% .*? %\})`", (GUIDES / "django.md").read_text())
     files = {
         "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,

@@ -14,6 +14,7 @@ import pytest
 from sqlalchemy import create_engine
 
 from raftcoord import COMMIT, Aborted, Client, TxId, Unavailable, limits
+from raftcoord.api.operations import FINISH
 from raftcoord.api.problems import is_stopping
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
@@ -71,6 +72,18 @@ def test_last_resolver_waits_for_its_caller(client: Client, start: Start, name: 
         until(lambda: any(map(is_stopping, reports(client, name))))
         assert not closed.done()
     assert (pg.balance(), pg.prepared()) == (99, [])
+
+
+def test_failing_orders_do_not_delay_a_stop(
+    client: Client, start: Start, name: str, pg: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(resource, "_SUCCESSOR_WAIT_S", 3600)
+    monkeypatch.setattr(limits, "STOP_DRAIN_MS", 40_000)
+    set_join_flag(pg, name, client.cluster_id())
+    service = start(resolver=True)
+    until(lambda: client.ask(FINISH, TxId.new(), [name]) or True)
+    with ThreadPoolExecutor() as pool:
+        assert pool.submit(service.close).result(30) is None
 
 
 def test_paused_resolver_takes_over_from_stopping_ones(
