@@ -15,9 +15,11 @@ from raftcoord.steps.floor import PollFloor
 from raftcoord.steps.scheduler import Scheduler
 from raftcoord.steps.siblings import SiblingDatabases
 from raftcoord.steps.states import Job, JobState, Stage, Transition
+from raftcoord.steps.worker import StepWorker
 from tests.steps.provider import confirm
 from tests.steps.shop import EACH, POSTGRESQL, Shop
-from tests.steps.workers import fill
+from tests.steps.workers import fill, start_worker
+from tests.support.until import until
 
 POLL_MS = 400
 CYCLE = 64
@@ -178,3 +180,15 @@ def test_claim_that_commits_late_is_settled(shop: Shop, poller: Poller) -> None:
     for _ in range(CYCLE):
         poller.poll()
     assert [step.state for step in shop.steps()] == [JobState.COMMITTED]
+
+
+@POSTGRESQL
+def test_closing_worker_runs_a_task_that_committed_late(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(StepWorker, "_next_delay_s", lambda *_, is_stopping: 0.01 if is_stopping else 3600)
+    tasks, task = shop.store.tasks, add_task(shop)
+    worker = start_worker(shop)
+    until(lambda: tasks.get(task.id).state is JobState.DONE)
+    late = task._replace(id="late", due_ms=task.due_ms - HOUR_MS).to_row(is_step=False)
+    tasks._pool.run(lambda session: session.run(tasks.table.insert_new(late)))
+    worker.close()
+    assert tasks.get("late").state is JobState.DONE
