@@ -58,6 +58,8 @@ def start_worker_with_server() -> None:
         runtime.start_worker_soon(functools.partial(_wait_until_loaded, threading.get_ident(), greenlets.current()))
     elif "gunicorn.arbiter" in callers:
         _start_in_gunicorn_workers()
+    if worker := getattr(sys.modules.get("gunicorn.workers.sync"), "SyncWorker", None):
+        _close_listeners_after_run(worker)
     if "waitress.runner" in callers or _is_runserver(callers):
         _exit_on_sigterm()
     stop_worker_with_uvicorn()
@@ -84,6 +86,23 @@ def _wrap_shutdown(server: Any) -> None:
             await asyncio.to_thread(stop_worker)
 
     server.shutdown = shut_down_and_stop
+
+
+@functools.cache
+def _close_listeners_after_run(worker: Any) -> None:
+    """Patch gunicorn's synchronous worker, which keeps its listening sockets until its process ends.
+
+    Requests would queue there while the exit hooks wait, and then be reset. A refused connection can be retried.
+    """
+    run = worker.run
+
+    @functools.wraps(run)
+    def run_and_close(self: Any) -> None:
+        run(self)
+        for listener in self.sockets:
+            listener.close()
+
+    worker.run = run_and_close
 
 
 def _exit_on_sigterm() -> None:

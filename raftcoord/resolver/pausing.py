@@ -102,13 +102,14 @@ class PauseController:
         return bool(is_peer and other_id != own_id and (self.is_on or is_better))
 
 
-def has_successor(own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]]) -> bool:
-    """Return whether a working resolver with the same database and the same URL or user is not stopping."""
+def has_successor(own: Mapping[str, Any], reports: Iterable[Mapping[str, Any]], within_s: float) -> bool:
+    """Return whether an equivalent resolver has reported within ``within_s`` that it works and is not stopping."""
     own_id, login = own["reporter"], read_login_hash(own["reporter"])
 
     def is_equal(other_id: str) -> bool:
         length = _DATABASE_PREFIX_LENGTH if login and read_login_hash(other_id) == login else _PEER_PREFIX_LENGTH
         return bool(other_id != own_id and other_id[:length] == own_id[:length])
 
-    live = (each for each in reports if each["branch"] == own["branch"] and each["ago_ms"] < _REPORT_TTL_S * 1000)
+    ago_ms_max = min(within_s, _REPORT_TTL_S) * 1000
+    live = (each for each in reports if each["branch"] == own["branch"] and each["ago_ms"] < ago_ms_max)
     return any(is_equal(each["reporter"]) and not each["trouble"] and not is_stopping(each) for each in live)

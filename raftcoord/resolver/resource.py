@@ -183,18 +183,20 @@ class Resource:
         self._is_stopping = True
         self.pause.end()
         announce()
-        prepared = 0
+        prepared, announced_at = 0, self._now()
         while self._now() < until and not self.trouble:
-            try:
-                if has_successor({"branch": self.name, "reporter": self.reporter}, self._fetch_reports()):
-                    return
-            except RaftcoordError:
-                return
             with self.sweeping:
                 report = self.look()
             if report is None:
                 return
             prepared = len(report.prepared)
+            # An older report may be from a resolver that has since ended without announcing it.
+            within_s = self._now() - announced_at if prepared else math.inf
+            try:
+                if has_successor({"branch": self.name, "reporter": self.reporter}, self._fetch_reports(), within_s):
+                    return
+            except RaftcoordError:
+                return
             # While commits arrive, paused resolvers may have callers. They resume within one report interval.
             if not prepared and self._now() > self._busy_at + _SUCCESSOR_WAIT_S:
                 return

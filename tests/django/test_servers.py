@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shlex
 import signal
+import socket
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -149,6 +151,11 @@ def serving(shop: Example, name: str) -> Iterator[tuple[subprocess.Popen[bytes],
                 os.killpg(server.pid, signal.SIGKILL)
 
 
+def is_refused(port: int) -> bool:
+    with socket.socket() as probe:
+        return probe.connect_ex(("127.0.0.1", port)) == errno.ECONNREFUSED
+
+
 def post(port: int, path: str) -> str:
     with closing(HTTPConnection("127.0.0.1", port, timeout=90)) as connection:
         connection.request("POST", path)
@@ -159,7 +166,10 @@ def post(port: int, path: str) -> str:
 
 @pytest.mark.parametrize(
     "name",
-    [name if name in ("gevent", "uvicorn") else pytest.param(name, marks=pytest.mark.nightly) for name in SERVERS],
+    [
+        name if name in ("gevent", "uvicorn", "gunicorn") else pytest.param(name, marks=pytest.mark.nightly)
+        for name in SERVERS
+    ],
 )
 def test_worker_starts_and_stops_with_server(shop: Example, name: str, capfd: pytest.CaptureFixture[str]) -> None:
     noted, begun, signalled, ended = files = [shop.path / each for each in ("noted", "begun", "signalled", "ended")]
@@ -175,6 +185,8 @@ def test_worker_starts_and_stops_with_server(shop: Example, name: str, capfd: py
         post(port, "/order")
         assert int(post(port, "/count")) == orders + 1
         os.kill(pid if name == "runserver" else server.pid, signal.SIGTERM)  # the reloader would kill its child
+        if name == "gunicorn":
+            until(lambda: is_refused(port), "the port to close while the task is running", 5)
         signalled.touch()
         server.wait(60)
     assert ended.exists()

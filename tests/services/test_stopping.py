@@ -65,7 +65,9 @@ def reports(client: Client, name: str) -> list[Any]:
 
 
 def test_last_resolver_waits_for_its_caller(client: Client, start: Start, name: str, pg: PostgreSqlBank) -> None:
-    service = start(resolver=True)
+    service, silent = start(resolver=True), start(resolver=True)
+    until(lambda: len(reports(client, name)) == 2)
+    silent.close()  # it has not served a caller, so it does not announce its stop
     with ThreadPoolExecutor() as pool, client.transaction(timeout=20) as tx:
         tx.http(name, serve, service, name, pg.url, [])
         closed = pool.submit(service.close)
