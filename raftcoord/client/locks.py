@@ -68,6 +68,8 @@ class AsyncLock:
         self._until = 0.0
         self._why = ""
         self._pid = os.getpid()
+        self._ticket_names, self._is_ticket_shared = frozenset(self.names), shared
+        """What the ticket holds. It can differ from what this object asks for; see ``_reuse_kept``."""
         self._flow: LockOwner
         self._use: LockUse
         self._loop: asyncio.AbstractEventLoop
@@ -125,8 +127,10 @@ class AsyncLock:
                     "object with client.lock()"
                 )
             self._use = use
-            for kept in use.take_kept():
-                self._reuse_or_release(cast("AsyncLock", kept))
+            self._ticket_names, self._is_ticket_shared = frozenset(self.names), self._shared
+            for finished in use.take_finished():
+                cast("AsyncLock", finished)._release_kept()
+            self._reuse_kept(cast("list[AsyncLock]", use.take_kept()))
             return await self._request_ticket(flow)
         except BaseException:
             use.is_over = True
@@ -134,15 +138,36 @@ class AsyncLock:
         finally:
             use.is_waiting = False
 
-    def _reuse_or_release(self, kept: AsyncLock) -> None:
-        """Take over the ticket of an equal lock that this joined function held earlier. Release any other lock."""
-        if (kept._lease, kept.names, kept._shared) == (self._lease, self.names, self._shared) and not kept.lost:
+    def _reuse_kept(self, found: list[AsyncLock]) -> None:
+        """Use the overlapping locks that this joined function has held earlier. Releasing them could lose an update.
+
+        Only the missing names are then requested. If none is missing, this object takes over an earlier ticket.
+        """
+        for lost in [each for each in found if each.lost]:
+            found.remove(lost)
+            lost._release_kept()
+        if not found:
+            return
+        missing = self._ticket_names.difference(*(each._ticket_names for each in found))
+        is_upgrade = not self._shared and any(each._is_ticket_shared for each in found)
+        is_refused = is_upgrade or (not missing and found[0]._lease is not self._lease)
+        kept = None if is_refused or missing else found.pop(0)
+        self._ticket_names = self._use.names = missing if kept is None else kept._ticket_names
+        for each in found:
+            each._use.finish(each, False, waits=False)  # the transaction keeps it again
+        if is_refused:
+            raise LocalProtocolError(
+                f"this joined function keeps its earlier lock on {', '.join(self.names)} until its caller's commit, so "
+                "it cannot acquire it exclusively after shared, or with another ttl. Use the same options both times"
+            )
+        if kept is not None:
             self._number, self._token, self._until, self._flow = kept._number, kept._token, kept._until, kept._flow
-            self._why, self._pid = "", kept._pid
+            self._why, self._pid, self._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
             self._lease.move_ticket(self._number, self)
-        else:
-            kept._flow.reset()
-            kept._release_from_thread(waits=False)
+
+    def _release_kept(self) -> None:
+        self._flow.reset()
+        self._release_from_thread(waits=False)
 
     async def _request_ticket(self, flow: LockOwner) -> Self:
         lease, now = self._lease, self._locking.now
@@ -174,7 +199,8 @@ class AsyncLock:
     async def _wait_for_grant(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
         lease, locking = self._lease, self._locking
-        request = lease.id, self._number, self.names, self._shared, locking.program, flow.number, lease.ttl_ms
+        names = tuple(name for name in self.names if name in self._ticket_names)
+        request = lease.id, self._number, names, self._shared, locking.program, flow.number, lease.ttl_ms
         while True:
             left = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000)
             try:

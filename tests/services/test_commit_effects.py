@@ -14,7 +14,7 @@ import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import event
 
-from raftcoord import Deadlock, Declined, NotLocked, Refused
+from raftcoord import COMMIT, Deadlock, Declined, LocalProtocolError, NotLocked, Refused
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations.sqlalchemy import JoinTicket
@@ -127,6 +127,15 @@ def test_lock_is_held_until_caller_ends(services: Services, place: str, commits:
         assert services.banks["stock"].balance() == 100 - commits
 
 
+def test_commit_listener_can_take_the_lock_around_its_view(services: Services) -> None:
+    session, locked, found = services.sessions("stock")(), contextmanager(hold)(services.client.lock("alice")), []
+    event.listen(session, "after_commit", lambda _: found.append(is_locked(services, timeout=5)))
+    with checkout(services, locked(serve(session, spend))):
+        pass
+    wait_for_hooks(services)
+    assert (found, is_locked(services, timeout=5)) == ([False], False)
+
+
 def hold(lock: Any) -> Iterator[None]:
     with lock:
         yield
@@ -154,6 +163,34 @@ def test_function_can_acquire_its_lock_again(services: Services) -> None:
         assert tokens[0] == tokens[1] < tokens[2]
         assert is_locked(services)
     assert not is_locked(services, timeout=60)
+
+
+def test_overlapping_lock_keeps_all_earlier_names(services: Services) -> None:
+    def view(session: Any) -> None:
+        with services.client.locks(["alice", "bob"]):
+            spend(session)
+        for name in ("alice", "bob"):
+            with services.client.lock(name, timeout=1):
+                pass
+        with pytest.raises(LocalProtocolError, match="same options"), services.client.lock("bob", ttl=59):
+            pass
+        with services.client.locks(["bob", "carol"], timeout=1):
+            pass
+
+    with checkout(services, serve(services.sessions("stock")(), view)):
+        assert [is_locked(services, name) for name in ("alice", "bob", "carol")] == [True] * 3
+    assert not any(is_locked(services, name, timeout=30) for name in ("alice", "bob", "carol"))
+
+
+def test_outage_of_another_service_does_not_keep_the_lock(services: Services) -> None:
+    locked = contextmanager(hold)(services.client.lock("alice"))
+    with suppress(KeyError), services.client.transaction(timeout=60) as tx:
+        tx.http("stock", locked(serve(services.sessions("stock")(), spend)))
+        services.client.decide(tx.txid, COMMIT, ["stock", "absent"])
+        assert not is_locked(services, timeout=20)
+        services.client.complete(tx.txid, ["absent"])
+        raise KeyError
+    wait_for_hooks(services)
 
 
 def test_refusal_releases_lock_before_caller_ends(services: Services) -> None:

@@ -12,6 +12,7 @@ from weakref import ref
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.joined.locks import JoinedLocks
+from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -179,7 +180,14 @@ class TransactionBlock:
             await self._coordinator.resolve(doubt)
         finally:
             if self._joined_locks is not None:
-                self._joined_locks.end(self._coordinator.defer if self._coordinator.has_committed else None)
+                self._keep_joined_locks(self._joined_locks)
+
+    def _keep_joined_locks(self, locks: JoinedLocks) -> None:
+        locks.end(self._coordinator.defer if self._coordinator.has_committed else None)
+        if locks.has_locks and self._request is not None and (join := self._request.join) is not None:
+            # The outage of another service must not keep this one's locks.
+            hooks = get_join_state(self._services).hooks
+            hooks.add_early(join.ticket.txid, join.ticket.resource, join.branches, locks.release_all)
 
     async def _abandon(self, error: BaseException | None) -> None:
         try:

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import atexit
 import logging
+import math
 import os
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -31,6 +32,7 @@ _RUNNER_THREADS_MAX: Final = 40
 _POLL_S_MIN: Final = 0.02
 _POLL_S_MAX: Final = 2.0
 _REQUEST_TIMEOUT_S: Final = 1.0
+_OTHER_BRANCHES_WAIT_S: Final = 1.0
 _DRAIN_TIMEOUT_S: Final = limits.STOP_DRAIN_MS / 1000
 """How long ``close`` waits for pending hooks (s)."""
 
@@ -40,6 +42,9 @@ class _HookEntry:
     hooks: list[Hook] = field(default_factory=list)
     since: float = field(default_factory=monotonic)
     ask_at: float = 0.0
+    early: list[tuple[Collection[str], Hook]] = field(default_factory=list)
+    """Hooks that do not wait long for other branches than the listed ones."""
+    committed_at: float = math.inf
 
 
 class WaitingHooks:
@@ -77,6 +82,12 @@ class WaitingHooks:
                 self._is_registered = True
                 atexit.register(self.close)
 
+    def add_early(self, txid: TxId, branch: str, needed: Collection[str], hook: Hook) -> None:
+        """Call ``hook`` if the branches ``needed`` have committed, and another one delays the hooks from ``add``."""
+        with self._changed:
+            if (entry := self._waiting.get((txid, branch))) is not None:
+                entry.early.append((needed, hook))
+
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for all hooks to run. Return False on timeout."""
         with self._changed:
@@ -103,19 +114,28 @@ class WaitingHooks:
             for key, each in due:
                 age_s = monotonic() - each.since
                 each.ask_at = monotonic() + min(age_s / 4, _POLL_S_MAX)
-                if (is_committed := self._fetch_outcome(*key)) is not None:
+                if (is_committed := self._fetch_outcome(*key, each)) is not None:
                     self._dispatch_hooks(key, is_committed)
                 elif age_s > limits.WAITING_HOOK_MS_MAX / 1000:
                     self._drop_hooks(key, "it has not finished within an hour")
 
-    def _fetch_outcome(self, txid: TxId, branch: str) -> bool | None:
+    def _fetch_outcome(self, txid: TxId, branch: str, entry: _HookEntry) -> bool | None:
         with suppress(RaftcoordError):
             row = self._side_channel.ask(operations.SHOW, txid, seconds=_REQUEST_TIMEOUT_S)
             if row is not None and row["state"] is not State.UNDECIDED:
                 if row["state"] is not State.COMMITTED or branch not in row["branches"]:
                     return False
-                return None if row["outstanding"] else True
+                if not row["outstanding"]:
+                    return True
+                self._call_early_hooks(txid, entry, set(row["outstanding"]))
         return None
+
+    def _call_early_hooks(self, txid: TxId, entry: _HookEntry, outstanding: set[str]) -> None:
+        entry.committed_at = min(entry.committed_at, monotonic())
+        if monotonic() - entry.committed_at >= _OTHER_BRANCHES_WAIT_S:
+            for each in [each for each in entry.early if outstanding.isdisjoint(each[0])]:
+                entry.early.remove(each)
+                _call_hooks(txid, [each[1]], True)
 
     def _drop_hooks(self, key: tuple[TxId, str], why: str) -> None:
         _log.error("the hooks of transaction %s do not run, because %s. A task would not be lost", key[0], why)

@@ -22,6 +22,8 @@ from raftcoord.client.txn.locks import LockOwner
 _context_uses: Final[ContextVar[tuple[LockUse, ...]]] = ContextVar("raftcoord_lock_uses", default=())
 _request_uses: Final[ContextVar[list[LockUse] | None]] = ContextVar("raftcoord_request_lock_uses", default=None)
 _running: Final[ContextVar[tuple[JoinedLocks, ...]]] = ContextVar("raftcoord_joined_locks", default=())
+_finished: Final[ContextVar[JoinedLocks | None]] = ContextVar("raftcoord_finished_locks", default=None)
+"""The transaction whose hooks are running in this thread. A hook may instead run in a copy of the request's context."""
 
 
 class KeptLock(Protocol):
@@ -39,6 +41,7 @@ class LockUse:
         self.names, self.owner = frozenset(names), owner
         self.is_waiting, self.is_over = True, False
         self.transactions: list[JoinedLocks] = []
+        self._finished = [each for each in (_finished.get(), *_running.get()) if each and each.is_finished]
         _context_uses.set((*(each for each in _context_uses.get() if not each.is_over), self))
         if (of_request := _request_uses.get()) is not None:
             of_request.append(self)
@@ -48,6 +51,11 @@ class LockUse:
     def take_kept(self) -> list[KeptLock]:
         """Remove and return the locks that this request would wait for, although its own transaction keeps them."""
         return [lock for each in tuple(self.transactions) for lock in each.take_kept(self.names)]
+
+    def take_finished(self) -> list[KeptLock]:
+        """Remove and return the locks that this commit hook would wait for."""
+        finished, self._finished = self._finished, []
+        return [lock for each in finished for lock in each.take_late(self.names)]
 
     def keep(self, lock: KeptLock) -> bool:
         """Pass ``lock`` to a transaction that still needs it. Return False if there is none."""
@@ -66,12 +74,14 @@ class JoinedLocks:
 
     def __init__(self) -> None:
         self._mutex = threading.Lock()
-        self._is_running = True
+        self._is_running, self.is_finished = True, False
         self._defer: Callable[[Hook], None] | None = None
         """Set from the prepare until the outcome is known."""
         self._uses: list[LockUse] = []
         self._kept: list[tuple[LockUse, KeptLock]] = []
         """The locks that were released before the prepare."""
+        self._late: dict[LockUse, KeptLock] = {}
+        """The locks that were released after it. They cover the hooks, unless a hook acquires them."""
         for use in {*_context_uses.get(), *(_request_uses.get() or ())}:
             self.add(use)
         _running.set((*(each for each in _running.get() if each._is_running), self))
@@ -88,6 +98,10 @@ class JoinedLocks:
             self._kept = [each for each in self._kept if each not in found]
         return [lock for _, lock in found]
 
+    def take_late(self, names: frozenset[str]) -> list[KeptLock]:
+        with self._mutex:
+            return [self._late.pop(use) for use in tuple(self._late) if names & use.names]
+
     def keep(self, use: LockUse, lock: KeptLock) -> bool:
         with self._mutex:
             if self._is_running:
@@ -95,7 +109,8 @@ class JoinedLocks:
                     return False  # another task of the function needs the lock before the prepare
                 self._kept.append((use, lock))
             elif self._defer is not None:  # this is queued after the commit hooks, so the lock covers them too
-                self._defer(partial(self._finish_late, use, lock))
+                self._late[use] = lock
+                self._defer(partial(self._finish_late, use))
             return self._is_running or self._defer is not None
 
     def end(self, defer: Callable[[Hook], None] | None) -> None:
@@ -111,22 +126,38 @@ class JoinedLocks:
         else:
             self._finish(False, waits=False)  # this may be the thread of the lock's event loop
 
+    @property
+    def has_locks(self) -> bool:
+        return bool(self._uses)
+
+    def release_all(self, is_committed: bool | None) -> None:
+        """Release the locks without waiting for the hooks."""
+        self._finish(is_committed)
+        for use in tuple(self._late):
+            self._finish_late(use, is_committed)
+
     def _finish(self, is_committed: bool | None, *, waits: bool = True) -> None:
         if is_committed is not None:
             with self._mutex:
                 self._defer = None
+            self.is_finished = True
+            if waits:
+                _finished.set(self)
             for use in self._uses:
-                if not use.is_over:  # a lock can outlast many transactions
+                if not use.is_over and self in use.transactions:  # a lock can outlast many transactions
                     use.transactions.remove(self)
-        kept, self._kept, self._uses = self._kept, [], []
+        with self._mutex:
+            kept, self._kept, self._uses = self._kept, [], []
         for use, lock in kept:
             use.finish(lock, is_committed, waits=waits)
 
-    def _finish_late(self, use: LockUse, lock: KeptLock, is_committed: bool | None) -> None:
-        if is_committed is not None:
-            with self._mutex:
+    def _finish_late(self, use: LockUse, is_committed: bool | None) -> None:
+        with self._mutex:
+            lock = self._late.pop(use, None)
+            if is_committed is not None:
                 self._defer = None
-        use.finish(lock, is_committed)
+        if lock is not None:
+            use.finish(lock, is_committed)
 
 
 @contextmanager
