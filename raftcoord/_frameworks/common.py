@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
@@ -88,7 +89,7 @@ def run_with_retries(
             with block() as last:
                 result = finalize_result(last, work())
         except Exception as error:
-            if last is not None and last._coordinator.has_committed:  # never retry a commit or report it as refused
+            if last is not None and Integration(last).has_committed:  # never retry a commit or report it as refused
                 raise after_commit(error) from error
             is_translated = isinstance(error, RaftcoordError) or not isinstance(error, wrapped)
             if is_translated or error.__cause__ is None or not transient_cause(error.__cause__):

@@ -21,6 +21,7 @@ from django.db.transaction import TransactionManagementError
 
 from raftcoord._frameworks.common import CallLog
 from raftcoord._internal.user_code import await_result, call_blocking
+from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.operations import Operations, Scope
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases import drivers, registry
@@ -101,7 +102,7 @@ class BlockConnection:
         cannot be enlisted, ``advice`` is prepended to the error message.
         """
         wrapper = self.wrapper
-        self._atomic, self._operations = handover.claim_block(wrapper), tx._operations
+        self._atomic, self._operations = handover.claim_block(wrapper), Integration(tx).operations
         if self._atomic is None:
             wrapper.set_autocommit(False)
         self.raw = wrapper.connection

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import secrets
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
@@ -18,12 +17,13 @@ from django.db import connections, transaction
 
 from raftcoord import limits
 from raftcoord._internal import user_code
-from raftcoord._internal.env import wall_ms
-from raftcoord.api.tickets import RECEIPT_HEADER, Receipt, ReceiptState, Ticket
-from raftcoord.client.txn.joined.calls import make_declined_error
-from raftcoord.client.txn.joined.sending import OutgoingRequest, is_bug
+from raftcoord.client.txn.integration import Integration
+from raftcoord.client.txn.joined.calls import CallRules
+from raftcoord.client.txn.joined.sending import OutgoingRequest
 from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
 from raftcoord.client.txn.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
+from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django import handover, private
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
 from raftcoord.django.transaction import guard_step
@@ -42,7 +42,7 @@ _T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.steps")
 
-_TICKET_TTL_MS: Final = 10_000
+_TICKET_TTL_S: Final = 10.0
 
 STUBS: Final[dict[str, Callable[[Any], Any]]] = {}
 """The stub functions, keyed by participant name."""
@@ -108,8 +108,10 @@ class Rehearsal:
         self.txid = TxId.new()
         self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
         self._work: list[_RecordedJob] = []
+        self._rollback_only = RollbackOnly()
+        self._calls = CallRules(self.txid, self._rollback_only)
         self._services: dict[str, _PreparedCallMarker] = {}
-        self._operations = Operations(ConnectionLock(False, None))
+        self.operations = Operations(ConnectionLock(False, None))
         self._savepoints = contextlib.ExitStack()
         for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
             self._savepoints.push(block)
@@ -162,25 +164,18 @@ class Rehearsal:
 
         The service must be mocked. A real service refuses the ticket, because it is not signed with a node's key.
         """
-        sending, call_id = OutgoingRequest(send, args, options), secrets.token_hex(8)
-        if service in self._services:
-            raise LocalProtocolError(f"{service!r} is already part of this transaction, so it was not called")
-        ticket = Ticket(
-            "0" * 16, self.txid, call_id, validate_branch(service), wall_ms(), _TICKET_TTL_MS, ()
-        ).with_signature("")
-        self._services[service] = hook = _PreparedCallMarker()
+        sending = OutgoingRequest(send, args, options)
+        call = self._calls.add(service, self._branches.values(), _TICKET_TTL_S, "0" * 16, "")
         try:
-            response = user_code.call(sending.with_ticket(ticket))
-        except Exception as error:
-            if is_bug(error):
-                raise
-            raise self.aborted(f"the service did not respond: {type(error).__name__}", service) from error
-        receipt = Receipt.parse(response.headers.get(RECEIPT_HEADER))
-        if receipt == Receipt(call_id, ReceiptState.DECLINED):
-            del self._services[service]
-            raise make_declined_error(service, response, self.txid)
-        if receipt != Receipt(call_id, ReceiptState.PREPARED):
-            raise self.aborted("it did not prepare; in a TestCase, mock it with raftcoord.testing.receipt", service)
+            try:
+                response = user_code.call(sending.with_ticket(call.ticket))
+            except Exception as error:
+                raise self._calls.end_with_error(call, error) from error
+            self._calls.end(call, response)
+        except Aborted as error:
+            error.add_note("In a TestCase, mock the service with raftcoord.testing.receipt")
+            raise
+        self._services[service] = hook = _PreparedCallMarker()
         for alias in self._branches:
             transaction.on_commit(hook, using=alias)
         return cast("_T", response)
@@ -192,20 +187,20 @@ class Rehearsal:
 
     def _call_step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         arguments = dump_step_arguments(step, args, kwargs)
-        self._operations.check()
+        self.operations.check()
         earlier = self._reuse_or_undo_earlier_call(step, arguments)
         work = self._record_job(step, arguments, earlier)
         work.has_failed = True
         try:
             if work.result is UNKNOWN:
-                with self._operations.step_context(step.name):
+                with self.operations.step_context(step.name):
                     work.result = user_code.call(step.function, work.key, *args, **kwargs)
         except step._refusals:
             if earlier is None:
                 self._work.remove(work)
             raise
         stored = values.dump(work.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
-        self._operations.check()
+        self.operations.check()
         work.has_failed = False
         copy: _T = values.copy_value(work.result, stored)
         return copy
@@ -239,7 +234,7 @@ class Rehearsal:
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
-        self._operations.check()
+        self.operations.check()
         self._record_job(task, dump_task_arguments(task, args, kwargs))
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
@@ -253,7 +248,7 @@ class Rehearsal:
         self, function: Step[..., Any] | Task[...], arguments: str, earlier: _RecordedJob | None = None
     ) -> _RecordedJob:
         work = _RecordedJob(
-            function, str(TxId.new()), arguments, self._operations.current(), context.serialize_current()
+            function, str(TxId.new()), arguments, self.operations.current(), context.serialize_current()
         )
         if earlier is None:
             self._work.append(work)
@@ -275,7 +270,7 @@ class Rehearsal:
 
         Raises Aborted or LocalProtocolError in the same cases as a real transaction.
         """
-        self._operations.close()
+        self.operations.close()
         try:
             with contextlib.suppress(RolledBackError), self._savepoints:
                 if kind is not None:
@@ -283,10 +278,13 @@ class Rehearsal:
                 for alias, name in self._branches.items():
                     if connections[alias].needs_rollback:
                         raise self.aborted(NEEDS_ROLLBACK_MESSAGE, name)
+                self._calls.close(self._branches.values())
+                if failure := self._rollback_only.failure():
+                    raise failure.error
                 for service, hook in self._services.items():
                     if not self._is_registered_hook(hook):
-                        raise self.aborted("its call failed, or a savepoint around it was rolled back", service)
-                self._operations.check_finished(self.aborted)
+                        raise self.aborted("a savepoint around its call was rolled back", service)
+                self.operations.check_finished(self.aborted)
         finally:
             self._undo_steps_and_schedule_tasks()
 
@@ -300,6 +298,10 @@ class Rehearsal:
         for work in kept:
             if isinstance(work.function, Task):
                 transaction.on_commit(work.run, using=alias)
+
+
+def operations_of(tx: Transaction | Rehearsal) -> Operations:
+    return tx.operations if isinstance(tx, Rehearsal) else Integration(tx).operations
 
 
 def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> None:

@@ -11,6 +11,7 @@ from django.db import connections, transaction
 
 from raftcoord._frameworks.common import CallLog
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE, BlockConnection
@@ -42,7 +43,7 @@ class BlockTransaction(Transaction):
     ) -> None:
         super().__init__(client, timeout, wait=wait, request=request, isolation_level=isolation_level)
         self._held = held
-        self._defers_undo = True
+        Integration(self).postpone_undo()
         self.calls = CallLog()
         self.before_work = functools.partial(self.calls.before_call, self)
 
@@ -125,7 +126,7 @@ def guard_step(tx: Transaction | Rehearsal, branches: Mapping[str, str], depths:
     """
 
     def warn_and_execute(execute: Callable[..., Any], *statement: Any) -> Any:
-        tx._operations.warn_in_step()
+        (Integration(tx).operations if isinstance(tx, Transaction) else tx.operations).warn_in_step()
         return execute(*statement)
 
     with ExitStack() as stack:

@@ -39,6 +39,7 @@ from zope.interface import implementer
 from raftcoord._frameworks.common import require_sync_client, roll_back
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.retry import is_retryable
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.isolation import parse_isolation_level
@@ -84,7 +85,7 @@ def join(
     with contextlib.suppress(KeyError):
         found: DataManager = current.data(client)
         if not found.is_over:
-            if level not in (None, found._transaction._isolation_level):
+            if level not in (None, Integration(found._transaction).isolation_level):
                 raise LocalProtocolError(
                     f"isolation_level={level!r} cannot be applied, because the transaction has begun; pass it to the "
                     "first call of join()"

@@ -120,7 +120,7 @@ class SimulatedProcess:
                 self._record_visit(point, coordinator)
             if not self.is_dead:
                 return
-        services = coordinator and coordinator._services
+        services = coordinator and coordinator.services
         if services and services.in_loop and asyncio._get_running_loop():
             dying = self._simulate_death(asyncio.wrap_future, is_first=not was_dead)
             await dying if services.wait is None else services.wait(dying)
@@ -164,8 +164,8 @@ class SimulatedProcess:
                 for coordinator, loop in list(self.transactions.items()):
                     if loop is None:
                         self._wrappers += _disconnect_pooled(coordinator)
-                        run_now(_disconnect(coordinator))
-                    elif not coordinator._has_closed:
+                        run_now(coordinator.disconnect())
+                    elif not coordinator.has_closed:
                         await waiting(asyncio.run_coroutine_threadsafe(_disconnect_in_loop(coordinator), loop))
                 for wrapper in _django_connections():
                     if wrapper.in_atomic_block:  # connections that are not enlisted hold locks too
@@ -185,23 +185,16 @@ async def _wait_blocking(future: Future[None]) -> None:
     future.result()
 
 
-async def _disconnect(coordinator: ClientCoordinator) -> None:
-    coordinator._side_channel.stop_heartbeats(coordinator.internal_txid)
-    await coordinator._io.close_all([each.session for each in coordinator._branches if not each.ended])
-    for branch in coordinator._branches:
-        branch.ended = True
-
-
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
     """Close the transaction's pooled driver connections, and yield the SQLAlchemy Connections that wrap them.
 
     The SQLAlchemy Connections are not invalidated until later. Extensions keep references to them, and would fail on a
     Connection that is invalidated but still open.
     """
-    for branch in coordinator._branches:
+    for branch in coordinator.open_branches:
         session: Any = branch.session
         wrapper = getattr(session, "_outer", None)
-        if wrapper is not None and not (branch.ended or wrapper.closed or wrapper.invalidated):
+        if wrapper is not None and not (wrapper.closed or wrapper.invalidated):
             session._set_dbapi_connection(session.connection)
             wrapper.connection.invalidate()
             branch.ended = True
@@ -209,11 +202,11 @@ def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
 
 
 def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, None]:
-    if coordinator._services.wait is None:
-        return _disconnect(coordinator)
+    if coordinator.services.wait is None:
+        return coordinator.disconnect()
     from raftcoord.integrations.sqlalchemy.internals import greenlet_spawn
 
-    return greenlet_spawn(run_now, _disconnect(coordinator))
+    return greenlet_spawn(run_now, coordinator.disconnect())
 
 
 def _django_connections() -> list[Any]:
@@ -296,7 +289,7 @@ class ProcessRunner(Hook):
 
     def on_begin(self, coordinator: ClientCoordinator) -> None:
         if (process := self._current) is not None:
-            loop, in_loop = asyncio._get_running_loop(), coordinator._services.in_loop
+            loop, in_loop = asyncio._get_running_loop(), coordinator.services.in_loop
             process.transactions[coordinator] = loop if in_loop else None
             if loop and not in_loop:
                 process.blocked_loops.add(loop)

@@ -39,6 +39,7 @@ from raftcoord._internal.user_code import (
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.settings import ClientSettings
+from raftcoord.client.txn.integration import services_of
 from raftcoord.config import Address, Config, NodeConfig, Timing
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
@@ -126,8 +127,8 @@ class OneNodeCluster:
         """Create an AsyncClient. You must close it in the event loop that uses it."""
         self._check_open()
         client = AsyncClient.from_config(self.config, **{"name": "test", **options})
-        client._settings.around_home_commit = self._relay.inject_commit_fault
-        self._clients.append(client._settings)
+        services_of(client).settings.around_home_commit = self._relay.inject_commit_fault
+        self._clients.append(services_of(client).settings)
         return client
 
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:

@@ -70,13 +70,13 @@ class Recovery:
     def recover_after(self, process: SimulatedProcess) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
         for each in process.transactions:
-            prepared = [branch.gid.branch for branch in each._branches if branch.touched]
-            if process.is_dead and (prepared or each._must_record) and not each._is_local:
-                self._client.resolve(each._txid)
-            if process.is_dead or not each.has_committed or each._left_to_resolver:
-                for name in (*prepared, *each.service_calls.used_branches.intersection(self._resources)):
+            remains = each.list_remains()
+            if process.is_dead and remains.needs_decision:
+                self._client.resolve(each.internal_txid)
+            if process.is_dead or not each.has_committed or remains.is_left_to_resolver:
+                for name in (*remains.databases, *each.service_calls.used_branches.intersection(self._resources)):
                     self._sweep(self._resources[name])
-            if (names := each._calls.list_unfinished()) and (process.is_dead or each.is_over):
+            if (names := remains.participants) and (process.is_dead or each.is_over):
                 self._client.ask(operations.FINISH, each.internal_txid, names, timeout=_TIMEOUT_S)
         self._finish_participants()
         if process.is_dead:

@@ -10,6 +10,7 @@ from functools import partial
 from typing import Any
 
 import pytest
+import requests
 from asgiref.sync import async_to_sync
 from django.db import connections, transaction
 from django.http import Http404, HttpResponse, StreamingHttpResponse
@@ -155,6 +156,20 @@ def test_async_view_error_includes_receipt(raftcoord_django: Any) -> None:
 
 def mock(state: str = "prepared", *, headers: dict[str, str]) -> Any:
     return HttpResponse(status=200 if state == "prepared" else 402, headers=receipt(headers, state))
+
+
+@pytest.mark.usefixtures("either")
+def test_test_case_judges_calls_as_production_does() -> None:
+    def raise_for_status(state: str, *, headers: dict[str, str]) -> None:
+        raise requests.HTTPError(response=mock(state, headers=headers))
+
+    with caller(), pytest.raises(Declined):
+        tx.http("wallet", raise_for_status, "declined")
+    with pytest.raises(Aborted) as raised, caller(), suppress(Aborted):
+        tx.http("wallet", lambda headers: HttpResponse(status=404))
+    assert not raised.value.cause.retryable
+    with pytest.raises(Aborted, match="redirected"), caller():
+        tx.http("wallet", lambda headers: HttpResponse(status=307, headers=receipt(headers)))
 
 
 @pytest.mark.usefixtures("either")

@@ -138,6 +138,30 @@ def client_imports() -> dict[str, set[str]]:
     }
 
 
+def test_frameworks_use_no_private_name_of_the_client() -> None:
+    """They use client/txn/integration.py instead. A name that the frameworks define themselves is not the client's."""
+    frameworks = {"django", "fastapi", "integrations", "_frameworks", "testing"}
+
+    def is_in(path: Path, packages: set[str]) -> bool:
+        return path.relative_to(ROOT).parts[1] in packages
+
+    def defined(packages: set[str]) -> set[str]:
+        nodes = [node for path in sources() if is_in(path, packages) for node in nodes_of(path)]
+        stored = {node.attr for node in nodes if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)}
+        return stored | {node.name for node in nodes if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)}
+
+    always = {"_coordinator", "_operations", "_home", "_request", "_services", "_settings", "_io", "_txid"}
+    others = defined(frameworks | {"steps"}) | {"_make", "_replace"}
+    private = {name for name in defined({"client"}) - others if re.fullmatch("_[a-z].*", name)} | always
+
+    def violations(path: Path) -> Iterator[str]:
+        for node in nodes_of(path) if is_in(path, frameworks) else ():
+            if isinstance(node, ast.Attribute) and node.attr in private and getattr(node.value, "id", "") != "self":
+                yield f"{location(path, node)}: {node.attr} is private to the client; use Integration"
+
+    assert_no_violations(violations)
+
+
 def test_client_has_no_import_cycle() -> None:
     order = list(TopologicalSorter(client_imports()).static_order())  # raises CycleError, which names the modules
     assert order.index("raftcoord.client.txn.coordinator") < order.index("raftcoord.client.synchronous")

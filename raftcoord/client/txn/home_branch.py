@@ -280,6 +280,11 @@ class HomeBranch:
             await self._coordinator.discard_branch(self._own[1])
             self.release()
 
+    def forget_branch(self, branch: EnlistedBranch) -> None:
+        """Stop using ``branch``, which is about to be discarded."""
+        if self._branch is branch:
+            self._branch = None
+
     async def on_branch_begin(self, branch: EnlistedBranch) -> None:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:

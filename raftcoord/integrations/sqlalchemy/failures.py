@@ -8,6 +8,7 @@ from sqlalchemy.engine import RootTransaction
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.orm.session import SessionTransaction
 
+from raftcoord.client.txn.integration import services_of
 from raftcoord.databases.failures import as_aborted, is_driver_error
 from raftcoord.databases.programs import SqlError
 from raftcoord.errors import Aborted
@@ -46,7 +47,7 @@ def convert_refused_commit(error: DBAPIError, transaction: SessionTransaction, a
     if attached is None or not attached.joins or not isinstance(begun, RootTransaction):
         return None
     cause = branches.session(connection, attached.branch).dialect.classify_error(SqlError(code, str(error.orig)))
-    txid = atomic.client._services().settings.new_txid()
+    txid = services_of(atomic.client).settings.new_txid()
     made = as_aborted(Aborted(txid, str(error.orig), attached.branch, cause, None), error, is_theirs=True)
     made.__cause__ = error.__cause__
     return made

@@ -18,6 +18,7 @@ from sqlalchemy.orm import SessionTransaction
 from raftcoord._frameworks.common import run_with_retries
 from raftcoord._internal.log_once import warn_once
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.integration import Integration, services_of
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.request import Request
@@ -131,7 +132,7 @@ class SharedSession:
     def _join_caller(self, request: Request, join: Join) -> None:
         session, atomic = self.session, self.session._atomic
         atomic.check_not_prepared()
-        run_now(join.verify(atomic.blocking_client._services(), session._attached_engines()))
+        run_now(join.verify(services_of(atomic.blocking_client), session._attached_engines()))
         request.join = join
         if session.in_nested_transaction() or (atomic.has_txid and self._has_work):
             raise LocalProtocolError(
@@ -181,10 +182,10 @@ class SharedSession:
         try:
             return run_with_retries(request, attempt, work, attempts, DBAPIError)
         finally:
-            self._is_committed = last is not None and last._coordinator.has_committed
+            self._is_committed = last is not None and Integration(last).has_committed
             if last is not None and self._is_committed:
                 session._atomic.awaits_caller = join is not None
-                self.defer = None if last._coordinator.awaited_branch is None else last._coordinator.defer
+                self.defer = Integration(last).defer if Integration(last).awaits_services else None
 
 
 def _loaded_attributes(instance: Any) -> list[str]:

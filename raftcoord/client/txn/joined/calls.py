@@ -61,12 +61,10 @@ class ServiceCall:
     branches: tuple[str, ...] = ()
 
 
-class ServiceCalls:
-    """The joined calls of one transaction. Several threads can call different services at the same time."""
+class CallRules:
+    """Judges the joined calls of one transaction, without I/O. Several threads can call different services at once."""
 
-    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
-        self._io = io
-        self._services = services
+    def __init__(self, txid: TxId, rollback_only: RollbackOnly) -> None:
         self._txid = txid
         self._rollback_only = rollback_only
         self._lock = threading.Lock()
@@ -76,8 +74,6 @@ class ServiceCalls:
         """Whether a retry would fail again, or could repeat work that a view committed independently."""
         self.is_refused = False
         """Whether a call has failed for a reason that is not temporary."""
-        self.are_finished = False
-        """Whether the services have applied the outcome."""
 
     @property
     def prepared_branches(self) -> tuple[str, ...]:
@@ -99,14 +95,12 @@ class ServiceCalls:
         if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
             raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
 
-    async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
+    def add(self, service: str, others: Collection[str], left_s: float, key_id: str, key: str) -> ServiceCall:
         """Register a new call to ``service``, and return it with a signed ticket.
 
-        ``others`` names the transaction's other branches, and ``left`` returns its remaining seconds.
+        ``others`` names the transaction's other branches.
         """
-        name, shared = validate_branch(service), get_join_state(self._services)
-        shared.hooks.check_capacity()
-        key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
+        name = validate_branch(service)
         with self._lock:
             used = tuple(sorted({*others, *self.used_branches}))
             if self._is_closed:
@@ -118,7 +112,7 @@ class ServiceCalls:
                 )
             if len(used) >= limits.TICKET_NAMES_MAX:
                 raise LocalProtocolError(f"a transaction with {len(used)} branches cannot call another service")
-            left_ms = max(1, int(left() * 1000))
+            left_ms = max(1, int(left_s * 1000))
             ticket = Ticket(key_id, self._txid, secrets.token_hex(8), name, wall_ms(), left_ms, used)
             self._calls.append(call := ServiceCall(ticket.with_signature(key)))
         return call
@@ -138,7 +132,7 @@ class ServiceCalls:
         call.branches = receipt.branches
         if receipt.state is ReceiptState.DECLINED and not receipt.branches:
             self._record_receipt_state(call, receipt.state)
-            raise make_declined_error(call.ticket.resource, response, self._txid)
+            raise _make_declined_error(call.ticket.resource, response, self._txid)
         if receipt.state is ReceiptState.UNKNOWN_KEY:
             self._discard_key(call)
             raise self._fail_call(
@@ -196,8 +190,7 @@ class ServiceCalls:
         return self._fail_call(call, f"{reason} a view that lacks join=True may have committed alone")
 
     def _discard_key(self, call: ServiceCall) -> None:
-        """Sign the next ticket with another key. A gateway or a retrying client can hide ``unknown-key``."""
-        get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
+        """React to a call whose ticket key the service may not have found."""
 
     def _check_not_diamond(self, call: ServiceCall, *, has_failed: bool) -> None:
         """Raise Aborted if parallel calls have reached the same service, which refuses one of them as a duplicate."""
@@ -258,6 +251,28 @@ class ServiceCalls:
                     call, f"a transaction with services can have at most {limits.TICKET_NAMES_MAX} branches"
                 )
 
+
+class ServiceCalls(CallRules):
+    """The joined calls of one transaction, with the requests to the nodes that they need."""
+
+    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
+        super().__init__(txid, rollback_only)
+        self._io = io
+        self._services = services
+        self.are_finished = False
+        """Whether the services have applied the outcome."""
+
+    async def begin(self, service: str, others: Collection[str], left: Callable[[], float]) -> ServiceCall:
+        """Fetch a signing key, and ``add`` a call. ``left`` returns the transaction's remaining seconds."""
+        name, shared = validate_branch(service), get_join_state(self._services)
+        shared.hooks.check_capacity()
+        key_id, key = await shared.keys.get_signing_key(self._services.requests, left())
+        return self.add(name, others, left(), key_id, key)
+
+    def _discard_key(self, call: ServiceCall) -> None:
+        """Sign the next ticket with another key. A gateway or a retrying client can hide ``unknown-key``."""
+        get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
+
     async def finish(self, seconds: float) -> None:
         """Have the services' resolvers apply the decision immediately, and wait for them. Log a warning on timeout."""
         names, until, failures = self.prepared_branches, self._io.time() + max(seconds, _FINISH_TIMEOUT_S), 0
@@ -290,7 +305,7 @@ class ServiceCalls:
             self._services.side_channel.send(finish)
 
 
-def make_declined_error(service: str, response: Any, txid: TxId) -> Declined:
+def _make_declined_error(service: str, response: Any, txid: TxId) -> Declined:
     error = Declined(service, reason := f"status {get_status(response)}", txid)
     error.response, error.args = response, (f"service {service!r} declined with {reason}",)
     return error

@@ -1,0 +1,130 @@
+"""The interface through which Django, SQLAlchemy, FastAPI, Zope and ``testing`` use a transaction's internals.
+
+These packages use no private name of the client, and a test enforces that. If one of them needs more, add it here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+
+from raftcoord.client.transport.runtime import run_now
+
+if TYPE_CHECKING:
+    from raftcoord.client.txn.context import TransactionBlock
+    from raftcoord.client.txn.joined.calls import ServiceCall
+    from raftcoord.client.txn.joined.hooks import Hook
+    from raftcoord.client.txn.operations import Operations
+    from raftcoord.client.txn.request import Request
+    from raftcoord.client.txn.services import BlockClient, ClientServices
+    from raftcoord.errors import RaftcoordError
+    from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+
+def services_of(client: BlockClient) -> ClientServices:
+    """Return the client's settings, and its means of sending requests and calling the application's functions."""
+    return client._services()
+
+
+class Integration(NamedTuple):
+    """A framework's view of the synchronous transaction ``tx``. It has no state, so create one for each use."""
+
+    tx: TransactionBlock
+
+    # -- state --------------------------------------------------------------------------------------------------------
+
+    @property
+    def operations(self) -> Operations:
+        """The running operations and open savepoints, and the lock on the connections."""
+        return self.tx._operations
+
+    @property
+    def txid(self) -> TxId:
+        """The id in raftcoord's rows and errors. Reading it does not force the nodes to record the outcome."""
+        return self.tx._coordinator.internal_txid
+
+    @property
+    def isolation_level(self) -> str | None:
+        return self.tx._isolation_level
+
+    @property
+    def has_committed(self) -> bool:
+        """Whether the transaction has committed. In a joined request, whether it is prepared."""
+        return self.tx._coordinator.has_committed
+
+    @property
+    def request(self) -> Request | None:
+        """The request that has the transaction's key and steps, if there is one yet."""
+        return self.tx._request if self.tx._home is None else self.tx._home.request
+
+    @property
+    def has_home_rows(self) -> bool:
+        """Whether the transaction has a step, task or message."""
+        return self.tx._home is not None and self.tx._home.position > 0
+
+    # -- inside the transaction ---------------------------------------------------------------------------------------
+
+    def set_request(self, request: Request) -> None:
+        """Make a transaction that has no key, step, task or message an attempt of ``request``."""
+        self.tx._request = request
+        self.tx._home = self.tx._coordinator.home = None
+
+    def insert_key(self) -> None:
+        """Insert the request's key now, if the home database is already enlisted."""
+        home = self.tx._home_branch()
+        if (store := home.request.home.opened) and self.tx._coordinator.find_branch(store.resource.name):
+            run_now(home.join())
+
+    def discard_branch(self, name: str) -> None:
+        """Roll back a branch that the application has not used, and continue without it."""
+        branch = self.tx._coordinator.find_branch(name)
+        assert branch is not None
+        if self.tx._home is not None:
+            self.tx._home.forget_branch(branch)
+        self._drive(self.tx._coordinator.discard_branch(branch))
+
+    def set_rollback_only(self, error: RaftcoordError) -> None:
+        """Make the transaction abort, even if the application catches ``error``."""
+        self.tx._coordinator.set_rollback_only(error)
+
+    def begin_http(self, service: str) -> ServiceCall:
+        """Begin a joined call whose request the framework sends. Pass the result to ``end_http`` or ``fail_http``."""
+        call: ServiceCall = self._drive(self.tx._begin_http(service))
+        return call
+
+    def end_http(self, call: ServiceCall, response: _T) -> _T:
+        return run_now(self.tx._end_http(call, response))
+
+    def fail_http(self, call: ServiceCall, error: Exception) -> RaftcoordError:
+        """Return the exception to raise for an error of the HTTP client."""
+        return self.tx._coordinator.service_calls.end_with_error(call, error)
+
+    def _drive(self, work: Any) -> Any:
+        tx: Any = self.tx
+        return tx._io.drive(work)
+
+    # -- after the transaction ----------------------------------------------------------------------------------------
+
+    @property
+    def awaits_services(self) -> bool:
+        """Whether a branch may still be uncommitted. If so, pass commit hooks to ``defer``."""
+        return self.tx._coordinator.awaited_branch is not None
+
+    @property
+    def defer(self) -> Callable[[Hook], None]:
+        """A function that calls a hook in another thread, once every branch has committed or is rolled back."""
+        return self.tx._coordinator.defer
+
+    def wait_for_databases(self) -> None:
+        """Wait up to the timeout for the resolver to commit the branches that the commit has left prepared."""
+        run_now(self.tx._coordinator.wait_for_databases())
+
+    def postpone_undo(self) -> None:
+        """Leave the undo of uncommitted steps to ``undo``, so that the framework can first release its connections."""
+        self.tx._defers_undo = True
+
+    def undo(self) -> None:
+        """Undo the uncommitted steps. Later calls do nothing."""
+        run_now(self.tx._undo())
