@@ -69,7 +69,7 @@ class AsyncLock:
         self._why = ""
         self._pid = os.getpid()
         self._ticket_names, self._is_ticket_shared = frozenset(self.names), shared
-        """What the ticket holds. It can differ from what this object asks for; see ``_reuse_kept``."""
+        """The names and mode of the ticket, which can differ from those of this object; see ``_reuse_kept``."""
         self._flow: LockOwner
         self._use: LockUse
         self._loop: asyncio.AbstractEventLoop

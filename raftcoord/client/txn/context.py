@@ -12,7 +12,6 @@ from weakref import ref
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.joined.locks import JoinedLocks
-from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -185,6 +184,8 @@ class TransactionBlock:
     def _keep_joined_locks(self, locks: JoinedLocks) -> None:
         locks.end(self._coordinator.defer if self._coordinator.has_committed else None)
         if locks.has_locks and self._request is not None and (join := self._request.join) is not None:
+            from raftcoord.client.txn.joined.shared import get_join_state
+
             # The outage of another service must not keep this one's locks.
             hooks = get_join_state(self._services).hooks
             hooks.add_early(join.ticket.txid, join.ticket.resource, join.branches, locks.release_all)
