@@ -25,11 +25,6 @@ def is_unfinished(connection: Any) -> bool:
     return result is not None and bool(result.unbuffered_active or result.has_next)
 
 
-def _abandon(result: Any) -> None:
-    """Mark a result as finished after an error, so that the driver does not wait for the rest of it."""
-    result.unbuffered_active = result.has_next = False
-
-
 class _Replay(io.BytesIO):
     """The unread bytes of a result. It stops overriding the driver's reader after the last byte."""
 
@@ -70,25 +65,36 @@ def keep_state(connection: Any) -> Iterator[dict[str, Any]]:
 
 
 @contextlib.contextmanager
+def _record_rest(connection: Any, state: dict[str, Any], *, is_async: bool) -> Iterator[None]:
+    """Record the bytes that the block reads, and make the result in ``state`` parse them later."""
+    replay, read = _Replay(connection), connection._read_bytes
+
+    async def record_async(count: int) -> bytes:
+        return replay.record(await read(count))
+
+    connection._read_bytes = record_async if is_async else lambda count: replay.record(read(count))
+    connection._result = copy.copy(connection._result)
+    try:
+        yield
+    except BaseException:
+        state["_result"].unbuffered_active = state["_result"].has_next = False  # or the driver would wait for the rest
+        raise
+    del connection._read_bytes
+    replay.rewind()
+    state[_READER] = replay.read_bytes_async if is_async else replay.read_bytes
+
+
+@contextlib.contextmanager
 def keep_result(connection: Any) -> Iterator[None]:
     """Let the block use a PyMySQL connection without disturbing its last result."""
     with keep_state(connection) as state:
         if is_unfinished(connection):
-            replay, read = _Replay(connection), connection._read_bytes
-            connection._read_bytes = lambda count: replay.record(read(count))
-            connection._result = copy.copy(connection._result)
-            try:
+            with _record_rest(connection, state, is_async=False):
                 connection._result._finish_unbuffered_query()
                 while True:
                     if not connection._result.has_next:
                         break
                     connection.next_result()
-            except BaseException:
-                _abandon(state["_result"])
-                raise
-            del connection._read_bytes
-            replay.rewind()
-            state[_READER] = replay.read_bytes
         yield
 
 
@@ -97,25 +103,12 @@ async def keep_result_async(connection: Any) -> AsyncIterator[None]:
     """Like ``keep_result``, for an aiomysql connection."""
     with keep_state(connection) as state:
         if is_unfinished(connection):
-            replay, read = _Replay(connection), connection._read_bytes
-
-            async def record(count: int) -> bytes:
-                return replay.record(await read(count))
-
-            connection._read_bytes = record
-            connection._result = copy.copy(connection._result)
-            try:
+            with _record_rest(connection, state, is_async=True):
                 await connection._result._finish_unbuffered_query()
                 while True:
                     if not connection._result.has_next:
                         break
                     await connection.next_result()
-            except BaseException:
-                _abandon(state["_result"])
-                raise
-            del connection._read_bytes
-            replay.rewind()
-            state[_READER] = replay.read_bytes_async
         yield
 
 

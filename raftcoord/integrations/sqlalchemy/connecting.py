@@ -14,6 +14,7 @@ from typing import Any
 from sqlalchemy.engine import Connection, Engine
 from sqlalchemy.orm.session import SessionTransaction
 
+from raftcoord.databases.isolation import normalize_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.atomic import Atomic
@@ -58,7 +59,7 @@ class Connector:
         if level is None and self._early is None:
             return connect(bind, execution_options)
         options = dict(execution_options or {})
-        if level is not None and _format_level(asked := options.pop("isolation_level", level)) != level:
+        if level is not None and normalize_level(asked := options.pop("isolation_level", level)) != level:
             raise LocalProtocolError(
                 f"the function asks for the isolation level {asked!r}, but isolation_level={level!r} was passed; set "
                 "the level in one place"
@@ -87,7 +88,7 @@ class Connector:
         if (
             changed
             and self._atomic.has_home_rows
-            and _has_level(connection, _format_level(options.get("isolation_level")))
+            and _has_level(connection, normalize_level(options.get("isolation_level")))
         ):
             changed = [name for name in changed if name != "isolation_level"]
         if changed:
@@ -117,10 +118,6 @@ def _open_connections(transaction: SessionTransaction) -> set[Connection]:
 
 def _has_level(connection: Connection, level: str) -> bool:
     return _is_always_serializable(connection) or connection.get_isolation_level() == level
-
-
-def _format_level(given: object) -> str:
-    return str(given).upper().replace("_", " ")
 
 
 def _is_always_serializable(bind: Engine | Connection) -> bool:
