@@ -1,4 +1,4 @@
-"""Stored arguments and results as JSON values. No class is imported or instantiated; see api/object_snapshots.py."""
+"""Stored arguments and results as JSON values. No class is imported or instantiated; see values/snapshots.py."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """Validation of transaction and saga payloads, shared by clients and nodes.
 
 A valid payload can be encoded, and every node and participant can decode it. Only the participant interprets it.
-Payloads from callers are also converted to plain values (plain.py).
+Payloads from callers are also converted to plain values (values/plain.py).
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from hashlib import blake2b
 from typing import Any, Final
 
 from raftcoord import limits
-from raftcoord.api.plain import to_plain
 from raftcoord.core.protocols.results import (
     check_references,
     referenced_values,
@@ -23,6 +22,7 @@ from raftcoord.errors import LocalProtocolError, RemoteProtocolError
 from raftcoord.rpc import frames
 from raftcoord.rpc.frames import check_shape
 from raftcoord.types import Payload, validate_name
+from raftcoord.values.plain import to_plain
 
 _INT_MIN, _INT_MAX = -(1 << 63), (1 << 64) - 1
 _PLACEHOLDER_PARTICIPANT: Final = "any"

@@ -27,7 +27,6 @@ from pathlib import Path
 from typing import Final
 from unittest import mock
 
-from raftcoord.api.plain import to_plain
 from raftcoord.participants.interface import (
     Abort,
     AlreadyCommitted,
@@ -48,6 +47,7 @@ from raftcoord.participants.participant_under_test import (
     run_and_kill,
 )
 from raftcoord.types import Payload, TxId, Vote, VoteKind
+from raftcoord.values.plain import to_plain
 
 __all__ = ["OTHER_CLUSTER", "ParticipantConformance", "Skipped"]
 

@@ -22,7 +22,6 @@ from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import call_in_new_loop
-from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.api.payloads import validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState, Rule
@@ -55,6 +54,7 @@ from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.typed import make_payload_reader
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload, TxId, Vote, validate_name
+from raftcoord.values.snapshots import DoesNotFit
 
 _log: Final = logging.getLogger("raftcoord.participants")
 GROUP_COMMIT_S: Final = 0.05

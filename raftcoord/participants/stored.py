@@ -8,7 +8,7 @@ The text in raftcoord_branches has up to four parts, separated by colons. Each i
     typed result    a snapshot of the result, if it has other types than plain values
 
 Release 0.2.0 wrote only the first two parts. Its typed payloads are validated again.
-api/object_snapshots.py describes the snapshots.
+values/snapshots.py describes the snapshots.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from typing import Any, Final, NamedTuple, Self
 
 import msgpack
 
-from raftcoord.api.object_snapshots import EXACT_LEAVES, Restorer, SnapshotEncoder
 from raftcoord.api.payloads import compute_digest
 from raftcoord.types import Payload
+from raftcoord.values.snapshots import EXACT_LEAVES, Restorer, SnapshotEncoder
 
 _SEPARATOR: Final = ":"
 

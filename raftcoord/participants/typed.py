@@ -1,7 +1,7 @@
 """Converts a client's payload to the participant's payload class.
 
 An invalid payload gets a no vote that names the field and the expected type. Values are not coerced: "7" is not
-accepted for 7. Only types that the wire format lacks, such as Decimal, are parsed from their encoding in api/plain.py.
+accepted for 7. Only types that the wire format lacks, such as Decimal, are parsed from their form in values/plain.py.
 A class with an unsupported field type is refused when the participant is created.
 """
 
@@ -20,10 +20,10 @@ from math import isfinite
 from typing import Any, Final
 from uuid import UUID
 
-from raftcoord.api.plain import is_model, is_struct, to_plain
 from raftcoord.errors import LocalProtocolError, did_you_mean
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
+from raftcoord.values.plain import is_model, is_struct, to_plain
 
 __all__ = ["VoteNo", "make_payload_reader"]
 

@@ -28,9 +28,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from uuid import UUID
 
 from raftcoord._internal.user_code import name_of
-from raftcoord.api import modules
-from raftcoord.api.subclasses import find_builtin_base, get_attributes, get_content
 from raftcoord.errors import LocalProtocolError
+from raftcoord.values import modules
+from raftcoord.values.subclasses import find_builtin_base, get_attributes, get_content
 
 if TYPE_CHECKING:
     from raftcoord.steps.functions import _Registered

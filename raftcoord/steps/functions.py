@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, P
 from raftcoord import limits
 from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.user_code import check_signature
-from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
 from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, refresh_identity
 from raftcoord.steps.identity import Source
 from raftcoord.steps.registry import Registry
+from raftcoord.values.snapshots import DoesNotFit
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")

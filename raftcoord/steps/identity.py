@@ -10,8 +10,8 @@ import json
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Self
 
-from raftcoord.api import modules
 from raftcoord.steps.captures import code_hash, unwrap_callable
+from raftcoord.values import modules
 
 
 class Source(NamedTuple):

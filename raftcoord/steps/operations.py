@@ -12,8 +12,8 @@ from collections.abc import Callable
 from types import FunctionType
 from typing import Any
 
-from raftcoord.api import modules
 from raftcoord.steps.captures import find_wrapped_function_names, hash_used_values
+from raftcoord.values import modules
 
 
 def compute_variant(function: Callable[..., Any]) -> str:

@@ -8,11 +8,11 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps import captures
 from raftcoord.steps.captures import location
 from raftcoord.steps.identity import Source
+from raftcoord.values.snapshots import DoesNotFit
 
 if TYPE_CHECKING:
     from raftcoord.steps.functions import _Registered

@@ -10,11 +10,11 @@ from typing import Any, Final
 import msgpack
 
 from raftcoord._internal.log_once import warn_once
-from raftcoord.api import modules
-from raftcoord.api.object_snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
+from raftcoord.values import modules
+from raftcoord.values.snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 
 _log: Final = logging.getLogger("raftcoord.values")
 

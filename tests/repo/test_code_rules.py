@@ -26,6 +26,7 @@ LEVELS = (
     ("errors",),
     ("_internal",),
     ("types",),
+    ("values",),
     ("tls",),
     ("databases",),
     ("config", "core"),

@@ -17,12 +17,13 @@ import pytest
 from django.utils.datastructures import MultiValueDict
 from django.utils.safestring import SafeString
 
-from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.api.payloads import validate_payload
 from raftcoord.errors import LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.steps import values
+from raftcoord.values.snapshots import DoesNotFit
+from raftcoord.values.subclasses import AttributeDict
 from tests.steps.stored_values import Payment, Payout, Response, payout
 
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -203,3 +204,10 @@ def test_payloads_and_messages_with_too_many_items_are_rejected() -> None:
             validate_payload(payload)
     with pytest.raises(LocalProtocolError, match="more than 1048576 items"):
         PendingMessage("orders", "alice", huge)
+
+
+def test_dict_with_attribute_access_keeps_its_stored_form(caplog: pytest.LogCaptureFixture) -> None:
+    again = values.dump(AttributeDict(id=7), "it", 1000)
+    assert b"raftcoord.api.subclasses:AttributeDict" in bytes.fromhex(again)  # as release 0.5.0 stores it
+    assert values.load(again).id == 7
+    assert not caplog.records

@@ -23,7 +23,6 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
-from raftcoord.api.object_snapshots import DoesNotFit
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.home_branch import Claim, HomeBranch
@@ -38,6 +37,7 @@ from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
 from raftcoord.steps.store import Store
 from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, store_result
 from raftcoord.types import TxId
+from raftcoord.values.snapshots import DoesNotFit
 
 _log: Final = logging.getLogger("raftcoord.steps")
 

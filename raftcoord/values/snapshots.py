@@ -27,10 +27,10 @@ from uuid import UUID
 from zoneinfo import ZoneInfo
 
 from raftcoord._internal.log_once import warn_once
-from raftcoord.api import modules, subclasses
-from raftcoord.api.plain import SCALAR_TYPES, is_model, is_struct
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Payload
+from raftcoord.values import modules, subclasses
+from raftcoord.values.plain import SCALAR_TYPES, is_model, is_struct
 
 _log: Final = logging.getLogger("raftcoord.values")
 
@@ -62,6 +62,9 @@ _LOSSLESS_TYPES: Final = frozenset(
         timedelta,
     }
 )
+_ATTRIBUTE_DICT: Final = "raftcoord.api.subclasses:AttributeDict"
+"""The stored name of ``subclasses.AttributeDict``. It is part of the format, so it does not follow the class."""
+
 _UNSTORED: Final = ["unstored"]
 """The placeholder for an unsupported value, such as a URL, in a typed payload.
 
@@ -173,7 +176,7 @@ class SnapshotEncoder:
 
     def _encode_instance(self, value: Any) -> Payload:
         kind = type(value)
-        name = f"{kind.__module__}:{kind.__qualname__}"
+        name = _ATTRIBUTE_DICT if kind is subclasses.AttributeDict else f"{kind.__module__}:{kind.__qualname__}"
         has_names = self._detail is DetailLevel.TYPES and not self._is_payload
         if _has_fields(kind) and (self._is_payload or _find_class(name) is kind):
             if isinstance(value, Enum):
@@ -635,6 +638,8 @@ def _has_fields(kind: type) -> bool:
 
 def _find_class(name: str) -> type | None:
     """Return the class named ``module:qualname``, or None if it is not found. The module is never imported."""
+    if name == _ATTRIBUTE_DICT:
+        return subclasses.AttributeDict
     module, _, path = name.partition(":")
     is_script = module not in sys.modules and modules.is_loaded(module)
     found: Any = sys.modules.get("__main__" if is_script else module)

@@ -13,7 +13,7 @@ from enum import Enum
 from types import MemberDescriptorType
 from typing import Any, Final
 
-from raftcoord.api.modules import get_namespace
+from raftcoord.values.modules import get_namespace
 
 _CONTENT_GETTERS: Final[dict[type, Callable[[Any], Any]]] = {
     OrderedDict: lambda value: dict(OrderedDict.items(value)),
