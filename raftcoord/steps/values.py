@@ -14,7 +14,7 @@ from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.captures import unwrap_callable
 from raftcoord.types import Payload
 from raftcoord.values import modules
-from raftcoord.values.snapshots import DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
+from raftcoord.values.snapshots import EXACT_LEAVES, DetailLevel, DoesNotFit, Restorer, SnapshotEncoder, TooLarge
 
 _log: Final = logging.getLogger("raftcoord.values")
 
@@ -83,6 +83,8 @@ def copy_value(value: object, stored: str) -> Any:
 
     If copying fails, deserialize ``stored``, which is the result of ``dump`` for the same value.
     """
+    if type(value) in EXACT_LEAVES:  # it is immutable
+        return value
     try:
         return Restorer().restore(SnapshotEncoder(is_payload=False, detail=DetailLevel.COPY).encode(value), None)
     except Exception:  # a subclass can hold items that it hides from ``dump``

@@ -141,24 +141,26 @@ class SnapshotEncoder:
         Raises LocalProtocolError for an unsupported value, or TooLarge as soon as the size limit is certain to be
         exceeded.
         """
-        if id(value) in self._enclosing:  # such as a reference to the parent that __post_init__ has set
+        kind = type(value)
+        if kind in EXACT_LEAVES and (kind is not int or value.bit_length() < 64):  # it contains no other value
+            self._add_to_size(1, len(value) if kind is str or kind is bytes else 0)
+            return value
+        if (identity := id(value)) in self._enclosing:  # such as a reference to the parent that __post_init__ has set
             return self._handle_unsupported(value)
-        if id(value) in self._reusable:
-            _, snapshot, items, text_bytes = self._reusable[id(value)]
+        if identity in self._reusable:
+            _, snapshot, items, text_bytes = self._reusable[identity]
             self._repeated_items += items
             self._add_to_size(items, text_bytes)
             return snapshot
         items, text_bytes = self._items, self._text_bytes
         self._add_to_size(1, 0)
-        self._enclosing.add(id(value))
+        self._enclosing.add(identity)
         try:
-            snapshot = (
-                self._encode_instance(value) if type(value) not in _LOSSLESS_TYPES else self._encode_builtin(value)
-            )
+            snapshot = self._encode_builtin(value) if kind in _LOSSLESS_TYPES else self._encode_instance(value)
         finally:
-            self._enclosing.discard(id(value))
+            self._enclosing.discard(identity)
         if self._items - items >= _REUSED_ITEMS_MIN:  # storing the value prevents reuse of its id
-            self._reusable[id(value)] = value, snapshot, self._items - items, self._text_bytes - text_bytes
+            self._reusable[identity] = value, snapshot, self._items - items, self._text_bytes - text_bytes
         return snapshot
 
     def _add_to_size(self, items: int, text_bytes: int) -> None:
@@ -307,6 +309,11 @@ class SnapshotEncoder:
             return bytes(value) if isinstance(value, memoryview) else value
         if isinstance(value, dict):
             return ["dict", *([self.encode(key), self.encode(each)] for key, each in value.items())]
+        for tag, kind in _COLLECTIONS.items():
+            if isinstance(value, kind):
+                items = [self.encode(each) for each in value]  # type: ignore[attr-defined]
+                # Set items have no position, so an omitted item could not be looked up in the payload.
+                return _UNSTORED if kind in (set, frozenset) and _UNSTORED in items else [tag, *items]
         if isinstance(value, datetime | time):
             return self._encode_time(value)
         if isinstance(value, timedelta):
@@ -315,11 +322,6 @@ class SnapshotEncoder:
             if isinstance(value, kind):
                 self._add_to_size(0, len(text := str(value)))
                 return [tag, text]
-        for tag, kind in _COLLECTIONS.items():
-            if isinstance(value, kind):
-                items = [self.encode(each) for each in value]  # type: ignore[attr-defined]
-                # Set items have no position, so an omitted item could not be looked up in the payload.
-                return _UNSTORED if isinstance(value, set | frozenset) and _UNSTORED in items else [tag, *items]
         return self._handle_unsupported(value)
 
     def _handle_unsupported(self, value: object) -> Payload:

@@ -235,6 +235,9 @@ class _PsycopgBase(_PostgreSqlBase):
     def is_in_transaction(self) -> bool:
         return bool(self.connection.pgconn.transaction_status != _IDLE)
 
+    def has_ended(self) -> bool:
+        return bool(self.connection.pgconn.transaction_status == _IDLE)  # the status of a closed connection is UNKNOWN
+
     def has_unfinished_result(self) -> bool:
         """Return whether a stream, COPY or pipeline is open. A cursor would hang, or not wait for its result."""
         conn = self.connection
