@@ -11,11 +11,11 @@ from raftcoord._frameworks.http import after_commit
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import Integration
-from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.failures import as_unavailable, transient_cause
 from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.steps.request import Request
 
 _T = TypeVar("_T")
 _JITTER: Final = random.SystemRandom()

@@ -16,9 +16,9 @@ from raftcoord._frameworks.http import Failure
 from raftcoord._frameworks.idempotency import ErrorResponse, StoredResponse
 from raftcoord._internal.env import monotonic
 from raftcoord.client.txn.joined.join import Join, reject_ticket
-from raftcoord.client.txn.request import DUPLICATE_WAIT_S, KeyOptions, Request
 from raftcoord.client.txn.retry import BACKOFF_S_MIN
 from raftcoord.errors import LocalProtocolError, RequestInProgress
+from raftcoord.steps.request import DUPLICATE_WAIT_S, KeyOptions, Request
 
 _ERROR_STATUSES: Final = range(400, 1000)
 _FIRST_SERVER_ERROR: Final = 500

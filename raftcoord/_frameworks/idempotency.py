@@ -15,16 +15,16 @@ from uuid import UUID
 
 from raftcoord import limits
 from raftcoord._frameworks import http
-from raftcoord.client.txn.request import (
+from raftcoord.databases.programs import ConnectionLost
+from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
+from raftcoord.steps import values
+from raftcoord.steps.request import (
     HttpFingerprint,
     KeyOptions,
     format_id,
     make_key_reused_error,
     validate_request_id,
 )
-from raftcoord.databases.programs import ConnectionLost
-from raftcoord.errors import InDoubt, KeyReused, LocalProtocolError, Refused
-from raftcoord.steps import values
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""

@@ -12,10 +12,10 @@ from raftcoord.api.fields import DECIDED
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import ATTEMPTS, TIMEOUT_S
-from raftcoord.client.txn.request import make_function_key_options
 from raftcoord.client.txn.retry import AsyncAttempt, Attempt
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.request import make_function_key_options
 
 _T = TypeVar("_T")
 _P = ParamSpec("_P")

@@ -21,7 +21,6 @@ from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.joined.calls import CallRules
 from raftcoord.client.txn.joined.sending import OutgoingRequest
 from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
-from raftcoord.client.txn.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django import handover, private
@@ -31,6 +30,7 @@ from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
 from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
+from raftcoord.steps.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
 from raftcoord.steps.undo import UNKNOWN, fetch_provider_result
 from raftcoord.types import Payload, TxId, validate_branch
 

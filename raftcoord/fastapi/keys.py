@@ -9,9 +9,9 @@ from fastapi import Depends, Header, Request
 from fastapi.security import APIKeyCookie, APIKeyHeader, APIKeyQuery
 
 from raftcoord._frameworks import fingerprints, idempotency
-from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.fastapi.internals import dependencies_of, parsed_form
+from raftcoord.steps.request import KeyOptions
 
 _HEADER_DESCRIPTION: Final = "Required. A new random value for each request, and the same value for its retries."
 

@@ -20,8 +20,8 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Hook, Point
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
-from raftcoord.client.txn.home_branch import HomeBranch
 from raftcoord.errors import LocalProtocolError
+from raftcoord.steps.home_branch import HomeBranch
 from raftcoord.types import TxId
 
 USER_FUNCTION_KINDS: Final = ("step", "lookup", "undo", "task")

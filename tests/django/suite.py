@@ -186,7 +186,7 @@ def test_retry_after_503_reuses_charge(raftcoord_django: Any, provider: Provider
 
 @COMMITS
 def test_concurrent_duplicate_gets_409(raftcoord_django: Any, provider: Provider, monkeypatch: Any) -> None:
-    monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
+    monkeypatch.setattr("raftcoord.steps.request.DUPLICATE_WAIT_S", 0.05)
     release = threading.Event()
     provider.hooks["charge"] = release.wait
     with ThreadPoolExecutor(1) as pool:

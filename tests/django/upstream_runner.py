@@ -23,8 +23,8 @@ from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase
 from django.test.runner import DiscoverRunner
 
-from raftcoord.client.txn.request import Request
 from raftcoord.django import atomic, client, task, testing, tx
+from raftcoord.steps.request import Request
 
 _UNCHANGED_CALLERS: Final = (
     "raftcoord.",

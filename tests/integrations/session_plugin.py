@@ -18,10 +18,10 @@ from sqlalchemy.orm import events as orm_events
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import task, testing
-from raftcoord.client.txn.request import KeyOptions
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.integrations.sqlalchemy import session as ours
 from raftcoord.integrations.sqlalchemy.atomic import Attached
+from raftcoord.steps.request import KeyOptions
 
 _nodes = testing.cluster()
 _started = _nodes.__enter__()

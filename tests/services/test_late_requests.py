@@ -19,7 +19,7 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined import lateness
 from raftcoord.client.txn.joined.join import Join
-from raftcoord.client.txn.request import Request
+from raftcoord.steps.request import Request
 from tests.databases.banks import Bank
 from tests.databases.conftest import other, pg
 from tests.databases.prepared_branches import new_name

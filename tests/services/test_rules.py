@@ -35,10 +35,10 @@ from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined import hooks
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.joined.shared import get_join_state
-from raftcoord.client.txn.request import Request
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.steps.request import Request
 from raftcoord.testing import receipt
 from tests.databases.banks import Bank
 from tests.databases.conftest import other, pg

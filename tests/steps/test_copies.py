@@ -290,7 +290,7 @@ def test_worker_undoes_rolled_back_step_after_commit(
         if not is_enlisted_first:
             shop.spend(tx)
 
-    monkeypatch.setattr("raftcoord.client.txn.request.Request.undo", lambda *_: None)  # the program dies at that point
+    monkeypatch.setattr("raftcoord.steps.request.Request.undo", lambda *_: None)  # the program dies at that point
     shop.client.run(work)
     assert (provider.paid, shop.client.status(shop.steps()[0].txid).state) == ([5], State.COMMITTED)
     shop.pass_time(3600)
@@ -308,7 +308,7 @@ def test_legacy_step_undo_requires_local_commit_record(
         with suppress(Crash), tx.savepoint():
             charge_and_crash(tx)
 
-    monkeypatch.setattr("raftcoord.client.txn.request.Request.undo", lambda *_: None)
+    monkeypatch.setattr("raftcoord.steps.request.Request.undo", lambda *_: None)
     shop.client.run(work, key="k")
     shop.store.steps.update("1 = 1", source=None)  # release 0.3.0 stores neither a source nor this claim
     for name in (tables.CLAIMS, tables.KEYS) if is_lost else (tables.CLAIMS,):

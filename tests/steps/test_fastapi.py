@@ -84,7 +84,7 @@ def application(sessions: Any, async_sessions: Any, background: list[str]) -> Fa
 async def test_endpoint_follows_ietf_idempotency_draft(
     shop: Shop, provider: Provider, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftcoord.client.txn.request.DUPLICATE_WAIT_S", 0.05)
+    monkeypatch.setattr("raftcoord.steps.request.DUPLICATE_WAIT_S", 0.05)
     background: list[str] = []
     async with (
         shop.async_client() as client,

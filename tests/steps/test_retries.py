@@ -12,8 +12,8 @@ import pytest
 
 import raftcoord
 from raftcoord import Attempt, Unavailable
-from raftcoord.client.txn.request import KeyOptions
-from raftcoord.client.txn.step_calls import StepCalls
+from raftcoord.steps.calls import StepCalls
+from raftcoord.steps.request import KeyOptions
 from tests.steps.engines import sessions_of
 from tests.steps.provider import Provider, charge, charge_with_lookup, fail_once, throw
 from tests.steps.shop import EACH, SQLITE, Crash, Shop

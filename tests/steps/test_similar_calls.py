@@ -15,9 +15,9 @@ import msgspec
 import pytest
 
 import raftcoord
-from raftcoord.client.txn.request import validate_request_id
 from raftcoord.errors import KeyReused, LocalProtocolError
 from raftcoord.steps import functions, registry, values
+from raftcoord.steps.request import validate_request_id
 from raftcoord.steps.undo import fetch_provider_result
 from raftcoord.values.snapshots import DoesNotFit
 from tests.steps.shop import SQLITE, Shop

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar, cast
+from typing import Any, Protocol, TypeVar
 
+from raftcoord._internal.user_code import run_now as run_now
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -39,15 +40,6 @@ class Runtime(Protocol):
 
         Return the results so far, in completion order.
         """
-
-
-def run_now(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine that never suspends, and return its result."""
-    try:
-        work.send(None)
-    except StopIteration as ended:
-        return cast("_T", ended.value)
-    raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 
 class ForkGuard:

@@ -19,14 +19,14 @@ from raftcoord.types import Branch, Outcome, TxId
 
 if TYPE_CHECKING:
     from raftcoord.client.txn.coordinator import ClientCoordinator
-    from raftcoord.client.txn.home_branch import HomeBranch
     from raftcoord.client.txn.joined.calls import ServiceCall
     from raftcoord.client.txn.joined.sending import OutgoingRequest
     from raftcoord.client.txn.locks import HeldLocks
-    from raftcoord.client.txn.request import Request
-    from raftcoord.client.txn.step_calls import StepCalls
     from raftcoord.databases.session import BaseSession
+    from raftcoord.steps.calls import StepCalls
     from raftcoord.steps.functions import Step
+    from raftcoord.steps.home_branch import HomeBranch
+    from raftcoord.steps.request import Request
 
 _T = TypeVar("_T")
 
@@ -101,8 +101,8 @@ class TransactionBlock:
 
     def _home_branch(self) -> HomeBranch:
         if self._home is None:
-            from raftcoord.client.txn.home_branch import HomeBranch
-            from raftcoord.client.txn.request import Request
+            from raftcoord.steps.home_branch import HomeBranch
+            from raftcoord.steps.request import Request
 
             request = self._request or Request(self._services)
             self._coordinator.home = self._home = HomeBranch(self._coordinator, self._services, request)
@@ -123,7 +123,7 @@ class TransactionBlock:
     ) -> Coroutine[Any, Any, Any]:
         home = self._begin_home_work()
         if self._steps is None:
-            from raftcoord.client.txn.step_calls import StepCalls
+            from raftcoord.steps.calls import StepCalls
 
             self._steps = StepCalls(self._coordinator, home)
         return self._steps.run(step, args, kwargs)

@@ -15,9 +15,9 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.joined.calls import ServiceCall
     from raftcoord.client.txn.joined.hooks import Hook
     from raftcoord.client.txn.operations import Operations
-    from raftcoord.client.txn.request import Request
     from raftcoord.client.txn.services import BlockClient, ClientServices
     from raftcoord.errors import RaftcoordError
+    from raftcoord.steps.request import Request
     from raftcoord.types import TxId
 
 _T = TypeVar("_T")

@@ -24,14 +24,11 @@ from typing import Any, Final, TypeVar, cast
 
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.errors import LocalProtocolError, RaftcoordError
+from raftcoord.steps.interfaces import ENDED as ENDED
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
-ENDED: Final = (
-    "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
-    "block ends, for example with asyncio.TaskGroup"
-)
 _SHARED_SAVEPOINT_MESSAGE: Final = (
     "a savepoint was rolled back while another task or thread was working in the same transaction, which would also "
     "undo that work; run the savepoint before or after it. Nothing was committed"

@@ -33,9 +33,9 @@ from raftcoord._internal.backoff import backoff
 from raftcoord._internal.user_code import await_result, call_blocking, check_signature, name_of
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.abort_reason import make_abort_reason
 from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import TookTooLong
-from raftcoord.client.txn.request import Request, StoredResult
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
 from raftcoord.databases.failures import transient_cause
@@ -52,6 +52,7 @@ from raftcoord.errors import (
     RequestInProgress,
     Unavailable,
 )
+from raftcoord.steps.request import Request, StoredResult
 
 log: Final = logging.getLogger("raftcoord.client")
 
@@ -320,7 +321,7 @@ async def _resolve_failure(request: Request, error: Exception) -> tuple[Exceptio
         # A new attempt has inserted the key, so an earlier one has not committed.
         request.doubt = None
     try:
-        stored = await request.call(request.load_result_after_failure, error)
+        stored = await request.call(request.load_result_after_failure, error, make_abort_reason(error).reason)
     except RequestInProgress as in_progress:
         error, stored = in_progress, None
     return request.doubt or error, stored

@@ -10,9 +10,9 @@ from typing import Any, TypeVar, cast
 from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord.api.tickets import TICKET_HEADER, is_retryable_status
 from raftcoord.client.txn.joined.join import InvalidTicket, Join, reject_ticket
-from raftcoord.client.txn.request import KeyOptions
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
+from raftcoord.steps.request import KeyOptions
 
 _T = TypeVar("_T")
 

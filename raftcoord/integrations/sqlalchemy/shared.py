@@ -21,12 +21,12 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.integration import Integration, services_of
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.joined.join import Join
-from raftcoord.client.txn.request import Request
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.connecting import has_level
+from raftcoord.steps.request import Request
 
 _log: Final = logging.getLogger("raftcoord.http")
 

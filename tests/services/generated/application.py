@@ -16,9 +16,9 @@ from raftcoord._frameworks import idempotency
 from raftcoord._frameworks.exchange import Exchange, ResponseRules
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn import request
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.integrations.http import Failure
+from raftcoord.steps import request
 from tests.services.generated import stories
 from tests.services.generated.entries import Entry, Operations
 from tests.services.generated.stories import DATABASES, Call, Fault, Hook, Request, Step, Task, Write

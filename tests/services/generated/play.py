@@ -19,7 +19,7 @@ from raftcoord import RaftcoordError, Refused, Unavailable
 from raftcoord._internal import failure_points
 from raftcoord.api import operations
 from raftcoord.client.txn.joined.lateness import LATE_S
-from raftcoord.client.txn.request import KeyOptions
+from raftcoord.steps.request import KeyOptions
 from raftcoord.steps.worker import StepWorker
 from raftcoord.types import State
 from tests.services.generated import application, rules

@@ -16,7 +16,6 @@ from django.conf import settings
 from sqlalchemy import create_engine, make_url
 
 from raftcoord import Client, TxId, limits
-from raftcoord.client.txn import request
 from raftcoord.client.txn.joined import service as joined_service
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config, Timing
@@ -26,6 +25,7 @@ from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.resolver.threads import run_resolvers
+from raftcoord.steps import request
 from tests.databases.banks import Bank
 from tests.integrations import django_site
 from tests.services.generated.stories import DATABASES

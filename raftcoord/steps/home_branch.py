@@ -1,6 +1,6 @@
 """Writes a transaction's key, step claims, tasks and messages to the home database.
 
-raftcoord/steps/__init__.py describes the protocol. Rows are written as soon as the application enlists the home
+__init__.py describes the protocol. Rows are written as soon as the application enlists the home
 database, so that any savepoint on that connection covers them. Rows rolled back by other savepoints are cancelled
 before the prepare. The branch never queries keys, claims or tasks, because that would cause conflicts between
 SERIALIZABLE transactions.
@@ -20,12 +20,6 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftcoord import limits
-from raftcoord.client.txn import own_session
-from raftcoord.client.txn.branches import EnlistedBranch
-from raftcoord.client.txn.coordinator import ClientCoordinator
-from raftcoord.client.txn.operations import Operation
-from raftcoord.client.txn.request import Request
-from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases import schema
 from raftcoord.databases.database import read_identity_and_login
 from raftcoord.databases.programs import SqlError, SqlProgram, Statement
@@ -33,9 +27,11 @@ from raftcoord.databases.session import DriverSession
 from raftcoord.errors import AbortCause, Aborted, ConfigError, RaftcoordError, Unavailable
 from raftcoord.outbox import messages
 from raftcoord.outbox.messages import PendingMessage, find_outbox_schemas
-from raftcoord.steps import context, tables, values
+from raftcoord.steps import context, own_session, tables, values
 from raftcoord.steps.functions import Step, Task, dump_task_arguments
+from raftcoord.steps.interfaces import Branch, Coordinator, Operation, Services
 from raftcoord.steps.jobs import Jobs
+from raftcoord.steps.request import Request
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
 from raftcoord.steps.store import Store
 from raftcoord.steps.tables import UNDO, is_lock_conflict
@@ -111,9 +107,9 @@ class HomeBranch:
     All coroutines except ``write_now`` require the caller to hold the connection lock.
     """
 
-    def __init__(self, coordinator: ClientCoordinator, services: ClientServices, request: Request) -> None:
+    def __init__(self, coordinator: Coordinator, services: Services, request: Request) -> None:
         # A cycle would keep the connections of a dropped block open.
-        self._coordinator: ClientCoordinator = weakref.proxy(coordinator)
+        self._coordinator: Coordinator = weakref.proxy(coordinator)
         self._operations = coordinator.operations
         self._services = services
         self.request = request
@@ -121,9 +117,9 @@ class HomeBranch:
         self._rows: list[Row] = []
         self.claims: dict[str, Claim] = {}
         """The newest claim of each step."""
-        self._branch: EnlistedBranch | None = None
+        self._branch: Branch | None = None
         """The home database's branch, set once it is verified and the key is written."""
-        self._own: tuple[DriverSession, EnlistedBranch] | None = None
+        self._own: tuple[DriverSession, Branch] | None = None
         self._result = values.dump(None, "", 1)
         self._outbox: list[str] | None = None
         self._may_block_tables = False
@@ -138,7 +134,7 @@ class HomeBranch:
             row.mark_rolled_back()
 
     @property
-    def last_branch_to_commit(self) -> EnlistedBranch | None:
+    def last_branch_to_commit(self) -> Any:
         return self._branch if self.request.has_tasks else None
 
     def store_result(self, result: Any) -> Any:
@@ -156,7 +152,7 @@ class HomeBranch:
         job = Job(str(TxId.new()), *self.request.id, function.name, arguments, state, "", self._txid, 0, 0, 0, None)
         return job._replace(owner=first_owner(state, self._txid), source=function._source, context=saved)
 
-    async def check_context(self, branch: EnlistedBranch, jobs: Jobs, saved: str | None) -> None:
+    async def check_context(self, branch: Branch, jobs: Jobs, saved: str | None) -> None:
         """Check that a worker will be able to restore the context in which a job was scheduled.
 
         Raises ConfigError if the job's context cannot be stored. Warns if the connection's ``search_path`` was changed,
@@ -280,12 +276,12 @@ class HomeBranch:
             await self._coordinator.discard_branch(self._own[1])
             self.release()
 
-    def forget_branch(self, branch: EnlistedBranch) -> None:
+    def forget_branch(self, branch: Branch) -> None:
         """Stop using ``branch``, which is about to be discarded."""
         if self._branch is branch:
             self._branch = None
 
-    async def on_branch_begin(self, branch: EnlistedBranch) -> None:
+    async def on_branch_begin(self, branch: Branch) -> None:
         store = self.request.home.opened
         if store is not None and branch.gid.branch == store.resource.name:
             await self._set_up_branch(store, branch, self._rows)
@@ -296,7 +292,7 @@ class HomeBranch:
         request, coordinator = self.request, self._coordinator
         if any(not (claim.is_received or claim.is_rolled_back) for claim in self.claims.values()):
             raise coordinator.make_aborted_error("a step was still running in another thread at the end of the block")
-        # A rolled-back step also needs its claim, or the commit would appear to be lost; see steps/restores.py.
+        # A rolled-back step also needs its claim, or the commit would appear to be lost; see restores.py.
         if not (request.has_key or self.claims) and all(
             row.is_rolled_back and not row.is_written for row in self._rows
         ):
@@ -364,7 +360,7 @@ class HomeBranch:
         return self.request.home.opened
 
     @property
-    def branch(self) -> EnlistedBranch:
+    def branch(self) -> Branch:
         """The home database's branch. Call ``join`` first."""
         assert self._branch is not None
         return self._branch
@@ -401,7 +397,7 @@ class HomeBranch:
                 else:
                     session.close()
 
-    async def _set_up_branch(self, store: Store, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
+    async def _set_up_branch(self, store: Store, branch: Branch, rows: Iterable[Row]) -> None:
         """Verify that ``branch`` is connected to the home database, then write the key (if any) and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
@@ -422,7 +418,7 @@ class HomeBranch:
         await self._write_rows(branch, rows)
         self._branch = branch
 
-    async def _insert_key(self, store: Store, branch: EnlistedBranch) -> None:
+    async def _insert_key(self, store: Store, branch: Branch) -> None:
         request, keys = self.request, store.table_in_branch(tables.KEYS)
         idle_ms = self._coordinator.idle_limit_ms() if store.database.statements.steps.idle_limit else 0
         await self._coordinator.limit_idle_time(but=branch if idle_ms else None)
@@ -443,7 +439,7 @@ class HomeBranch:
         if not is_ours:
             raise self._force_rollback(self.request.make_in_progress_error())
 
-    async def _write(self, branch: EnlistedBranch, program: SqlProgram[_T], row: Row | None = None) -> _T:
+    async def _write(self, branch: Branch, program: SqlProgram[_T], row: Row | None = None) -> _T:
         """Run a program that writes to raftcoord's tables. If it lacks a privilege, the error shows the GRANT."""
         is_denied = False
 
@@ -463,7 +459,7 @@ class HomeBranch:
             reason = f"{error.reason}. {await self._build_grant_advice(branch, row)}"
             raise self._coordinator.make_aborted_error(reason, error.branch, error.cause) from error.__cause__
 
-    async def _build_grant_advice(self, branch: EnlistedBranch, row: Row | None) -> str:
+    async def _build_grant_advice(self, branch: Branch, row: Row | None) -> str:
         store = self._store
         if isinstance(row, _MessageRow):
             prefix = self._outbox[0] if self._outbox else store.database.dialect.home
@@ -476,7 +472,7 @@ class HomeBranch:
         except (ConfigError, Unavailable):
             return f"The transaction's role needs privileges on {', '.join(needed)}. {schema.GRANT_EXPOSURE}"
 
-    async def _write_rows(self, branch: EnlistedBranch, rows: Iterable[Row]) -> None:
+    async def _write_rows(self, branch: Branch, rows: Iterable[Row]) -> None:
         """Insert the given rows unless they are already written or rolled back."""
         for row in rows:
             if not row.is_rolled_back and not row.is_written:
@@ -516,7 +512,7 @@ class HomeBranch:
         self._coordinator.set_rollback_only(error)
         return error
 
-    def _insert_row(self, branch: EnlistedBranch, row: Row) -> SqlProgram[bool]:
+    def _insert_row(self, branch: Branch, row: Row) -> SqlProgram[bool]:
         store = self._store
         if isinstance(row, Claim):
             return (yield from store.table_in_branch(tables.CLAIMS).insert_new({"id": row.step_id, "owner": row.owner}))

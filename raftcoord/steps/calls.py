@@ -23,14 +23,12 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
-from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn.coordinator import ClientCoordinator
-from raftcoord.client.txn.home_branch import Claim, HomeBranch
-from raftcoord.client.txn.operations import ENDED
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import context, legacy, restores, values
 from raftcoord.steps.functions import STEPS, Step, dump_step_arguments, is_strict
+from raftcoord.steps.home_branch import Claim, HomeBranch
+from raftcoord.steps.interfaces import ENDED, Coordinator
 from raftcoord.steps.jobs import format_error
 from raftcoord.steps.origin import ANY_ORIGIN
 from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
@@ -57,9 +55,9 @@ class _StepCall(NamedTuple):
 class StepCalls:
     """Runs a transaction's steps, and records them in the home database, which stores its jobs."""
 
-    def __init__(self, coordinator: ClientCoordinator, home: HomeBranch) -> None:
+    def __init__(self, coordinator: Coordinator, home: HomeBranch) -> None:
         # A call in a thread must not keep the connections open.
-        self._coordinator: ClientCoordinator = weakref.proxy(coordinator)
+        self._coordinator: Coordinator = weakref.proxy(coordinator)
         self._operations = coordinator.operations
         self._home = home
         self._request = home.request
@@ -365,7 +363,7 @@ class StepCalls:
         if inspect.iscoroutinefunction(step.function):
             return await sending(request.call)
         # Call and store in one thread, so that the result is stored even if the caller is cancelled.
-        return await request.call(lambda: run_now(sending(_call_inline)))
+        return await request.call(lambda: user_code.run_now(sending(_call_inline)))
 
     async def _call_and_store_result(
         self, store: Store, call: _StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]

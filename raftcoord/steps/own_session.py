@@ -13,13 +13,13 @@ from functools import partial
 from typing import Any
 
 from raftcoord._internal.user_code import call_from_loop
-from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.programs import Result, Statement
 from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
 from raftcoord.databases.timeouts import shut_down_socket
+from raftcoord.steps.interfaces import Services
 
 
-def adapt_session(session: DriverSession, services: ClientServices) -> BaseSession:
+def adapt_session(session: DriverSession, services: Services) -> BaseSession:
     """Adapt ``session`` so that waiting for a locked key row does not block the caller's event loop.
 
     In an event loop, the returned session runs its statements in threads. Outside an event loop, ``session`` is

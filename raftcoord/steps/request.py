@@ -15,14 +15,11 @@ from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.sanitize import is_printable
-from raftcoord.client.txn.abort_reason import make_abort_reason
-from raftcoord.client.txn.joined.hooks import Hook
-from raftcoord.client.txn.joined.join import Join
-from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
 from raftcoord.steps import operations, values
 from raftcoord.steps.home import Home
+from raftcoord.steps.interfaces import Join, Services
 from raftcoord.steps.states import RequestId
 from raftcoord.steps.store import Store, StoredKey
 from raftcoord.steps.undo import KnownStep, Undoer
@@ -123,7 +120,7 @@ class Request:
 
     def __init__(
         self,
-        services: ClientServices,
+        services: Services,
         key: str | None = None,
         scope: str | int | UUID = "",
         fingerprint: object = None,
@@ -257,7 +254,7 @@ class Request:
                 row.operation,
             )
 
-    def load_result_after_failure(self, error: Exception) -> StoredResult | None:
+    def load_result_after_failure(self, error: Exception, reason: str) -> StoredResult | None:
         """Return the stored result if the request has committed even though this attempt raised ``error``.
 
         This can happen in two ways:
@@ -265,7 +262,7 @@ class Request:
         - A duplicate request fails before it inserts the key, for example because the original took the last item.
         - A one-phase commit succeeds, but its connection is lost.
 
-        Otherwise try to record the failed attempt, and return None. Raises KeyReused or RequestInProgress.
+        Otherwise try to record the attempt and ``reason``, and return None. Raises KeyReused or RequestInProgress.
         """
         store, txid, self.txid = self.home.opened, self.txid, None
         if store is None or txid is None or isinstance(error, InDoubt):
@@ -279,7 +276,7 @@ class Request:
                     return stored
                 if is_unsure:
                     self.doubt = None
-                store.record_attempt(self.id, str(txid), make_abort_reason(error).reason, txid.ms)
+                store.record_attempt(self.id, str(txid), reason, txid.ms)
         except RequestInProgress:
             raise
         except (Unavailable, ConfigError):
@@ -298,7 +295,7 @@ class Request:
         self.open_steps -= self.kept_steps
         self._wake_worker()
 
-    def on_prepared(self) -> Hook | None:
+    def on_prepared(self) -> Callable[[bool | None], None] | None:
         """Record that a joined request has prepared, and return a hook to run once the outcome is known.
 
         The hook triggers the request's tasks or undos. The steps cannot be undone before the outcome is known, because

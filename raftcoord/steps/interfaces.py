@@ -1,0 +1,96 @@
+"""What keys, steps and tasks need from their client and transaction. The classes in client/txn/ implement it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Coroutine
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
+from typing import Any, Final, Protocol, TypeVar
+
+from raftcoord.api.tickets import Ticket
+from raftcoord.databases.gid import Gid
+from raftcoord.databases.programs import SqlProgram
+from raftcoord.databases.session import BaseSession
+from raftcoord.errors import AbortCause, Aborted, RaftcoordError
+from raftcoord.types import TxId
+
+_T = TypeVar("_T")
+
+ENDED: Final = (
+    "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
+    "block ends, for example with asyncio.TaskGroup"
+)
+
+
+class Services(Protocol):
+    """See ClientServices. ``settings`` has the client's ``home`` and ``worker``."""
+
+    @property
+    def settings(self) -> Any: ...
+    @property
+    def in_loop(self) -> bool: ...
+    @property
+    def wait(self) -> Callable[[Coroutine[Any, Any, Any]], Any] | None: ...
+    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...
+
+
+class Join(Protocol):
+    branches: tuple[str, ...]
+
+    @property
+    def ticket(self) -> Ticket: ...
+
+
+class Operation(Protocol):
+    follows: int
+    is_whole_task: bool
+    has_failed: bool
+
+
+class Operations(Protocol):
+    is_closed: bool
+    last_step: int
+    around_thread: Callable[[], AbstractContextManager[None]]
+
+    @property
+    def turn(self) -> AbstractAsyncContextManager[None]: ...
+    def current(self) -> Operation: ...
+    def check(self, *, is_work: bool = True) -> None: ...
+    def step_context(self, name: str) -> AbstractContextManager[None]: ...
+
+
+class Branch(Protocol):
+    """See EnlistedBranch. ``facts`` is its ConnectionCache."""
+
+    session: BaseSession
+    gid: Gid
+    facts: Any
+    is_internal: bool
+    has_idle_limit: bool
+    ended: bool
+
+
+class Coordinator(Protocol):
+    """See ClientCoordinator. Each ``branch`` argument must come from ``find_branch``."""
+
+    timeout: float
+    longest_step_s: float
+
+    @property
+    def internal_txid(self) -> TxId: ...
+    @property
+    def operations(self) -> Operations: ...
+    @property
+    def branch_names(self) -> list[str]: ...
+    @property
+    def has_services(self) -> bool: ...
+    def remaining_s(self) -> float: ...
+    def check_can_commit(self) -> None: ...
+    def check_not_timed_out(self) -> None: ...
+    def make_aborted_error(self, reason: str, branch: str | None = None, cause: AbortCause = ...) -> Aborted: ...
+    def set_rollback_only(self, error: RaftcoordError) -> None: ...
+    def find_branch(self, name: str) -> Branch | None: ...
+    def idle_limit_ms(self) -> int: ...
+    async def limit_idle_time(self, but: Any = None) -> None: ...
+    async def enlist(self, session: BaseSession) -> None: ...
+    async def discard_branch(self, branch: Any) -> None: ...
+    async def run_in_branch(self, branch: Any, steps: SqlProgram[_T]) -> _T: ...
