@@ -22,12 +22,9 @@ from pathlib import Path
 from typing import IO, Final
 
 from raftcoord import limits
-from raftcoord._internal import portable
+from raftcoord._internal import file_locks
 from raftcoord._internal.sanitize import JsonFormatter, OneLineFormatter
 from raftcoord.errors import ConfigError
-
-if portable.IS_UNIX:
-    import fcntl
 
 FILE_VARIABLE: Final = "RAFTCOORD_LOG_FILE"
 """The environment variable that names the redirected log file, if this process should rotate it."""
@@ -208,7 +205,7 @@ def _rotate(descriptor: int, path: Path, tries: int = _LOCK_TRIES) -> bool:
             path.rename(_rotated_path(path, 1))
         return True
     finally:
-        fcntl.flock(descriptor, fcntl.LOCK_UN)
+        file_locks.unlock(descriptor)
 
 
 def _try_lock(descriptor: int, tries: int) -> bool:
@@ -216,7 +213,7 @@ def _try_lock(descriptor: int, tries: int) -> bool:
         if attempt:
             time.sleep(_LOCK_RETRY_DELAY_S)
         with contextlib.suppress(OSError):
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(descriptor, wait=False)
             return True
     return False
 

@@ -10,14 +10,11 @@ import math
 import os
 from typing import Self
 
-from raftcoord._internal import portable
+from raftcoord._internal import file_locks, portable
 from raftcoord._internal.env import monotonic
 from raftcoord.databases import drivers
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.outbox.messages import ensure_tables, literal
-
-if portable.IS_UNIX:
-    import fcntl
 
 
 class TopicLock:
@@ -79,7 +76,7 @@ class TopicLock:
             portable.require_unix("the relay for a SQLite file")
             self._file = os.open(f"{path}.outbox-{self._topic}", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
             try:
-                fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                file_locks.lock(self._file, wait=False)
             except BlockingIOError:
                 return False
             return True

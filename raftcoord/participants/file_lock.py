@@ -8,12 +8,11 @@ names (hard links) is refused, because SQLite finds the journal of a crashed pro
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import sys
 from pathlib import Path
 
-from raftcoord._internal import permissions
+from raftcoord._internal import file_locks, permissions
 from raftcoord.errors import ConfigError
 
 
@@ -40,7 +39,7 @@ class FileLock:
                 f"{name} cannot be opened ({error.strerror}); create the directory or choose another file with --db"
             ) from None
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(self._fd, wait=False)
             self._lock_file()
         except OSError:
             holder = os.pread(self._fd, 20, 0).decode("ascii", "replace").strip() or "unknown"
@@ -77,7 +76,7 @@ class FileLock:
             permissions.make_file(self.path)
             self._file = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
         if self._file >= 0:
-            fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(self._file, wait=False)
 
     def release(self) -> None:
         """Release the lock. This method is idempotent."""

@@ -11,7 +11,6 @@ node.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import re
 import shlex
@@ -20,7 +19,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftcoord._internal import permissions, strict_yaml
+from raftcoord._internal import file_locks, permissions, portable, strict_yaml
 from raftcoord.config import Config
 from raftcoord.databases import drivers, registry
 from raftcoord.databases.resource_config import ResourceConfig
@@ -144,14 +143,14 @@ def locked_directory(directory: Path, *, wait: bool = True) -> Iterator[bool]:
     try:
         _lock_descriptors.add(descriptor)
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX if wait else fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(descriptor, wait=wait)
             is_locked = True
         except BlockingIOError:
             is_locked = False
         yield is_locked
     finally:
         if descriptor in _lock_descriptors:
-            fcntl.flock(descriptor, fcntl.LOCK_UN)  # some servers fork without running Python's hooks
+            file_locks.unlock(descriptor)  # some servers fork without running Python's hooks
             _lock_descriptors.discard(descriptor)
             os.close(descriptor)
 
@@ -165,7 +164,7 @@ def _close_inherited_locks() -> None:
         os.close(_lock_descriptors.pop())
 
 
-os.register_at_fork(after_in_child=_close_inherited_locks)
+portable.at_fork(after_in_child=_close_inherited_locks)
 
 
 def _write_config(

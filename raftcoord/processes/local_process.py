@@ -10,8 +10,6 @@ Linux and macOS. All methods block for at most the given time; call them from a 
 from __future__ import annotations
 
 import atexit
-import errno
-import fcntl
 import json
 import os
 import re
@@ -24,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from raftcoord._internal import logs, permissions
+from raftcoord._internal import file_locks, logs, permissions, portable
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, daemon
 from raftcoord.processes.readiness import START_TIMEOUT_S, ProgressCallback, StartupLog, ignore_progress, wait_ready
@@ -55,7 +53,7 @@ def _reset_spawn_lock() -> None:
     _spawn_lock = threading.RLock()  # replaced instead of released, because some servers run only the child hook
 
 
-os.register_at_fork(
+portable.at_fork(
     before=lambda: _spawn_lock.acquire(),
     after_in_parent=lambda: _spawn_lock.release(),
     after_in_child=_reset_spawn_lock,
@@ -155,7 +153,7 @@ class LocalProcess:
         Call this before stopping the process. The next ``start`` clears the mark.
         """
         # A disk that fails must not prevent the stop.
-        with suppress(OSError), _open_locked(self.pid_path, "r+", fcntl.LOCK_EX) as file:
+        with suppress(OSError), _open_locked(self.pid_path, "r+") as file:
             _write_pid_file(file, _read_pid_file(file) | {"stopped": True})
 
     def start(self) -> None:
@@ -185,7 +183,7 @@ class LocalProcess:
                 permissions.make_file(path)
                 permissions.restrict_to_owner(path)
             with (
-                _open_locked(self.pid_path, "r+", fcntl.LOCK_EX) as file,
+                _open_locked(self.pid_path, "r+") as file,
                 self.log_path.open("ab") as log,
                 _defer_sigint(),
                 _spawn_lock,
@@ -287,7 +285,7 @@ class LocalProcess:
         """Yield the pid file under a shared lock, or None if it does not exist."""
         with ExitStack() as stack:
             try:
-                file = stack.enter_context(_open_locked(self.pid_path, "r", fcntl.LOCK_SH))
+                file = stack.enter_context(_open_locked(self.pid_path, "r"))
             except (FileNotFoundError, NotADirectoryError):
                 file = None
             except PermissionError:
@@ -376,9 +374,10 @@ def _write_pid_file(file: IO[str], record: dict[str, Any]) -> None:
 
 
 @contextmanager
-def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
+def _open_locked(path: Path, mode: str) -> Iterator[IO[str]]:
+    """Open and lock a pid file. Readers share the lock."""
     with path.open(mode) as file:
-        if not wait_until(lambda: _try_flock(file, lock), PID_LOCK_TIMEOUT_S):
+        if not wait_until(lambda: file_locks.try_lock(file, shared=mode == "r"), PID_LOCK_TIMEOUT_S):
             raise ConfigError(
                 f"{path} is locked by another program, and raftcoord holds it for milliseconds only: `fuser {path}` "
                 "names it; end that one"
@@ -386,17 +385,7 @@ def _open_locked(path: Path, mode: str, lock: int) -> Iterator[IO[str]]:
         try:
             yield file
         finally:
-            fcntl.flock(file, fcntl.LOCK_UN)  # closing is not enough if another thread has forked
-
-
-def _try_flock(file: IO[str], lock: int) -> bool:
-    try:
-        fcntl.flock(file, lock | fcntl.LOCK_NB)
-    except OSError as error:
-        if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):
-            raise
-        return False
-    return True
+            file_locks.unlock(file)  # closing is not enough if another thread has forked
 
 
 def wait_until(condition: Callable[[], bool], timeout_s: float) -> bool:

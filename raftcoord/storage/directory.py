@@ -10,11 +10,8 @@ from pathlib import Path
 from typing import Final
 
 from raftcoord import limits
-from raftcoord._internal import permissions, portable
+from raftcoord._internal import file_locks, permissions
 from raftcoord.errors import ConfigError, StorageError
-
-if portable.IS_UNIX:
-    import fcntl
 
 _HOLDER_FILE: Final = "LOCK"
 
@@ -45,7 +42,7 @@ class DirectoryLock:
         self._holder = directory / _HOLDER_FILE
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(self._descriptor, wait=False)
         except OSError as error:
             os.close(self._descriptor)
             if error.errno not in (errno.EWOULDBLOCK, errno.EACCES):

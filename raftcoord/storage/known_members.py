@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal import permissions
+from raftcoord._internal import file_locks, permissions
 from raftcoord.config import Address, Config, NodeConfig
 from raftcoord.core.tables.members import Members
 from raftcoord.errors import ConfigError, LocalProtocolError
@@ -157,11 +157,9 @@ def save_record(config: Config, record: MemberRecord, *, is_recovery: bool = Fal
 
     A cached record that is newer or from another cluster is kept. With ``is_recovery``, the cache is always replaced.
     """
-    import fcntl  # clients import this module on Windows too
-
     assert config.path is not None
     with suppress(OSError), config.path.open() as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
+        file_locks.lock(lock)
         before = None if is_recovery else read_record(config)
         if before is None or (
             before.cluster == record.cluster and before.applied <= record.applied and before.members != record.members

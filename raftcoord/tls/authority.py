@@ -21,7 +21,6 @@ Every file is replaced as a whole, and only its owner can access it. No other mo
 from __future__ import annotations
 
 import datetime
-import fcntl
 import ipaddress
 import math
 import os
@@ -36,7 +35,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftcoord._internal import permissions
+from raftcoord._internal import file_locks, permissions
 from raftcoord._internal.text_files import normalize_lines
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
@@ -163,7 +162,7 @@ class Authority:
         """
         directory = os.open(self._directory, os.O_RDONLY)
         try:
-            fcntl.flock(directory, fcntl.LOCK_EX)
+            file_locks.lock(directory)
             yield
         finally:
             os.close(directory)

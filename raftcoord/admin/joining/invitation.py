@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
-import fcntl
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
-from raftcoord._internal import permissions
+from raftcoord._internal import file_locks, permissions
 from raftcoord.errors import ConfigError
 
 _FILE: Final = "invitation"
@@ -39,7 +38,7 @@ def hold_lock(directory: Path) -> Iterator[None]:
     permissions.make_file(path)
     with path.open() as file:
         try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            file_locks.lock(file, wait=False)
         except BlockingIOError:
             raise ConfigError(
                 "another `raftcoord node invite` is waiting, and nodes join one at a time; use its token, or stop "
