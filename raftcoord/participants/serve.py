@@ -27,6 +27,7 @@ from typing import Final, NamedTuple
 
 from raftcoord._internal import logs, loops, permissions
 from raftcoord._internal.env import Env
+from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.sanitize import sanitize
 from raftcoord._internal.user_code import await_result, call_in_new_loop
 from raftcoord.api import environment
@@ -165,7 +166,7 @@ def serve_in_thread(
         serve_in_thread(lambda: Stock("stock", "redis://localhost"), "stock")
     """
     _check_participant(participant)
-    clusters, stopping, pid = _resolve_clusters(name, config, credentials), threading.Event(), os.getpid()
+    clusters, stopping = _resolve_clusters(name, config, credentials), threading.Event()
     can_restart = not isinstance(participant, Participant)
 
     def supervise() -> None:
@@ -195,10 +196,10 @@ def serve_in_thread(
             )
             stopping.set()
 
+    @skip_in_child
     def stop() -> None:
-        if os.getpid() == pid:
-            stopping.set()
-            thread.join(_STOP_TIMEOUT_S)
+        stopping.set()
+        thread.join(_STOP_TIMEOUT_S)
 
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()

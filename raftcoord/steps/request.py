@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import os
 import secrets
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -14,6 +13,7 @@ from uuid import UUID
 from raftcoord import limits
 from raftcoord._internal import user_code
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.forks import ProcessBound
 from raftcoord._internal.sanitize import is_printable
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import ConfigError, InDoubt, KeyReused, LocalProtocolError, RequestInProgress, Unavailable
@@ -111,7 +111,7 @@ def format_id(value: object, what: str) -> str:
     return str(value)
 
 
-class Request:
+class Request(ProcessBound):
     """An application request across all its attempts. See ``Client.run`` for the key arguments.
 
     Methods that access the database block, so coroutines must run them through ``call``. ``is_http`` means that a web
@@ -133,7 +133,7 @@ class Request:
         self._services = services
         self.join: Join | None = None
         """The verified Join, if the request commits with its HTTP caller."""
-        self._pid = os.getpid()
+        super().__init__()
         self.has_key = key is not None
         self.id = RequestId("", secrets.token_hex(16)) if key is None else validate_request_id(key, scope)
         self._fingerprints = fingerprint_digests(fingerprint)
@@ -328,10 +328,7 @@ class Request:
         """
         may_commit = isinstance(error, InDoubt | RequestInProgress)
         is_interrupted = error is not None and not isinstance(error, Exception)
-        return bool(self.open_steps) and not may_commit and not is_interrupted and not self.is_forked()
-
-    def is_forked(self) -> bool:
-        return os.getpid() != self._pid
+        return bool(self.open_steps) and not may_commit and not is_interrupted and not self.is_child()
 
     def wait_for_calls(self, ids: Iterable[str], until: float) -> None:
         """Wait until these step functions return, or until the monotonic time ``until``."""

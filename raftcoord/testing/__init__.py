@@ -7,7 +7,6 @@ for it.
 from __future__ import annotations
 
 import atexit
-import os
 import shutil
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -16,6 +15,7 @@ from tempfile import mkdtemp
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Any, Final
 
+from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.portable import require_unix
 from raftcoord.testing.faults import with_faults
 from raftcoord.testing.provider import FakeProvider
@@ -55,12 +55,8 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
 @contextmanager
 def _temporary_directory() -> Iterator[Path]:
     """Yield a temporary directory. Unlike ``tempfile.TemporaryDirectory``, it is not deleted by a forked child."""
-    made, owner = Path(mkdtemp(prefix="raftcoord-")), os.getpid()
-
-    def delete() -> None:
-        if os.getpid() == owner:
-            shutil.rmtree(made, ignore_errors=True)
-
+    made = Path(mkdtemp(prefix="raftcoord-"))
+    delete = skip_in_child(lambda: shutil.rmtree(made, ignore_errors=True))
     atexit.register(delete)
     try:
         yield made

@@ -6,10 +6,10 @@ finishes without yielding.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Coroutine, Sequence
 from typing import Any, Protocol, TypeVar
 
+from raftcoord._internal.forks import ProcessBound
 from raftcoord._internal.user_code import run_now as run_now
 from raftcoord.errors import LocalProtocolError
 
@@ -42,19 +42,12 @@ class Runtime(Protocol):
         """
 
 
-class ForkGuard:
+class ForkGuard(ProcessBound):
     """A base class for objects that a forked child must not use, because it shares its parent's sockets.
 
     A child can exit an inherited ``with`` block through an exception, process exit or garbage collection. Anything that
     it sent at that point would affect the parent's transaction.
     """
-
-    def __init__(self) -> None:
-        self._pid = os.getpid()
-
-    def is_child(self) -> bool:
-        """Return whether the calling process was forked from the one that created this object."""
-        return os.getpid() != self._pid
 
     def check_process(self) -> None:
         """Raise LocalProtocolError in a forked child."""

@@ -6,7 +6,6 @@ which case the other threads' requests fail over.
 
 from __future__ import annotations
 
-import os
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
@@ -14,6 +13,7 @@ from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.forks import ProcessBound
 from raftcoord.client.transport.acks import AckBatcher, Batch, send
 from raftcoord.client.transport.background import BackgroundLoop
 from raftcoord.client.transport.blocking_link import BlockingLink, ThreadRuntime, add_link
@@ -32,7 +32,7 @@ _POLL_S: Final = 0.05
 """How often the unused connections are checked (s). Each check is a system call, and lets other threads run."""
 
 
-class ThreadRequests(ClusterRequests):
+class ThreadRequests(ClusterRequests, ProcessBound):
     """Runs requests in the calling thread. Its coroutines block, so ``run_now`` can run them.
 
     A signal handler or finalizer can start a request while the same thread is in the middle of another. The nested
@@ -42,7 +42,7 @@ class ThreadRequests(ClusterRequests):
     def __init__(self, settings: ClientSettings, background: BackgroundLoop, fallback: ClusterRequests) -> None:
         self._background = background
         self._fallback = fallback
-        self._pid = os.getpid()
+        super().__init__()
         self._is_closed = False
         self._busy: set[int] = set()  # threads that use the shared connections
         self._poll_at = 0.0
@@ -59,13 +59,9 @@ class ThreadRequests(ClusterRequests):
         self.check_usable()
         return self._execute(request)
 
-    def is_forked(self) -> bool:
-        """Return whether the caller is a fork of the process that opened the connections."""
-        return os.getpid() != self._pid
-
     def check_usable(self) -> None:
         """Raise LocalProtocolError after a fork, after ``stop``, and in the client's background thread."""
-        if self.is_forked():
+        if self.is_child():
             raise LocalProtocolError(
                 "this client was created before a fork and belongs to the parent process; create a new one in this "
                 "process"

@@ -246,7 +246,7 @@ async def _run_request(
                 result: _T = await run_attempt() if stored is None else stored.value
                 break
             except Exception as raised:
-                following = None if request.is_forked() else await _plan_retry(request, raised, policy, last())
+                following = None if request.is_child() else await _plan_retry(request, raised, policy, last())
                 if following is None:
                     raise
             if isinstance(following, StoredResult):

@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import logging
 import math
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Collection
@@ -17,6 +16,7 @@ from typing import Final
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
+from raftcoord._internal.forks import ProcessBound
 from raftcoord.api import operations
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import Overloaded, RaftcoordError
@@ -47,7 +47,7 @@ class _HookEntry:
     committed_at: float = math.inf
 
 
-class WaitingHooks:
+class WaitingHooks(ProcessBound):
     """A thread-safe queue of hooks awaiting their outcomes. Its threads run only while hooks are pending."""
 
     def __init__(self, side_channel: SideChannel) -> None:
@@ -57,7 +57,7 @@ class WaitingHooks:
         self._ready: deque[Callable[[], None]] = deque()
         self._is_watching = self._is_registered = False
         self._runners = 0
-        self._pid = os.getpid()
+        super().__init__()
 
     def check_capacity(self) -> None:
         """Raise Overloaded if the queue is full.
@@ -97,7 +97,7 @@ class WaitingHooks:
         """Wait for pending hooks, then drop the rest."""
         atexit.unregister(self.close)
         self._is_registered = False
-        if os.getpid() == self._pid and not self.wait(_DRAIN_TIMEOUT_S):
+        if not self.is_child() and not self.wait(_DRAIN_TIMEOUT_S):
             for key in self._waiting.copy():
                 self._drop_hooks(key, "the process is stopping")
             if self._ready or self._runners:
