@@ -32,13 +32,27 @@ _C = TypeVar("_C", Client, AsyncClient)
 
 
 class _ClustersBase(Generic[_C]):
-    """The base class of Clusters and AsyncClusters. ``make`` creates the client for one cluster."""
+    """The base class of Clusters and AsyncClusters."""
 
-    def __init__(self, files: Iterable[str | Path | Config], make: Callable[[Config], _C]) -> None:
+    _client_class: type[_C]
+
+    def __init__(
+        self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
+    ) -> None:
+        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
+
+        Args:
+            files: A cluster.yaml path or a Config for each cluster.
+
+        Raises:
+            ConfigError: A file is missing or invalid, or two clusters have the same name.
+        """
         from raftcoord.config import load_clusters  # it imports PyYAML, which `import raftcoord` must not
 
         self._configs = {config.cluster: config for config in load_clusters(files)}
-        self._make: Callable[[Config], _C] = make
+        self._make: Callable[[Config], _C] = partial(
+            self._client_class.from_config, name=name, grace=grace, prefer=prefer
+        )
         self._clients: dict[str, _C] = {}
         self._lock = threading.Lock()
         self._closed = False
@@ -105,18 +119,7 @@ class Clusters(_ClustersBase[Client]):
             client = clusters.for_key("order-4711")
     """
 
-    def __init__(
-        self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
-    ) -> None:
-        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
-
-        Args:
-            files: A cluster.yaml path or a Config for each cluster.
-
-        Raises:
-            ConfigError: A file is missing or invalid, or two clusters have the same name.
-        """
-        super().__init__(files, partial(Client.from_config, name=name, grace=grace, prefer=prefer))
+    _client_class = Client
 
     def __enter__(self) -> Self:
         return self
@@ -142,18 +145,7 @@ class AsyncClusters(_ClustersBase[AsyncClient]):
             client = clusters.for_key("order-4711")
     """
 
-    def __init__(
-        self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
-    ) -> None:
-        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
-
-        Args:
-            files: A cluster.yaml path or a Config for each cluster.
-
-        Raises:
-            ConfigError: A file is missing or invalid, or two clusters have the same name.
-        """
-        super().__init__(files, partial(AsyncClient.from_config, name=name, grace=grace, prefer=prefer))
+    _client_class = AsyncClient
 
     async def __aenter__(self) -> Self:
         return self
