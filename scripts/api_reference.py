@@ -189,8 +189,8 @@ def _declaration(member: doc.Doc[Any]) -> str:
     """The signature or the fields as written. ``inspect.signature`` prints types differently in each Python."""
     if not isinstance(member, doc.Function | doc.Class):
         return ""
-    if member.qualname.startswith("Admin."):  # derived from AsyncAdmin, so it has no source of its own
-        method = getattr(import_module("raftcoord").AsyncAdmin, member.name)
+    if inspect.isfunction(member.obj) and member.obj.__code__.co_qualname.startswith("make_blocking."):
+        method = getattr(import_module("raftcoord").AsyncClient, member.name)  # the derived method has no source
         return without_await(_declaration(doc.Function(member.modulename, member.name, method, member.taken_from)))
     try:
         if not member.obj.__module__.startswith("raftcoord"):
@@ -200,7 +200,7 @@ def _declaration(member: doc.Doc[Any]) -> str:
         return ""
     if isinstance(node, ast.ClassDef):
         fields = [each for each in node.body if isinstance(each, ast.Assign | ast.AnnAssign)]
-        node.body = [each for each in fields if not re.match(r"_|vars\(|\w+ = _make_blocking\(", ast.unparse(each))]
+        node.body = [each for each in fields if not re.match(r"_|vars\(|\w+ = make_blocking\(", ast.unparse(each))]
         return ast.unparse(node).removesuffix(":")
     if not isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
         return ""

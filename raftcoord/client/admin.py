@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, get_type_hints
 
 from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
@@ -46,7 +46,7 @@ class AsyncAdmin:
 
         Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt if the request fails.
         """
-        return await self._requests.executor().ask(operation, args, timeout)
+        return await self._requests.send(lambda executor: executor.ask(operation, args, timeout))
 
     async def ask_each(
         self, operation: Operation[R, A], *args: Any, timeout: float = 2.0
@@ -196,7 +196,7 @@ class AsyncAdmin:
             LocalProtocolError: The cluster refused the change.
             Unavailable: The change did not complete within ``timeout`` seconds.
         """
-        return await self._change_members("add", node_name, why, timeout)
+        return await self.ask(operations.CHANGE_MEMBERS, "add", node_name, why, timeout=timeout)
 
     async def remove_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Remove a node from the cluster.
@@ -204,7 +204,7 @@ class AsyncAdmin:
         The request is refused unless a majority of the remaining voters is running. The result and the exceptions are
         the same as for ``add_node``.
         """
-        return await self._change_members("remove", node_name, why, timeout)
+        return await self.ask(operations.CHANGE_MEMBERS, "remove", node_name, why, timeout=timeout)
 
     async def replace_node(self, node_name: str, *, why: str = "", timeout: float = TIMEOUT_S) -> dict[str, Any]:
         """Replace a node that has lost its data with a new node of the same name.
@@ -216,7 +216,7 @@ class AsyncAdmin:
             The result of ``add_node``, plus ``identity`` (the new node's identity) and ``enrolled_by`` (the node that
             made the change).
         """
-        done = await self._change_members("replace", node_name, why, timeout)
+        done = await self.ask(operations.CHANGE_MEMBERS, "replace", node_name, why, timeout=timeout)
         identity = next((each.get("identity", "") for each in done["members"] if each["name"] == node_name), "")
         return {**done, "identity": identity, "enrolled_by": done["by"]}
 
@@ -431,9 +431,6 @@ class AsyncAdmin:
         """
         await self.ask(operations.BREAK_LOCK, name, who, why, timeout=timeout)
 
-    async def _change_members(self, step: str, node_name: str, why: str, timeout: float) -> dict[str, Any]:
-        return await self.ask(operations.CHANGE_MEMBERS, step, node_name, why, timeout=timeout)
-
     async def _send_to_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
         args = operation.build_request(*values)
         deadline = asyncio.get_running_loop().time() + fields.validate_seconds(timeout)
@@ -444,19 +441,26 @@ class AsyncAdmin:
         return await self._requests.executor().ask_node(link, deadline, operation, *args)
 
 
-def _make_blocking(
-    method: Callable[Concatenate[AsyncAdmin, _P], Coroutine[Any, Any, _T]],
+def make_blocking(
+    method: Callable[Concatenate[Any, _P], Coroutine[Any, Any, _T]], *, in_calling_thread: bool = False
 ) -> Callable[Concatenate[Admin, _P], _T]:
-    """Return the synchronous version of ``method``, with the same parameters and docstring."""
+    """Return the synchronous version of ``method``, with the same parameters and docstring.
+
+    By default, the asynchronous client runs the method in the background thread. With ``in_calling_thread``, the
+    method gets the synchronous client as ``self``. It must then await only ``self._requests``, which blocks instead of
+    suspending.
+    """
 
     def call(self: Admin, /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
+        if in_calling_thread:
+            return run_now(method(self, *args, **kwargs))
         # Looked up by name, because a subclass of AsyncClient may override the method.
         bound: Callable[_P, Coroutine[Any, Any, _T]] = getattr(self._client, method.__name__)
         return self._run(lambda: bound(*args, **kwargs))
 
     # With functools.wraps, Mock(spec=Client) would follow __wrapped__ and treat the method as asynchronous.
-    call.__name__, call.__qualname__ = method.__name__, f"Admin.{method.__name__}"
-    call.__doc__, call.__annotations__ = method.__doc__, method.__annotations__
+    call.__name__, call.__qualname__ = method.__name__, method.__qualname__.removeprefix("Async")
+    call.__doc__, call.__annotations__ = method.__doc__, get_type_hints(method)
     vars(call)["__signature__"] = inspect.signature(method)
     return call
 
@@ -483,36 +487,30 @@ class Admin:
         self._requests = requests
         self._background = background
 
-    def ask(self, operation: Operation[R, A], *args: Any, timeout: float = TIMEOUT_S) -> A:
-        """For integrations: send an operation from api/operations.py to the cluster, and return the response.
-
-        Raises LocalProtocolError for invalid arguments, and Unavailable, Overloaded or InDoubt if the request fails.
-        """
-        return self._request(lambda executor: executor.ask(operation, args, timeout))
-
-    ask_each = _make_blocking(AsyncAdmin.ask_each)
-    transactions = _make_blocking(AsyncAdmin.transactions)
-    show = _make_blocking(AsyncAdmin.show)
-    node_info = _make_blocking(AsyncAdmin.node_info)
-    nodes = _make_blocking(AsyncAdmin.nodes)
-    why = _make_blocking(AsyncAdmin.why)
-    add_node = _make_blocking(AsyncAdmin.add_node)
-    remove_node = _make_blocking(AsyncAdmin.remove_node)
-    replace_node = _make_blocking(AsyncAdmin.replace_node)
-    lower_horizon = _make_blocking(AsyncAdmin.lower_horizon)
-    raise_version = _make_blocking(AsyncAdmin.raise_version)
-    acts = _make_blocking(AsyncAdmin.acts)
-    participants = _make_blocking(AsyncAdmin.participants)
-    replace_participant = _make_blocking(AsyncAdmin.replace_participant)
-    forget_participant = _make_blocking(AsyncAdmin.forget_participant)
-    damages = _make_blocking(AsyncAdmin.damages)
-    report_damage = _make_blocking(AsyncAdmin.report_damage)
-    acknowledge = _make_blocking(AsyncAdmin.acknowledge)
-    acknowledge_all = _make_blocking(AsyncAdmin.acknowledge_all)
-    close_branches = _make_blocking(AsyncAdmin.close_branches)
-    record_outcome = _make_blocking(AsyncAdmin.record_outcome)
-    held_locks = _make_blocking(AsyncAdmin.held_locks)
-    break_lock = _make_blocking(AsyncAdmin.break_lock)
+    ask = make_blocking(AsyncAdmin.ask, in_calling_thread=True)
+    ask_each = make_blocking(AsyncAdmin.ask_each)
+    transactions = make_blocking(AsyncAdmin.transactions)
+    show = make_blocking(AsyncAdmin.show)
+    node_info = make_blocking(AsyncAdmin.node_info)
+    nodes = make_blocking(AsyncAdmin.nodes)
+    why = make_blocking(AsyncAdmin.why)
+    add_node = make_blocking(AsyncAdmin.add_node)
+    remove_node = make_blocking(AsyncAdmin.remove_node)
+    replace_node = make_blocking(AsyncAdmin.replace_node)
+    lower_horizon = make_blocking(AsyncAdmin.lower_horizon)
+    raise_version = make_blocking(AsyncAdmin.raise_version)
+    acts = make_blocking(AsyncAdmin.acts)
+    participants = make_blocking(AsyncAdmin.participants)
+    replace_participant = make_blocking(AsyncAdmin.replace_participant)
+    forget_participant = make_blocking(AsyncAdmin.forget_participant)
+    damages = make_blocking(AsyncAdmin.damages)
+    report_damage = make_blocking(AsyncAdmin.report_damage)
+    acknowledge = make_blocking(AsyncAdmin.acknowledge)
+    acknowledge_all = make_blocking(AsyncAdmin.acknowledge_all)
+    close_branches = make_blocking(AsyncAdmin.close_branches)
+    record_outcome = make_blocking(AsyncAdmin.record_outcome)
+    held_locks = make_blocking(AsyncAdmin.held_locks)
+    break_lock = make_blocking(AsyncAdmin.break_lock)
 
     def _request(self, request: Request[_T]) -> _T:
         """Run a request in the calling thread."""

@@ -142,8 +142,9 @@ class BlockingClient(Client):
     def __init__(self, asynchronous: AsyncClient, blocking: BlockingRunner) -> None:
         self._client = asynchronous
         self._blocking = blocking
+        self._requests = cast("Any", self)  # the resolver's requests need only ``send``
 
-    def _request(self, request: Request[_T]) -> _T:
+    async def send(self, request: Request[_T]) -> _T:
         return self._run(lambda: self._client._requests.send(request))
 
     def _run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
