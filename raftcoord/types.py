@@ -16,6 +16,7 @@ from raftcoord import limits
 from raftcoord._internal import uuid7
 from raftcoord._internal.abort_reasons import infer_cause
 from raftcoord._internal.env import wall_ms
+from raftcoord._internal.sanitize import short_repr
 from raftcoord.errors import (
     AbortCause,
     Aborted,
@@ -57,7 +58,7 @@ def validate_name(value: object, what: str) -> str:
     """Return ``value`` if it is a valid name, or raise a LocalProtocolError that explains the format."""
     if not isinstance(value, str) or len(value) > limits.NAME_LENGTH_MAX or _NAME_PATTERN.fullmatch(value) is None:
         raise LocalProtocolError(
-            f"{what} {_short_repr(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
+            f"{what} {short_repr(value)} is not a name: use 1 to {limits.NAME_LENGTH_MAX} characters of a-z, 0-9 and "
             "'-', starting and ending with a letter or digit"
         )
     return value
@@ -71,18 +72,13 @@ def validate_branch(value: object) -> Branch:
 def validate_cluster_id(value: object) -> str:
     """Validate and return a cluster id (16 hex digits). Raises LocalProtocolError."""
     if not isinstance(value, str) or _CLUSTER_ID_PATTERN.fullmatch(value) is None:
-        raise LocalProtocolError(f"{_short_repr(value)} is not a cluster id: expected 16 lower-case hex digits")
+        raise LocalProtocolError(f"{short_repr(value)} is not a cluster id: expected 16 lower-case hex digits")
     return value
 
 
 def is_identity(value: object) -> TypeGuard[str]:
     """Return whether ``value`` is a well-formed node or participant identity (32 hex digits)."""
     return type(value) is str and _IDENTITY_PATTERN.fullmatch(value) is not None
-
-
-def _short_repr(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."
 
 
 class TxId(bytes):
@@ -94,7 +90,7 @@ class TxId(bytes):
         """Raise LocalProtocolError unless ``raw`` is 16 bytes with the version and variant bits of a UUIDv7."""
         if not isinstance(raw, bytes) or len(raw) != 16 or raw[6] >> 4 != 7 or raw[8] >> 6 != 2:
             raise LocalProtocolError(
-                f"{_short_repr(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, "
+                f"{short_repr(raw.hex() if isinstance(raw, bytes) else raw)} is not a txid: a txid is a UUIDv7, "
                 "written as 32 hex digits"
             )
         return super().__new__(cls, raw)
@@ -133,7 +129,7 @@ class TxId(bytes):
             kept = kept.decode("ascii", "replace")
         digits = kept.replace("-", "") if isinstance(kept, str) else ""
         if _HEX32.fullmatch(digits) is None:
-            raise LocalProtocolError(f"{_short_repr(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
+            raise LocalProtocolError(f"{short_repr(text)} is not a txid: a txid is a UUIDv7, written as 32 hex digits")
         return cls(bytes.fromhex(digits))
 
     @property

@@ -80,6 +80,12 @@ def sanitize_error(error: object) -> str:
     return sanitize(text, limits.REASON_LENGTH_MAX - len(_TRUNCATION_SUFFIX))
 
 
+def short_repr(value: object) -> str:
+    """Return ``repr(value)``, cut to 60 characters for an error message."""
+    text = repr(value)
+    return text if len(text) <= 60 else text[:57] + "..."
+
+
 def _escape_character(one: str) -> str:
     return one.encode("unicode_escape", "backslashreplace").decode("ascii")
 

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, TypeGuard
 
 from raftcoord import limits
-from raftcoord._internal.sanitize import is_printable
+from raftcoord._internal.sanitize import is_printable, short_repr
 from raftcoord.types import Payload
 
 AMOUNT_MIN: Final = -(1 << 63)
@@ -57,7 +57,7 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
     ``stored_name`` returns the name under which an account is stored.
     """
     if not isinstance(payload, (list, tuple)):
-        raise PayloadRefused(f"the payload must be a list of operations such as {_EXAMPLE}, not {_short_repr(payload)}")
+        raise PayloadRefused(f"the payload must be a list of operations such as {_EXAMPLE}, not {short_repr(payload)}")
     if not payload:
         raise PayloadRefused(
             "the payload is an empty list; add an operation, or leave this participant out of the transaction"
@@ -72,10 +72,10 @@ def parse(payload: Payload, stored_name: Callable[[str], str] = str) -> tuple[Ac
 
 def _parse_operation(number: int, item: Any, stored_name: Callable[[str], str]) -> AccountOperation:
     if not isinstance(item, dict):
-        raise PayloadRefused(f"operation {number} must be a map such as {_EXAMPLE[1:-1]}, not {_short_repr(item)}")
+        raise PayloadRefused(f"operation {number} must be a map such as {_EXAMPLE[1:-1]}, not {short_repr(item)}")
     op = item.get("op")
     if not isinstance(op, str) or op not in _FIELDS_BY_OPERATION:
-        what = f"unknown op {_short_repr(op)}" if "op" in item else "the key 'op' is missing"
+        what = f"unknown op {short_repr(op)}" if "op" in item else "the key 'op' is missing"
         raise PayloadRefused(f"operation {number}: {what}; 'op' must be one of {', '.join(_FIELDS_BY_OPERATION)}")
     required, allowed = _FIELDS_BY_OPERATION[op]
     for key in sorted(required - item.keys()):
@@ -83,13 +83,13 @@ def _parse_operation(number: int, item: Any, stored_name: Callable[[str], str]) 
     for key in item:
         if key not in allowed:
             raise PayloadRefused(
-                f"operation {number} ({op}): unknown key {_short_repr(key)}; the valid keys for {op} are "
+                f"operation {number} ({op}): unknown key {short_repr(key)}; the valid keys for {op} are "
                 f"{', '.join(sorted(allowed))}"
             )
     account = item["key"]
     if not _is_key(account):
         raise PayloadRefused(
-            f"operation {number} ({op}): {_short_repr(account)} is not an account key; use a string of 1 to "
+            f"operation {number} ({op}): {short_repr(account)} is not an account key; use a string of 1 to "
             f"{limits.ACCOUNT_KEY_LENGTH_MAX} printable characters"
         )
     if op == "fence":
@@ -117,7 +117,7 @@ def _parse_amount(number: int, op: str, name: str, value: object) -> int:
         return value
     outside = f"is outside {AMOUNT_MIN} .. {AMOUNT_MAX}"
     why = outside if type(value) is int else "is not an integer: use whole cents, such as 1050"
-    raise PayloadRefused(f"operation {number} ({op}): {name} {_short_repr(value)} {why}")
+    raise PayloadRefused(f"operation {number} ({op}): {name} {short_repr(value)} {why}")
 
 
 def evaluate(operations: tuple[AccountOperation, ...], read: Callable[[str], int | None]) -> dict[str, int | None]:
@@ -175,8 +175,3 @@ def _add_within_limits(key: str, current: int, amount: int, least: int | None) -
             f"{least}"
         )
     return result
-
-
-def _short_repr(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= 60 else text[:57] + "..."

@@ -20,6 +20,7 @@ from math import isfinite
 from typing import Any, Final
 from uuid import UUID
 
+from raftcoord._internal.sanitize import short_repr
 from raftcoord.errors import LocalProtocolError, did_you_mean
 from raftcoord.participants.votes import VoteNo
 from raftcoord.types import Payload
@@ -27,7 +28,6 @@ from raftcoord.values.plain import is_model, is_struct, to_plain
 
 __all__ = ["VoteNo", "make_payload_reader"]
 
-_REPR_LENGTH_MAX: Final = 60
 _PRIMITIVE_CHECKS: Final[dict[object, tuple[str, Callable[[Any], bool]]]] = {
     str: ("text", lambda value: type(value) is str),
     int: ("an integer", lambda value: type(value) is int),  # and not bool, which isinstance would accept
@@ -176,7 +176,7 @@ def _is_strictly_equal(value: object, one: object) -> bool:
 def _make_primitive_reader(name: str, fits: Callable[[Any], bool]) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if not fits(value):
-            raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short_repr(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be {name}, not {short_repr(value)}")
         return value
 
     return read
@@ -189,7 +189,7 @@ def _make_text_reader(name: str, parse: Callable[[str], Any]) -> Reader:
                 parsed = parse(str(value))
                 if not isinstance(parsed, Decimal) or parsed.is_finite():
                     return parsed
-        raise VoteNo(f"{where or 'the payload'} must be {name}, not {_short_repr(value)}")
+        raise VoteNo(f"{where or 'the payload'} must be {name}, not {short_repr(value)}")
 
     return read
 
@@ -205,7 +205,7 @@ def _make_enum_reader(kind: type[Enum]) -> Reader:
             with suppress(ValueError):
                 return kind(value)
         allowed = ", ".join(repr(sent) for sent, _ in members)
-        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {_short_repr(value)}")
+        raise VoteNo(f"{where or 'the payload'} must be one of {allowed}, not {short_repr(value)}")
 
     return read
 
@@ -224,7 +224,7 @@ def _make_tuple_reader(items: list[Reader], has_any_length: bool) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list or not (has_any_length or len(value) == len(items)):
             length = "" if has_any_length else f" of {len(items)} items"
-            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {_short_repr(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be a list{length}, not {short_repr(value)}")
         return tuple(items[at % len(items)](each, f"{where}[{at}]") for at, each in enumerate(value))
 
     return read
@@ -246,7 +246,7 @@ def _make_union_reader(readers: list[Reader]) -> Reader:
 def _make_list_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not list:
-            raise VoteNo(f"{where or 'the payload'} must be a list, not {_short_repr(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be a list, not {short_repr(value)}")
         return [item(each, f"{where}[{number}]") for number, each in enumerate(value)]
 
     return read
@@ -255,7 +255,7 @@ def _make_list_reader(item: Reader) -> Reader:
 def _make_dict_reader(item: Reader) -> Reader:
     def read(value: Payload, where: str) -> Any:
         if type(value) is not dict:
-            raise VoteNo(f"{where or 'the payload'} must be an object, not {_short_repr(value)}")
+            raise VoteNo(f"{where or 'the payload'} must be an object, not {short_repr(value)}")
         return {key: item(each, f"{where}[{key!r}]") for key, each in value.items()}
 
     return read
@@ -282,11 +282,11 @@ def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
         inside = f"{where}." if where else ""
         if type(value) is not dict:
             raise VoteNo(
-                f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {_short_repr(value)}"
+                f"{where or 'the payload'} must be an object with {', '.join(readers)}, not {short_repr(value)}"
             )
         for name in value:
             if name not in readers:
-                raise VoteNo(f"there is no field {_short_repr(inside + str(name))}{did_you_mean(str(name), readers)}")
+                raise VoteNo(f"there is no field {short_repr(inside + str(name))}{did_you_mean(str(name), readers)}")
         for name in needed:
             if name not in value:
                 raise VoteNo(f"the field {inside + name!r} is missing")
@@ -299,8 +299,3 @@ def _make_dataclass_reader(kind: type, known: dict[type, Reader]) -> Reader:
     known[kind] = read  # registered before the field readers are built, because the type may be recursive
     readers |= {field.name: _make_reader(hints[field.name], f"{kind.__name__}.{field.name}", known) for field in fields}
     return read
-
-
-def _short_repr(value: object) -> str:
-    text = repr(value)
-    return text if len(text) <= _REPR_LENGTH_MAX else f"{text[: _REPR_LENGTH_MAX - 3]}..."

@@ -265,16 +265,14 @@ def _check_outcome_returned(e: Evidence, p: Assumptions) -> RuleResult:
 
 
 def _detect_undecided_after_outcome(e: Evidence, p: Assumptions) -> RuleResult:
-    late, answered = e.undecided, e.first_outcome_call
-    if late is None or answered is None or answered.returned >= late.called:
-        return None
-    return (answered, late), (
-        f"{late} returned {late.response_text}, but was called after {answered} had returned {answered.response_text}"
-    )
+    return _detect_called_after(e.undecided, e.first_outcome_call)
 
 
 def _detect_undecided_after_forgotten(e: Evidence, p: Assumptions) -> RuleResult:
-    late, answered = e.undecided, e.forgotten
+    return _detect_called_after(e.undecided, e.forgotten)
+
+
+def _detect_called_after(late: RecordedCall | None, answered: RecordedCall | None) -> RuleResult:
     if late is None or answered is None or answered.returned >= late.called:
         return None
     return (answered, late), (

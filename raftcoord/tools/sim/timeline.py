@@ -18,8 +18,7 @@ import re
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from raftcoord.consensus import engine
-from raftcoord.core.commands import decode_entry_header
+from raftcoord.consensus.entries import decode_commands
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -107,7 +106,7 @@ class TracedRun:
                 yield participant, _describe_reply(request, reply), request.txid, False
             case EntryCommitted(index, term, entry):
                 self._entries[index] = entry
-                for command in _decode_commands(entry):
+                for command in decode_commands(entry):
                     for txid, what in _describe_command(command):
                         yield "log", f"entry {index} of term {term} is committed: {what}", txid, False
             case Born(node, index) | AtNode(node, LedgerCopied(index)):
@@ -119,7 +118,7 @@ class TracedRun:
 
     def _describe_applied_entries(self, node: str, upto: int) -> Iterable[tuple[str, str, TxId | None, bool]]:
         for index in range(self._applied.get(node, upto) + 1, upto + 1):
-            for command in _decode_commands(self._entries.get(index, b"")):
+            for command in decode_commands(self._entries.get(index, b"")):
                 if isinstance(command, Decide):
                     yield node, f"applies entry {index}: {command.verdict.name}", command.txid, False
         self._applied[node] = upto
@@ -127,10 +126,6 @@ class TracedRun:
 
 def _is_about(line: TimelineEntry, txid: TxId | None) -> bool:
     return txid is not None and (line.txid == txid or str(txid) in line.what)
-
-
-def _decode_commands(entry: bytes) -> Iterable[Command]:
-    return decode_entry_header(entry[1:]).commands() if entry[:1] == engine.REGULAR else ()
 
 
 def _describe_command(command: Command) -> list[tuple[TxId | None, str]]:
