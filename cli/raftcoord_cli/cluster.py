@@ -161,7 +161,7 @@ def down(config: Config, output: Output) -> None:
     cluster = LocalCluster(config)
     stopped = cluster.stop_all()
     lines = [f"stopped: {', '.join(stopped)}" if stopped else "nothing was running"]
-    left = cluster.former_nodes()
+    left = list(cluster.former_nodes())
     lines += [
         f"node {name} is running but is no longer in {config.path}; next: raftcoord node stop {name}" for name in left
     ]

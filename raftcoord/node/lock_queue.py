@@ -9,9 +9,8 @@ A lock is reported as held only after that is committed.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable
-from typing import Any, Final, NamedTuple
+from typing import Any, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api.locks import LockAnswer
@@ -23,8 +22,6 @@ from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TicketState, TxId
-
-log: Final = logging.getLogger("raftcoord.node")
 
 Key = tuple[str, int]
 """A lease and a ticket number."""

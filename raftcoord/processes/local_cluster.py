@@ -74,7 +74,7 @@ class LocalCluster:
         If the node fails to start, ConfigError or RaftcoordError is raised with the node's message. If any exception
         ends the wait, including Ctrl-C, the newly started node is stopped.
         """
-        process = self._node_process(name)
+        process = self.process(name)
         was_idle = process.pid is None
         try:
             process.start()
@@ -109,28 +109,25 @@ class LocalCluster:
 
     def stop(self, name: str) -> bool:
         """Stop a current or former node with SIGTERM, then SIGKILL after 10 s. Returns False if it was not running."""
-        return bool(_stop_without_restart([self._find_former_nodes().get(name) or self._node_process(name)]))
+        return bool(_stop_without_restart([self.former_nodes().get(name) or self.process(name)]))
 
-    def former_nodes(self) -> list[str]:
+    def former_nodes(self) -> dict[str, LocalProcess]:
         """Return the nodes that are still running on this machine but are no longer in cluster.yaml."""
-        return list(self._find_former_nodes())
-
-    def _find_former_nodes(self) -> dict[str, LocalProcess]:
         names = sorted({path.stem for path in self.config.data_dir.glob("*.pid")} - self._nodes.keys())
         processes = {name: self._make_process(f"node {name}", [], name, ()) for name in names if "." not in name}
         return {name: process for name, process in processes.items() if process.pid is not None}
 
     def kill(self, name: str) -> bool:
         """Kill the node with SIGKILL and wait for it to exit. Returns False if it was not running."""
-        return self._node_process(name).kill()
+        return self.process(name).kill()
 
     def pause(self, name: str) -> bool:
         """Suspend the node with SIGSTOP. Returns False if it is not running."""
-        return self._node_process(name).pause()
+        return self.process(name).pause()
 
     def resume(self, name: str) -> bool:
         """Resume the node with SIGCONT. Returns False if it is not running."""
-        return self._node_process(name).resume()
+        return self.process(name).resume()
 
     def reload(self) -> list[str]:
         """Signal the running nodes to reload certificates and tokens, and return their names. Each logs its result."""
@@ -138,24 +135,24 @@ class LocalCluster:
 
     def files_of(self, name: str) -> list[Path]:
         """Return the pid file and the logs of node ``name``, whether or not they exist."""
-        process = self._node_process(name)
+        process = self.process(name)
         return [process.pid_path, *logs.list_files(process.log_path)]
 
     def process(self, name: str) -> LocalProcess:
         """Return the process handle for node ``name``, whether or not it is running."""
-        return self._node_process(name)
+        return self._nodes[self.config.node(name).name]
 
     def pid(self, name: str) -> int | None:
         """Return the node's pid, or None if it is not running."""
-        return self._node_process(name).pid
+        return self.process(name).pid
 
     def is_paused(self, name: str) -> bool:
         """Return whether the node is paused."""
-        return self._node_process(name).is_paused
+        return self.process(name).is_paused
 
     def log_path(self, name: str) -> Path:
         """Return the path of the node's log, which may not exist yet."""
-        return self._node_process(name).log_path
+        return self.process(name).log_path
 
     def start_participant(self, name: str, db: Path, *, arguments: Sequence[str] = (), wait_ready: bool = True) -> None:
         """Start the SQLite participant ``name`` on the file ``db``, with extra command-line ``arguments``."""
@@ -179,7 +176,7 @@ class LocalCluster:
 
     def stop_nodes(self, names: Iterable[str]) -> list[str]:
         """Stop the nodes concurrently, and return the labels (``node n1``) of those that were running."""
-        return _stop_without_restart([self._node_process(name) for name in names])
+        return _stop_without_restart([self.process(name) for name in names])
 
     def start_resolver(self) -> bool:
         """Start the resolver if any resource is configured, and return whether it was started. Raises ConfigError.
@@ -229,9 +226,6 @@ class LocalCluster:
         """
         participants = [self._participant_process(name) for name in self.participants()]
         return _stop_without_restart([self.resolver, *participants, *self._nodes.values()])
-
-    def _node_process(self, name: str) -> LocalProcess:
-        return self._nodes[self.config.node(name).name]
 
     def _participant_process(self, name: str) -> LocalProcess:
         validate_name(name, "participant")

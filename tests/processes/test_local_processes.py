@@ -345,12 +345,12 @@ def test_node_removed_from_config_can_be_stopped(tmp_path: Path) -> None:
     try:
         n4.start()
         participant.start()
-        assert cluster.former_nodes() == ["n4"]
+        assert list(cluster.former_nodes()) == ["n4"]
         done = CliRunner().invoke(main, ["down", "-c", str(tmp_path / "cluster.yaml")])
         assert done.stdout.splitlines()[0] == "stopped: participant x"
         assert "next: raftcoord node stop n4" in done.stdout
         assert cluster.stop("n4")
-        assert (n4.pid, cluster.former_nodes()) == (None, [])
+        assert (n4.pid, cluster.former_nodes()) == (None, {})
     finally:
         n4.kill()
         participant.kill()

@@ -236,7 +236,7 @@ class _Auditor:
     def check_banks(self) -> Iterator[AuditViolation]:
         """Check that both banks applied each commit, neither applied an abort, and no branch is still prepared."""
         for txid, outcome in self.outcome.items():
-            sides = {bank: self._outcome_at_bank(bank, txid) for bank in self.attempts[txid].banks}
+            sides = {bank: self.books[bank].finished.get(txid) for bank in self.attempts[txid].banks}
             details = ", ".join(
                 f"{bank}: {state if state is not None else 'never finished'}" for bank, state in sides.items()
             )
@@ -349,9 +349,6 @@ class _Auditor:
 
     def _committed_txids(self) -> Iterator[TxId]:
         return (txid for txid, state in self.outcome.items() if state is State.COMMITTED)
-
-    def _outcome_at_bank(self, bank: str, txid: TxId) -> State | None:
-        return self.books[bank].finished.get(txid)
 
     def _total_opening_cents(self) -> int:
         return sum(sum(accounts.values()) for accounts in self.opening.values())

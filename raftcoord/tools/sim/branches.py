@@ -356,11 +356,7 @@ class BranchChecker(DurabilityChecker):
         """
         if (txid, name) not in self._ended and isinstance(self._unconfirmed.get(name, {}).get(txid), Commit):
             return self._votes.get((txid, name)) is VoteKind.YES and txid not in self._in_doubt[name]
-        return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self.branch_outcome(txid, name) is Verdict.COMMIT
-
-    def branch_outcome(self, txid: TxId, name: str) -> Verdict | None:
-        """Return the branch's outcome, or None if the branch has not finished."""
-        return self._ended.get((txid, name))
+        return self._votes.get((txid, name)) is VoteKind.READ_ONLY or self._ended.get((txid, name)) is Verdict.COMMIT
 
 
 def _payloads_match(given: Payload, asked: Payload, token: int) -> bool:

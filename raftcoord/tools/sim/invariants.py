@@ -45,8 +45,6 @@ from raftcoord.tools.sim.events import EntryCommitted
 from raftcoord.tools.sim.synced_disks import Violation
 from raftcoord.types import State, TxId, Verdict
 
-_ANCHOR_TERM: Final = 0
-
 PEER_CLOCK_TTL_S: Final = 0.6
 """How long a node trusts a peer's clock after it has read a heartbeat (s).
 
