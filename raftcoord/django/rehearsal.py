@@ -22,6 +22,7 @@ from raftcoord.client.txn.joined.calls import CallRules
 from raftcoord.client.txn.joined.sending import OutgoingRequest
 from raftcoord.client.txn.operations import ConnectionLock, Operation, Operations
 from raftcoord.client.txn.rollback_only import RollbackOnly
+from raftcoord.client.txn.stages import Lifecycle
 from raftcoord.client.txn.transaction import Transaction
 from raftcoord.django import handover, private
 from raftcoord.django.connections import NEEDS_ROLLBACK_MESSAGE
@@ -109,7 +110,7 @@ class Rehearsal:
         self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
         self._work: list[_RecordedJob] = []
         self._rollback_only = RollbackOnly()
-        self._calls = CallRules(self.txid, self._rollback_only)
+        self._calls = CallRules(self.txid, self._rollback_only, Lifecycle())
         self._services: dict[str, _PreparedCallMarker] = {}
         self.operations = Operations(ConnectionLock(False, None))
         self._savepoints = contextlib.ExitStack()

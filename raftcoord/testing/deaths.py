@@ -20,6 +20,7 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Hook, Point
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.stages import Stage
 from raftcoord.errors import LocalProtocolError
 from raftcoord.steps.home_branch import HomeBranch
 from raftcoord.types import TxId
@@ -164,8 +165,8 @@ class SimulatedProcess:
                 for coordinator, loop in list(self.transactions.items()):
                     if loop is None:
                         self._wrappers += _disconnect_pooled(coordinator)
-                        run_now(coordinator.disconnect())
-                    elif not coordinator.has_closed:
+                        run_now(_disconnect(coordinator))
+                    elif coordinator.lifecycle.stage < Stage.CLOSED:
                         await waiting(asyncio.run_coroutine_threadsafe(_disconnect_in_loop(coordinator), loop))
                 for wrapper in _django_connections():
                     if wrapper.in_atomic_block:  # connections that are not enlisted hold locks too
@@ -185,16 +186,24 @@ async def _wait_blocking(future: Future[None]) -> None:
     future.result()
 
 
+async def _disconnect(coordinator: ClientCoordinator) -> None:
+    """Close the connections and stop the heartbeats, as the death of the process would."""
+    coordinator.services.side_channel.stop_heartbeats(coordinator.internal_txid)
+    await coordinator.io.close_all([each.session for each in coordinator.branches if not each.ended])
+    for branch in coordinator.branches:
+        branch.ended = True
+
+
 def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
     """Close the transaction's pooled driver connections, and yield the SQLAlchemy Connections that wrap them.
 
     The SQLAlchemy Connections are not invalidated until later. Extensions keep references to them, and would fail on a
     Connection that is invalidated but still open.
     """
-    for branch in coordinator.open_branches:
+    for branch in coordinator.branches:
         session: Any = branch.session
         wrapper = getattr(session, "_outer", None)
-        if wrapper is not None and not (wrapper.closed or wrapper.invalidated):
+        if wrapper is not None and not (branch.ended or wrapper.closed or wrapper.invalidated):
             session._set_dbapi_connection(session.connection)
             wrapper.connection.invalidate()
             branch.ended = True
@@ -203,10 +212,10 @@ def _disconnect_pooled(coordinator: ClientCoordinator) -> Iterator[Any]:
 
 def _disconnect_in_loop(coordinator: ClientCoordinator) -> Coroutine[Any, Any, None]:
     if coordinator.services.wait is None:
-        return coordinator.disconnect()
+        return _disconnect(coordinator)
     from raftcoord.integrations.sqlalchemy.internals import greenlet_spawn
 
-    return greenlet_spawn(run_now, coordinator.disconnect())
+    return greenlet_spawn(run_now, _disconnect(coordinator))
 
 
 def _django_connections() -> list[Any]:

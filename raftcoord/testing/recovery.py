@@ -59,7 +59,7 @@ class Recovery:
     def check_clients(self, process: SimulatedProcess) -> None:
         """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
         for each in list(process.transactions):
-            if each._cluster not in ("", self._cluster):
+            if each.cluster not in ("", self._cluster):
                 raise ConfigError("the action uses another cluster; give it a client from the test cluster's client()")
             if unknown := sorted(set(each.branch_names) - set(self._resources)):
                 raise ConfigError(
@@ -70,13 +70,13 @@ class Recovery:
     def recover_after(self, process: SimulatedProcess) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
         for each in process.transactions:
-            remains = each.list_remains()
-            if process.is_dead and remains.needs_decision:
+            prepared = [branch.gid.branch for branch in each.branches if branch.touched]
+            if process.is_dead and (prepared or each.must_record) and not each.is_local:
                 self._client.resolve(each.internal_txid)
-            if process.is_dead or not each.has_committed or remains.is_left_to_resolver:
-                for name in (*remains.databases, *each.service_calls.used_branches.intersection(self._resources)):
+            if process.is_dead or not each.has_committed or each.left_to_resolver:
+                for name in (*prepared, *each.service_calls.used_branches.intersection(self._resources)):
                     self._sweep(self._resources[name])
-            if (names := remains.participants) and (process.is_dead or each.is_over):
+            if (names := each.calls.list_unfinished()) and (process.is_dead or each.is_over):
                 self._client.ask(operations.FINISH, each.internal_txid, names, timeout=_TIMEOUT_S)
         self._finish_participants()
         if process.is_dead:

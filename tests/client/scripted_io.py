@@ -12,6 +12,7 @@ from raftcoord.client.transport.cluster_requests import ClusterRequests
 from raftcoord.client.transport.deadlines import GRACE_S
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.settings import ClientSettings, ClusterIdentity
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BlockIO
 from raftcoord.client.txn.services import ClientServices
@@ -204,6 +205,7 @@ class Course(ScriptedIO):
     ) -> None:
         super().__init__()
         self.coordinator = ClientCoordinator(self, self.services, 10.0)
+        self.protocol = CommitProtocol(self.coordinator)
         self.reading = reading or ""
         if read:
             assert self.coordinator.txid is not None
@@ -229,7 +231,7 @@ class Course(ScriptedIO):
     @property
     def is_local(self) -> bool:
         """Whether the transaction commits in one phase."""
-        return self.coordinator._is_local
+        return self.coordinator.is_local
 
     def drive(self, work: Coroutine[Any, Any, Any], interrupt: BaseException | None = None) -> None:
         self._interrupt = interrupt

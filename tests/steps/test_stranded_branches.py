@@ -8,7 +8,7 @@ import pytest
 from sqlalchemy import create_engine, make_url, text
 
 from raftcoord import Unavailable, limits
-from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.databases.owners import Owner
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.steps import overdue
@@ -29,7 +29,7 @@ def test_undo_blocked_by_prepared_branch_is_overdue(shop: Shop, provider: Provid
     def crash(_: object) -> None:
         raise Crash
 
-    monkeypatch.setattr(ClientCoordinator, "_decide", crash)
+    monkeypatch.setattr(CommitProtocol, "_decide", crash)
     with pytest.raises(Crash):
         shop.client.run(work, key="k")
     (gid,), store, bank = shop.orders.prepared_gids(), shop.store, shop.orders

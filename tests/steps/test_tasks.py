@@ -9,7 +9,7 @@ import pytest
 
 import raftcoord
 from raftcoord import limits
-from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.outbox.messages import read_backlog
 from raftcoord.steps import setup, worker
 from raftcoord.steps.functions import TASKS
@@ -99,16 +99,16 @@ def test_task_without_a_function_is_reported_and_kept(
 def test_task_waits_for_the_commit_in_the_other_database(
     shop: Shop, provider: Provider, monkeypatch: pytest.MonkeyPatch, is_enlisted_late: bool
 ) -> None:
-    commit, order = ClientCoordinator._commit_one, []
+    commit, order = CommitProtocol._commit_one, []
 
-    async def lose_orders(self: ClientCoordinator, branch: Any) -> bool:
+    async def lose_orders(self: CommitProtocol, branch: Any, reach: Any) -> bool:
         order.append(branch.gid)
-        return branch.gid.branch != "orders" and await commit(self, branch)
+        return branch.gid.branch != "orders" and await commit(self, branch, reach)
 
     shop.client = shop.new_client(home="stock")
     siblings = shop.enter_context(closing(SiblingDatabases(shop.client._settings.home.resources)))
     assert not siblings._is_prepared(shop.store, "orders", "of an earlier task", worker.monotonic())
-    monkeypatch.setattr(ClientCoordinator, "_commit_one", lose_orders)
+    monkeypatch.setattr(CommitProtocol, "_commit_one", lose_orders)
     with shop.client.transaction(timeout=60) as tx:
         for part in ("stock", "task", "orders") if is_enlisted_late else ("stock", "orders", "task"):
             tx.after_commit(confirm, 1) if part == "task" else shop.spend(tx, part)

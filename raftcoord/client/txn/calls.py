@@ -65,18 +65,12 @@ class ParticipantCalls:
         self.called: set[str] = set()
         self.prepared: list[str] = []
         self.unsure: list[str] = []
-        self.is_closed = False
-        """Whether the block has ended. Calls can no longer be rolled back, because a COMMIT may include them."""
         self.are_named = False
         """Whether the recorded decision is this client's proposal. If so, the nodes deliver it to ``names``."""
         self._started: list[str] = []
         """The called participants, in call order."""
         self._rolled_back: list[str] = []
         self._finished: set[str] = set()
-
-    def __bool__(self) -> bool:
-        """Return whether a participant may be prepared."""
-        return bool(self.prepared or self.unsure)
 
     @property
     def names(self) -> tuple[str, ...]:
@@ -209,7 +203,7 @@ class ParticipantCalls:
         position = len(self._started)
 
         def roll_back() -> None:
-            if self.is_closed or self._io.is_child():
+            if self._io.is_child():
                 return
             own = self._started[position:]
             if any(name in self.unsure for name in own):

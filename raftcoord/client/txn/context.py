@@ -11,7 +11,9 @@ from weakref import ref
 
 from raftcoord._internal import failure_points
 from raftcoord._internal.failure_points import Point
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
+from raftcoord.client.txn.joined.service import JoinedCoordinator
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -50,6 +52,8 @@ class TransactionBlock:
     ) -> None:
         self._isolation_level = parse_isolation_level(isolation_level)
         self._coordinator = coordinator
+        self._protocol = coordinator if isinstance(coordinator, JoinedCoordinator) else CommitProtocol(coordinator)
+        """What ends the transaction. A joined request only prepares, and its caller decides."""
         self._services = services
         self._request = request
         self._operations = coordinator.operations
@@ -172,11 +176,11 @@ class TransactionBlock:
     async def _commit(self) -> None:
         """Commit the transaction. If ``_resolves_doubt`` is set, resolve an InDoubt error to get the real outcome."""
         try:
-            await self._coordinator.commit()
+            await self._protocol.commit()
         except InDoubt as doubt:
-            if not self._resolves_doubt:
+            if not (self._resolves_doubt and isinstance(self._protocol, CommitProtocol)):
                 raise
-            await self._coordinator.resolve(doubt)
+            await self._protocol.resolve(doubt)
         finally:
             if self._joined_locks is not None:
                 self._keep_joined_locks(self._joined_locks)
@@ -192,7 +196,7 @@ class TransactionBlock:
 
     async def _abandon(self, error: BaseException | None) -> None:
         try:
-            await self._coordinator.abandon(error)
+            await self._protocol.abandon(error)
         finally:
             if self._joined_locks is not None:
                 self._joined_locks.end(None)

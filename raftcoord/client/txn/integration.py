@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.commit import wait_for_databases
 
 if TYPE_CHECKING:
     from raftcoord.client.txn.context import TransactionBlock
@@ -119,7 +120,7 @@ class Integration(NamedTuple):
 
     def wait_for_databases(self) -> None:
         """Wait up to the timeout for the resolver to commit the branches that the commit has left prepared."""
-        run_now(self.tx._coordinator.wait_for_databases())
+        run_now(wait_for_databases(self.tx._coordinator))
 
     def postpone_undo(self) -> None:
         """Leave the undo of uncommitted steps to ``undo``, so that the framework can first release its connections."""

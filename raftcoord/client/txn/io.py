@@ -1,6 +1,6 @@
 """Time-limited database I/O for transactions and snapshots.
 
-coordinator.py and snapshots.py are written as coroutines over ``BlockIO``. ``ThreadIO`` blocks instead of suspending,
+Transactions and snapshots are written as coroutines over ``BlockIO``. ``ThreadIO`` blocks instead of suspending,
 so ``run_now`` can run them. ``LoopIO`` suspends.
 
 If Ctrl-C or a cancellation interrupts a method, the statement may or may not have run.

@@ -128,6 +128,10 @@ class Operations:
         self.turn = turn
         self.owner = owner or object()
         self.is_closed = False
+        """Whether new operations are rejected. This is not derived from the transaction's Stage.
+
+        A session has this object before it has a transaction, and a framework closes it before the commit begins.
+        """
         self.is_abandoned = False
         self.last_step = 0
         """The highest number among the steps that have returned or raised."""

@@ -137,7 +137,7 @@ class SqliteSession(DriverSession):
     def enter(self) -> None:
         self._reject_hard_links()
         wait_ms = self._read_pragma("busy_timeout")
-        self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see ClientCoordinator._begin
+        self.execute(Statement("PRAGMA busy_timeout = 0"))  # the client waits, see client/txn/begin.py
         try:
             settings = {name: self._read_pragma(name) for name in _SAVED_PRAGMAS}
             if settings["synchronous"] < _SYNCHRONOUS_EXTRA:

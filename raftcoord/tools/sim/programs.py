@@ -148,7 +148,7 @@ class Program:
             await asyncio.wait((block,))
             outcome = "cancelled" if block.cancelled() else block.result()
             if outcome not in ("committed", "InDoubt"):
-                self._databases.living.on_calls_abandoned(txid, sorted(tx._coordinator._calls.called))
+                self._databases.living.on_calls_abandoned(txid, sorted(tx._coordinator.calls.called))
             self._databases.living.on_block_ended(txid)
             self._databases.record_outcome(self._process.name, txid, outcome)
 

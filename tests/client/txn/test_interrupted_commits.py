@@ -13,6 +13,7 @@ import pytest
 
 import raftcoord.client
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
 from raftcoord.errors import (
@@ -52,7 +53,7 @@ def points() -> Iterator[Any]:
     for course, (names, options) in courses.items():
         whole = Course(names, **options)
         try:
-            whole.drive(whole.coordinator.commit())
+            whole.drive(whole.protocol.commit())
         except Aborted:
             assert course in ("resolved to abort", "refused", "refused at once")
         for at in range(1, len(whole.done) + 1):
@@ -67,7 +68,7 @@ def test_interrupt_adds_note_and_releases_connections(
 ) -> None:
     course = Course(names, at=at, behind=behind, **options)
     with pytest.raises(kind) as raised:
-        course.drive(course.coordinator.commit(), kind())
+        course.drive(course.protocol.commit(), kind())
     (note,) = raised.value.__notes__
     assert note.startswith("this transaction: " if course.is_local else f"transaction {course.coordinator.txid}: ")
     assert truth(course) in note
@@ -84,7 +85,7 @@ def test_second_interrupt_still_closes_connections(
 ) -> None:
     course = Course(names, at=at, closing=closing, **options)
     with pytest.raises(kind) as raised:
-        course.drive(course.coordinator.commit(), kind())
+        course.drive(course.protocol.commit(), kind())
     (note,) = raised.value.__notes__
     assert truth(course) in note
     assert course.is_local or str(course.coordinator.txid) in note
@@ -96,7 +97,7 @@ def test_second_interrupt_still_closes_connections(
 def test_interrupted_rollback_closes_connections(times: int) -> None:
     course = Course("abc", at=1, closing=times)
     with pytest.raises(KeyboardInterrupt) as raised:
-        course.drive(course.coordinator.abandon(), KeyboardInterrupt())
+        course.drive(course.protocol.abandon(), KeyboardInterrupt())
     assert any("not committed;" in note for note in raised.value.__notes__)
     for session in course.sessions:
         assert len(course.endings(session)) == 1
@@ -126,7 +127,7 @@ def test_scenarios_cover_all_commit_steps() -> None:
         names, options, at = parameters.values
         course = Course(names, at=at, **options)
         with pytest.raises(KeyboardInterrupt):
-            course.drive(course.coordinator.commit(), KeyboardInterrupt())
+            course.drive(course.protocol.commit(), KeyboardInterrupt())
         kinds.add(course.broken[0].kind)
     assert kinds == {"run", "start", "finish", "restore", "decide", "complete_later"}
 
@@ -142,7 +143,7 @@ def test_ctrl_c_at_any_line_leaves_accurate_note(options: dict[str, Any]) -> Non
         course, interrupt, notes = Course("ab", **options), InterruptAtLine(line), []
         try:
             with interrupt:
-                course.drive(course.coordinator.commit())
+                course.drive(course.protocol.commit())
         except KeyboardInterrupt as error:
             notes = getattr(error, "__notes__", [])
         except Aborted:
@@ -224,14 +225,14 @@ class Refusing(Course):
 def test_rejected_decision_rolls_back(error: RaftcoordError) -> None:
     course = Refusing(error)
     with pytest.raises(Aborted, match="no node accepted the decision"):
-        course.drive(course.coordinator.commit())
+        course.drive(course.protocol.commit())
     assert [step.session for step in course.done if step.what == "rollback"] == course.sessions
 
 
 def test_uncertain_decision_leaves_branches_prepared() -> None:
     course = Refusing(LocalProtocolError("a COMMIT with other branches stands"))
     with pytest.raises(InDoubt):
-        course.drive(course.coordinator.commit())
+        course.drive(course.protocol.commit())
     assert not [step for step in course.done if step.what == "rollback"]
     assert all(course.endings(session) == ["close"] for session in course.sessions)
 
@@ -239,7 +240,7 @@ def test_uncertain_decision_leaves_branches_prepared() -> None:
 def test_observers_receive_each_commit_event() -> None:
     course, seen = Course("ab"), list[Any]()
     course.events.attach(seen.append)
-    course.drive(course.coordinator.commit())
+    course.drive(course.protocol.commit())
     txid = course.coordinator.internal_txid
     assert seen == [
         Asking(txid, "a"),
@@ -265,7 +266,7 @@ def test_interrupted_locking_causes_no_self_deadlock() -> None:
     flow, io = LockOwner(1), LocksRefused()
     locks = TransactionLocks(["order"], "shop", flow, lambda: 2)
     with pytest.raises(KeyboardInterrupt):
-        run_now(ClientCoordinator(io, io.services, 10.0, locks=locks).acquire_locks())
+        run_now(CommitProtocol(ClientCoordinator(io, io.services, 10.0, locks=locks)).acquire_locks())
     assert [step.kind for step in io.done] == ["ask", "decide"]
     assert flow.number == 2
 
@@ -278,10 +279,10 @@ def test_interrupted_savepoint_rollback_forces_abort(
 
     io = ScriptedIO()
     coordinator = ClientCoordinator(io, io.services, 10.0)
-    monkeypatch.setattr(coordinator._calls, "mark_rollback_point", lambda: interrupted)
+    monkeypatch.setattr(coordinator.calls, "mark_rollback_point", lambda: interrupted)
     savepoints = coordinator.savepoints
     name = run_now(savepoints.set())
     with pytest.raises(KeyboardInterrupt):
         run_now(savepoints.rollback_to(name))
     with pytest.raises(Aborted, match="a savepoint operation was interrupted"):
-        run_now(coordinator.commit())
+        run_now(CommitProtocol(coordinator).commit())

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.errors import Aborted
 from tests.client.scripted_io import ScriptedIO, Session, Step
@@ -34,7 +35,7 @@ def commit(*, slow: str, seconds: float, before: float = 0.0, overlap: bool = Fa
     for name in NAMES:
         run_now(coordinator.enlist(Session(name, overlaps=overlap)))
     io.now += before
-    run_now(coordinator.commit())
+    run_now(CommitProtocol(coordinator).commit())
 
 
 @pytest.mark.parametrize("overlap", [False, True])

@@ -29,7 +29,7 @@ class Spoken(Course):
         match step:
             case Step("start", session, protocol):
                 if protocol == "prepare":
-                    assert all(branch.touched for branch in self.coordinator._branches)
+                    assert all(branch.touched for branch in self.coordinator.branches)
                 self.said.append(f"start {protocol} {session.branch}")
             case Step("finish", session):
                 self.said.append(f"finish {session.started} {session.branch}")
@@ -47,7 +47,7 @@ class Spoken(Course):
 
 def test_statements_are_sent_before_awaiting_responses() -> None:
     course = Spoken("ab", overlap="ab")
-    course.drive(course.coordinator.commit())
+    course.drive(course.protocol.commit())
     assert course.said == [
         *("start prepare a", "start prepare b", "finish prepare a", "finish prepare b"),
         "COMMIT",
@@ -58,7 +58,7 @@ def test_statements_are_sent_before_awaiting_responses() -> None:
 
 def test_sqlite_prepares_last_and_commits_first() -> None:
     course = Spoken("fab", overlap="a", freezing="f")
-    course.drive(course.coordinator.commit())
+    course.drive(course.protocol.commit())
     assert course.said == [
         *("start prepare a", "prepare b", "finish prepare a", "prepare f"),
         "COMMIT",
@@ -69,7 +69,7 @@ def test_sqlite_prepares_last_and_commits_first() -> None:
 
 def test_single_branch_is_not_pipelined() -> None:
     course = Course("a", read=True, overlap="a")
-    course.drive(course.coordinator.commit())
+    course.drive(course.protocol.commit())
     assert [step.kind for step in course.done] == ["run", "decide", "run", "restore", "complete_later"]
 
 
@@ -77,7 +77,7 @@ def test_single_branch_is_not_pipelined() -> None:
 def test_pending_prepares_finish_before_rollback(error: Exception) -> None:
     course = Spoken("abcf", overlap="abc", freezing="f", failing={"b": error, "c": CannotPrepare("neither can this")})
     with pytest.raises(Aborted, match=str(error)) as raised:
-        course.drive(course.coordinator.commit())
+        course.drive(course.protocol.commit())
     assert raised.value.branch == "b"
     rolled_back = [said for said in course.said if said.startswith("rollback")]
     assert rolled_back == [f"rollback {name}" for name in ("abcf" if isinstance(error, CannotPrepare) else "acf")]

@@ -23,7 +23,7 @@ class Asked(Course):
         self.said: list[str] = []
         super().__init__(names, reading=reading, read=read, in_two_phases=in_two_phases, pool=pool)
         self.said.clear()
-        self.drive(self.coordinator.commit())
+        self.drive(self.protocol.commit())
 
     def answer(self, step: Step) -> Any:
         if step.kind == "run":

@@ -16,6 +16,7 @@ from raftcoord._frameworks import idempotency
 from raftcoord._frameworks.exchange import Exchange, ResponseRules
 from raftcoord.api.tickets import TICKET_HEADER
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.commit import wait_for_databases
 from raftcoord.client.txn.joined.join import Join
 from raftcoord.integrations.http import Failure
 from raftcoord.steps import request
@@ -240,10 +241,10 @@ class Visit:
     def crash(self) -> None:
         """Close the connections, and keep the clean-up from reaching a node."""
         coordinator, self.planned = self.coordinator, []
-        vars(coordinator).update(_record_abort=mock.AsyncMock(), _release=mock.AsyncMock(), _release_later=mock.Mock())
-        for branch in coordinator._branches:
+        vars(self.tx._protocol).update(_record_abort=mock.AsyncMock(), _release_later=mock.Mock())
+        for branch in coordinator.branches:
             if not branch.ended:
-                run_now(coordinator._close(branch))
+                run_now(branch.close(coordinator.io))
         raise Crash
 
     def end(self) -> None:
@@ -252,7 +253,7 @@ class Visit:
             may_arrive.set()
         for label in self.kept(Hook) if self.coordinator.has_committed and not self.operations.on_commit else ():
             if self.coordinator.awaited_branch is None:
-                run_now(self.coordinator.wait_for_databases())
+                run_now(wait_for_databases(self.coordinator))
                 play.has_run(label)
             else:
                 self.coordinator.defer(partial(_hook, label))
@@ -307,8 +308,8 @@ class View(Exchange):
 
             self.visit = Visit(self.root.run, operations, service, self.call.key, self.root)
             self.visit.is_too_late = self.is_too_late
-            original = self.visit.coordinator._roll_back_all
-            vars(self.visit.coordinator)["_roll_back_all"] = roll_back_all
+            original = self.visit.coordinator.roll_back_all
+            vars(self.visit.coordinator)["roll_back_all"] = roll_back_all
             return work()
 
         return Entry(play.world, play.story, service, join=self.join).run(attempt, options)

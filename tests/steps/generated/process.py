@@ -53,7 +53,7 @@ class Process(Hook):
             self.on_job_point(point)
         except Crash:
             branch = point.kind in ("prepare", "commit") and coordinator.find_branch(point.name)
-            if branch and not branch.ended and isinstance(coordinator._io, ThreadIO):
+            if branch and not branch.ended and isinstance(coordinator.io, ThreadIO):
                 branch.session.close()
             raise
 

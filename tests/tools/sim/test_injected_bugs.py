@@ -19,7 +19,7 @@ import pytest
 import raftcoord.tools.sim
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.client.txn.calls import ParticipantCalls
-from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.tools.sim import sagas
@@ -67,12 +67,12 @@ def _lower_each_time(self: Any, index: int) -> int:
     return int(self.number)
 
 
-async def _prepare_slowly(self: ClientCoordinator) -> None:
+async def _prepare_slowly(self: CommitProtocol) -> None:
     await _prepare_all(self)
-    await asyncio.sleep(self.remaining_s() * 0.9)
+    await asyncio.sleep(self._tx.remaining_s() * 0.9)
 
 
-_prepare_all = ClientCoordinator._prepare_all
+_prepare_all = CommitProtocol._prepare_all
 
 
 class InjectedBug(NamedTuple):
@@ -147,7 +147,7 @@ BUGS: dict[str, InjectedBug] = {
     "kept": InjectedBug(
         replacing((SideChannel, "start_heartbeats", lambda self, txid, seconds: None)),
         settings=BLOCKS,
-        scenario=replacing((ClientCoordinator, "_prepare_all", _prepare_slowly)),
+        scenario=replacing((CommitProtocol, "_prepare_all", _prepare_slowly)),
     ),
     "released": InjectedBug(replacing((ParticipantCalls, "_release_later", lambda self, names: None)), settings=BLOCKS),
     "one holder": InjectedBug(

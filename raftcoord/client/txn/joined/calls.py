@@ -42,6 +42,7 @@ from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.client.txn.operations import ENDED
 from raftcoord.client.txn.rollback_only import RollbackOnly
 from raftcoord.client.txn.services import ClientServices
+from raftcoord.client.txn.stages import Lifecycle, Stage
 from raftcoord.errors import AbortCause, Aborted, Declined, LocalProtocolError, RaftcoordError
 from raftcoord.types import TxId, validate_branch
 
@@ -64,12 +65,12 @@ class ServiceCall:
 class CallRules:
     """Judges the joined calls of one transaction, without I/O. Several threads can call different services at once."""
 
-    def __init__(self, txid: TxId, rollback_only: RollbackOnly) -> None:
+    def __init__(self, txid: TxId, rollback_only: RollbackOnly, lifecycle: Lifecycle) -> None:
         self._txid = txid
         self._rollback_only = rollback_only
         self._lock = threading.Lock()
         self._calls: list[ServiceCall] = []
-        self._is_closed = False
+        self._lifecycle = lifecycle
         self.forbids_retry = False
         """Whether a retry would fail again, or could repeat work that a view committed independently."""
         self.is_refused = False
@@ -103,7 +104,7 @@ class CallRules:
         name = validate_branch(service)
         with self._lock:
             used = tuple(sorted({*others, *self.used_branches}))
-            if self._is_closed:
+            if self._lifecycle.stage >= Stage.SEALED:
                 raise LocalProtocolError(ENDED)
             if name in used:
                 raise LocalProtocolError(
@@ -201,7 +202,7 @@ class CallRules:
 
     def _record_receipt_state(self, call: ServiceCall, state: ReceiptState) -> None:
         with self._lock:
-            if self._is_closed:
+            if self._lifecycle.stage >= Stage.SEALED:
                 raise LocalProtocolError(ENDED)
             call.state = state
 
@@ -225,7 +226,7 @@ class CallRules:
         position = len(self._calls)
 
         def roll_back() -> None:
-            for call in () if self._is_closed else self._calls[position:]:
+            for call in () if self._lifecycle.stage >= Stage.SEALED else self._calls[position:]:
                 if call.state is ReceiptState.PREPARED:
                     self._rollback_only.set(
                         Aborted(self._txid, _ROLLED_BACK_MESSAGE, call.ticket.resource, AbortCause.REFUSED)
@@ -238,7 +239,7 @@ class CallRules:
     def close(self, others: Collection[str]) -> None:
         """Stop accepting calls. Force a rollback if a call is unfinished or its branches are invalid."""
         with self._lock:
-            self._is_closed = True
+            self._lifecycle.advance(Stage.SEALED)
         names = [*others, *self.prepared_branches]
         for call in self._calls:
             if call.state is None:
@@ -255,8 +256,10 @@ class CallRules:
 class ServiceCalls(CallRules):
     """The joined calls of one transaction, with the requests to the nodes that they need."""
 
-    def __init__(self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly) -> None:
-        super().__init__(txid, rollback_only)
+    def __init__(
+        self, io: BlockIO, services: ClientServices, txid: TxId, rollback_only: RollbackOnly, lifecycle: Lifecycle
+    ) -> None:
+        super().__init__(txid, rollback_only, lifecycle)
         self._io = io
         self._services = services
         self.are_finished = False

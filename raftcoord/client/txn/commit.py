@@ -1,0 +1,598 @@
+"""Client-coordinated two-phase commit over the application's connections.
+
+``CommitProtocol._commit`` lists the steps of a commit, and the methods below it follow in that order.
+
+The application is the coordinator. If it fails, the databases keep the prepared branches under raftcoord's gid, and the
+ledger keeps the decision. What happens next depends on the progress:
+
+- Before the first prepare: the databases roll back automatically, and the ledger has no record.
+- Prepared, COMMIT not proposed: only this process can propose COMMIT, so the resolver rolls the branches back.
+- COMMIT proposed, no response: the transaction is in doubt. The branches stay prepared, and their connections are
+  closed so that the resolver can finish them.
+- COMMIT recorded: the transaction has succeeded. The resolver commits any branches that are still prepared.
+- ABORT recorded: the transaction was resolved first. The client rolls back and raises Aborted.
+
+Called participants (calls.py) are branches too. They are prepared when the call returns, and the nodes send them the
+outcome. A transaction with calls or joined services (joined/) is always decided by the nodes.
+
+A transaction with at most one writing branch is normally committed in one phase, and the ledger has no record of it.
+Its txid is hidden, because ``resolve`` would return ABORTED for it. The nodes still decide it in these cases:
+
+- The application has read the txid, so it may request the outcome after a crash.
+- The transaction holds locks, which the nodes release once it has an outcome.
+- The writer is MariaDB, which can lose a one-phase commit (``Dialect.commits_alone``).
+
+Branches found to be read-only are not prepared. They keep their locks and snapshots until the writers have committed.
+
+If Ctrl-C or a cancellation interrupts the commit or rollback, the database connections are closed without further
+statements. A note on the exception states whether the transaction committed. Called participants and locks are then
+released in the background.
+
+From the first call or prepare until the end of the block, the client sends heartbeats (transport/side_channel.py). The
+resolver therefore aborts the transaction only if the process has died or stalled, or the timeout has expired.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import enum
+import logging
+from collections.abc import Coroutine, Sequence
+from typing import Any, Final, NoReturn
+
+from raftcoord import limits
+from raftcoord._internal import failure_points
+from raftcoord._internal.failure_points import Point
+from raftcoord.api import operations
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.txn.abort_reason import AbortReason, make_abort_reason
+from raftcoord.client.txn.branches import (
+    BranchResults,
+    EnlistedBranch,
+    FailurePointHook,
+    SqlProtocol,
+    cache_read_only_results,
+    run_on_all,
+    run_on_branch,
+    select_for_read_only_check,
+    sort_for_commit,
+    start_all,
+)
+from raftcoord.client.txn.calls import BACKGROUND_TIMEOUT_S
+from raftcoord.client.txn.coordinator import ClientCoordinator
+from raftcoord.client.txn.io import BRANCH_ERRORS
+from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.client.txn.stages import Stage
+from raftcoord.databases.programs import BranchStatus, ConnectionLost, NeverSent, SqlProgram
+from raftcoord.errors import (
+    AbortCause,
+    Aborted,
+    ForgottenTxid,
+    FutureTxid,
+    InDoubt,
+    Overloaded,
+    ParticipantUnavailable,
+    RaftcoordError,
+    Refused,
+    Unavailable,
+)
+from raftcoord.telemetry.events import Acknowledged, Asking, Decided, Deciding, Delivering
+from raftcoord.types import Outcome, State, Verdict
+
+_ACK_POLL_S: Final = 0.05
+
+ACK_TIMEOUT_S: Final = 1.0
+"""How long a transaction with locks waits for the nodes to record that it is complete (s)."""
+
+RECORD_ABORT_TIMEOUT_S: Final = 1.0
+"""How long to wait for the nodes to record an abort after the rollback (s)."""
+
+_RELEASE_TIMEOUT_S: Final = limits.RELEASE_WAIT_MS / 1000
+
+_INTERRUPTED_ABORT_REASON: Final = AbortReason(
+    "rolled back by the application: the commit did not finish", AbortCause.OTHER
+)
+
+_log: Final = logging.getLogger("raftcoord.client")
+
+
+class CommitProgress(enum.Enum):
+    """How far a commit has progressed.
+
+    Each value is a note for the user. If an exception interrupts the commit, the current note is added to it.
+    """
+
+    NOT_COMMITTED = "not committed; the resolver will roll back its prepared branches"
+    COMMITTING_ALONE = (
+        "the commit of its only writing branch, {branch!r}, was interrupted; check that database for the outcome"
+    )
+    COMMITTED_ALONE = "it is committed"
+    PROPOSED = "the outcome is unknown; call resolve() to get it"
+    ABORTED = "aborted; the resolver will roll back its prepared branches"
+    COMMITTED = "it is committed, and the resolver will finish the remaining branches"
+
+    def add_note(self, error: BaseException, tx: ClientCoordinator, writers: Sequence[EnlistedBranch]) -> None:
+        error.add_note(f"{tx.format_name()}: {self.value.format(branch=writers[0].gid.branch if writers else '')}")
+
+
+class CommitProtocol:
+    """Commits or aborts the transaction ``tx``, and releases its participants and locks."""
+
+    def __init__(self, tx: ClientCoordinator) -> None:
+        self._tx = tx
+        self._io = tx.io
+        self._txid = tx.internal_txid
+        self._events = tx.services.events
+        self._progress = CommitProgress.NOT_COMMITTED
+        self._writers = tx.branches
+        """The branches that are not known to be read-only. Until the check, this is the coordinator's own list."""
+        self._readers: list[EnlistedBranch] = []
+        self._abort_reason = _INTERRUPTED_ABORT_REASON
+        """The reason to record if the transaction aborts."""
+
+    async def commit(self) -> None:
+        """Commit the transaction. Raises Aborted, InDoubt or ConnectionLost, or LocalProtocolError for misuse."""
+        await self._end(self._commit(), commits=True)
+
+    async def abandon(self, because: BaseException | None = None) -> None:
+        """Roll back after the block raised an exception."""
+        self._abort_reason = make_abort_reason(because)
+        if because is not None and not isinstance(because, Exception):  # after Ctrl-C or a cancellation, do not wait
+            self._tx.waits_for_all = False
+        await self._end(self._roll_back_and_record_abort(because))
+
+    async def _end(self, work: Coroutine[Any, Any, None], *, commits: bool = False) -> None:
+        """Run ``work``, which commits or rolls back, and then clean up.
+
+        The cleanup closes the connections of unfinished branches, and releases locks and participants.
+        """
+        tx = self._tx
+        try:
+            try:
+                try:
+                    await work
+                finally:
+                    tx.services.side_channel.stop_heartbeats(self._txid)
+            except GeneratorExit:
+                raise
+            except BaseException as error:
+                await self._close_branches()
+                if isinstance(error, RaftcoordError):
+                    await self._release_participants()
+                raise
+            await self._close_branches()
+            await self._release_participants()
+            if commits:
+                tx.lifecycle.advance(Stage.COMMITTED)
+        except (GeneratorExit, RaftcoordError):
+            raise
+        except BaseException as error:
+            tx.services.side_channel.stop_heartbeats(self._txid)  # Ctrl-C may have interrupted the first call
+            self._release_later()
+            self._progress.add_note(error, tx, self._writers)
+            raise
+
+    # -- committing ---------------------------------------------------------------------------------------------------
+
+    async def _commit(self) -> None:
+        tx = self._tx
+        await tx.stop_work()
+        if tx.home is None:
+            self._choose_commit_mode()
+        if failure := await tx.find_failure():
+            await self._abort_and_raise(*failure)
+        try:
+            tx.operations.check_finished(tx.make_aborted_error)
+            if tx.home is not None:
+                await tx.home.before_prepare()  # this may enlist the home database
+                self._choose_commit_mode()
+        except RaftcoordError as error:
+            self._abort_reason = make_abort_reason(error)
+            await self._roll_back_and_record_abort(error)
+            raise
+        if not tx.is_local:  # otherwise there is one branch at most
+            await self._detect_read_only_branches()
+        if not tx.is_local:
+            await self._prepare_all()
+            if hook := failure_points.hook:
+                await hook.on_transaction_point(Point("before", "decision"), tx)
+            outcome = await self._decide()
+            if hook := failure_points.hook:
+                await hook.on_transaction_point(Point("after", "decision"), tx)
+            await self._apply_outcome(outcome)
+        elif self._writers:
+            await self._commit_one_phase(self._writers[0])
+        if self._readers:
+            await self._commit_read_only_branches()
+
+    def _choose_commit_mode(self) -> None:
+        """Choose a one-phase commit if one database can commit by itself, and the nodes need not record the outcome.
+
+        ``is_local`` is set before ``must_record`` is read. This prevents a race with the coordinator's ``txid``.
+        """
+        tx, writers = self._tx, self._writers
+        tx.is_local = not writers or (len(writers) == 1 and writers[0].session.dialect.commits_alone)
+        if tx.must_record:
+            tx.is_local = False
+
+    async def _detect_read_only_branches(self) -> None:
+        """Detect read-only branches, which need no prepare.
+
+        If only one writing branch remains, it may be able to commit in one phase.
+        """
+        if asked := select_for_read_only_check(self._tx.branches) or await self._check_prepare_support():
+            self._readers = await self._select(asked, _has_only_read)
+            self._writers = [each for each in self._writers if each not in self._readers]
+            cache_read_only_results(asked, self._readers)
+            self._choose_commit_mode()
+
+    async def _check_prepare_support(self) -> list[EnlistedBranch]:
+        """Check, once per connection, that each server supports prepared transactions.
+
+        Returns an empty list if every server does. Otherwise it returns the branches that the caller must check for
+        writes. A branch without writes can still commit, because it does not need to prepare.
+        """
+        branches = self._tx.branches
+        unchecked = [each for each in branches if each.session.dialect.tells_reads and not each.facts.is_checked]
+        able = await self._select(unchecked, lambda branch: branch.session.dialect.can_prepare()) if unchecked else []
+        for branch in unchecked:
+            branch.facts.is_checked = True
+            branch.facts.always_ask |= branch not in able
+        return select_for_read_only_check(branches) if len(able) < len(unchecked) else []
+
+    async def _select(self, branches: list[EnlistedBranch], question: SqlProtocol) -> list[EnlistedBranch]:
+        """Return the branches on which ``question`` returns True. Abort if a branch fails or the deadline passes."""
+        answers = await run_on_all(self._io, branches, question, self._tx.check_deadline)
+        if answers.refused is not None:
+            await self._abort_and_raise(*answers.refused)
+        return answers.true
+
+    async def _prepare_all(self) -> None:
+        self._tx.services.side_channel.start_heartbeats(self._txid, self._tx.remaining_s())
+        if refused := (await prepare_branches(self._tx, self._writers)).refused:
+            await self._abort_and_raise(*refused)
+
+    async def _decide(self) -> Outcome:
+        """Propose COMMIT, and return the recorded outcome.
+
+        If no node accepted the proposal, roll back and raise Aborted. If the result is unknown, raise InDoubt and leave
+        the branches prepared.
+        """
+        tx = self._tx
+        names = (*[each.gid.branch for each in self._writers], *tx.calls.names, *tx.service_calls.prepared_branches)
+        if self._events.transactions_wanted:
+            self._events.emit(Deciding(self._txid, Verdict.COMMIT, names))
+        try:
+            self._progress = CommitProgress.PROPOSED
+            outcome = tx.outcome = await tx.services.decide(self._txid, Verdict.COMMIT, names, "", tx.remaining_s())
+        except (Unavailable, Overloaded, FutureTxid, ForgottenTxid) as error:  # it was certainly not proposed
+            self._progress = CommitProgress.NOT_COMMITTED
+            await tx.roll_back_all()
+            why = f"no node accepted the decision, so the transaction was rolled back: {error}"
+            self._abort_reason = AbortReason(why, AbortCause.UNAVAILABLE)
+            raise tx.make_aborted_error(why, cause=AbortCause.UNAVAILABLE) from None
+        except InDoubt:
+            raise
+        except RaftcoordError as error:
+            raise InDoubt(self._txid, str(error)) from None
+        tx.calls.are_named = outcome.committed
+        self._progress = CommitProgress.COMMITTED if outcome.committed else CommitProgress.ABORTED
+        if self._events.transactions_wanted:
+            self._events.emit(Decided(self._txid, State.COMMITTED if outcome.committed else State.ABORTED))
+        return outcome
+
+    async def _apply_outcome(self, outcome: Outcome) -> None:
+        tx = self._tx
+        if not outcome.committed:
+            await tx.roll_back_all()
+            outcome.raise_if_aborted()
+        writers, reach = self._writers, _make_failure_hook(tx, "commit")
+        last = [each for each in writers if each is tx.home.last_branch_to_commit] if tx.home is not None else []
+        first = [each for each in writers if each not in last] if last else writers
+        await start_all(self._io, first, self._commit_prepared, reach)
+        done = tuple([each.gid.branch for each in sort_for_commit(first) + last if await self._commit_one(each, reach)])
+        if len(done) < len(writers):
+            tx.left_to_resolver = tuple(each.gid.branch for each in writers if each.gid.branch not in done)
+        if done:
+            await self._acknowledge_commits(done)
+
+    def _commit_prepared(self, branch: EnlistedBranch) -> SqlProgram[BranchStatus]:
+        if self._events.transactions_wanted:
+            self._events.emit(Delivering(self._txid, branch.gid.branch, Verdict.COMMIT))
+        return branch.session.dialect.commit_prepared_here(branch.gid)
+
+    async def _commit_one(self, branch: EnlistedBranch, reach: FailurePointHook | None) -> bool:
+        """Commit a prepared branch, and return whether that succeeded.
+
+        If the result is uncertain, close the connection so that the resolver can finish the branch.
+        """
+        try:
+            effect = await run_on_branch(self._io, branch, self._commit_prepared, reach)
+        except BRANCH_ERRORS:
+            effect = BranchStatus.UNKNOWN
+        if effect is not BranchStatus.COMMITTED:
+            await branch.close(self._io)
+            return False
+        if self._events.transactions_wanted:
+            self._events.emit(Acknowledged(self._txid, branch.gid.branch))
+        await branch.reset(self._io)
+        return True
+
+    async def _acknowledge_commits(self, done: tuple[str, ...]) -> None:
+        """Acknowledge the committed branches: immediately if locks are held, otherwise in the background."""
+        tx = self._tx
+        if tx.locks is not None:
+            try:
+                await tx.services.requests.ask(operations.COMPLETE, self._txid, done, seconds=ACK_TIMEOUT_S)
+            except RaftcoordError:
+                pass
+            else:
+                return
+        tx.services.complete_later(self._txid, done)
+
+    async def _commit_one_phase(self, branch: EnlistedBranch) -> None:
+        tx = self._tx
+        if reach := _make_failure_hook(tx, "commit"):
+            await reach("before", branch)
+        session, patience_s = branch.session, self._io.time_limit_s()
+        try:
+            tx.check_deadline()
+            self._progress = CommitProgress.COMMITTING_ALONE
+            is_home = branch.facts.home is not None and tx.home is not None
+            with tx.services.settings.around_home_commit() if is_home else contextlib.nullcontext():
+                await self._io.run(session, session.dialect.commit_one_phase(branch.gid, patience_s))
+        except ConnectionLost as error:
+            await branch.close(self._io)
+            await tx.roll_back_all()
+            if isinstance(error, NeverSent):
+                raise tx.convert_error(error, branch) from None
+            raise ConnectionLost(
+                f"{error}. COMMIT was sent to {branch.gid.branch!r}, the only branch with changes, so the transaction "
+                "may have committed. If it has an idempotency key, retry with the same key. Otherwise do not repeat "
+                f"it yet: wait at least {patience_s:.1f} s and until the server has ended the lost session, then check "
+                "that database for the outcome. To have the cluster record the outcome of such transactions in "
+                "future, read tx.txid inside the block"
+            ) from None
+        except BRANCH_ERRORS as error:
+            await tx.roll_back_all()
+            raise tx.convert_error(error, branch) from error.__cause__
+        self._progress = CommitProgress.COMMITTED_ALONE
+        await branch.reset(self._io)
+        if reach:
+            await reach("after", branch)
+
+    async def _commit_read_only_branches(self) -> None:
+        """Commit the read-only branches, ignoring failures because they have no changes to lose."""
+        with contextlib.suppress(ConnectionLost):  # run_on_branch raises it again
+            await start_all(self._io, self._readers, self._commit_reader)
+        for branch in self._readers:
+            try:
+                await run_on_branch(self._io, branch, self._commit_reader)
+            except BRANCH_ERRORS:
+                await branch.close(self._io)
+            else:
+                await branch.reset(self._io)
+
+    def _commit_reader(self, branch: EnlistedBranch) -> SqlProgram[None]:
+        return branch.session.dialect.commit_one_phase(branch.gid, self._io.time_limit_s())
+
+    async def resolve(self, doubt: InDoubt) -> None:
+        """Ask the nodes for the outcome of an in-doubt commit.
+
+        Returns normally if the transaction committed, and raises Aborted if it aborted. If the outcome is still
+        unknown, for example because no node responds, ``doubt`` is raised again. Raising Unavailable would wrongly
+        imply that nothing happened.
+        """
+        tx = self._tx
+        try:
+            answer = await tx.services.requests.resolve(doubt.txid, tx.timeout)
+        except RaftcoordError:
+            raise doubt from None
+        if answer.state is State.ABORTED:
+            cause = answer.cause or AbortCause.OTHER
+            raise Aborted(doubt.txid, answer.reason, answer.branch, cause, answer.code) from None
+        if answer.state is not State.COMMITTED:
+            raise doubt
+        tx.lifecycle.advance(Stage.COMMITTED)
+        await tx.service_calls.finish(tx.timeout)
+        tx.left_to_resolver = tuple(each.gid.branch for each in self._writers)
+        if tx.waits_for_all:
+            await self._wait_until_complete()
+
+    # -- aborting -----------------------------------------------------------------------------------------------------
+
+    async def _abort_and_raise(self, failed: EnlistedBranch | None, error: RaftcoordError) -> NoReturn:
+        """Roll back all branches before COMMIT is proposed, and raise the public exception for ``error``.
+
+        The abort is recorded if a branch may be prepared or ``must_record`` is set.
+        """
+        tx = self._tx
+        self._abort_reason = make_abort_reason(tx.convert_error(error, failed))
+        await tx.roll_back_after(failed, error)
+        if tx.must_record or any(branch.prepared for branch in tx.branches):
+            await self._record_abort()
+        raise tx.convert_error(error, failed) from error.__cause__
+
+    async def _roll_back_and_record_abort(self, because: BaseException | None = None) -> None:
+        """Roll back all branches, and record the abort in the ledger if necessary.
+
+        If a participant is waiting for the outcome, this method always tries to record the abort. If ``must_record``
+        is set or the application raised Refused, it also tries, unless the nodes appear to be down.
+        """
+        tx = self._tx
+        await tx.stop_work()
+        await tx.roll_back_all()
+        must_record = tx.must_record or isinstance(because, Refused)
+        if tx.calls.list_unfinished() or (must_record and not _is_outage(because)):
+            await self._record_abort()
+
+    async def _record_abort(self) -> None:
+        """Try to record the abort. On failure, the next ``resolve`` records it."""
+        with contextlib.suppress(RaftcoordError):
+            await self._propose_abort()
+
+    async def _propose_abort(self) -> None:
+        tx = self._tx
+        reason, cause, branch, code = self._abort_reason
+        names = tx.calls.names
+        outcome = tx.outcome = await tx.services.decide(
+            self._txid, Verdict.ABORT, names, reason, RECORD_ABORT_TIMEOUT_S, cause=cause, branch=branch, code=code
+        )
+        tx.calls.are_named = outcome.reason == reason  # otherwise another ABORT came first
+
+    # -- locks and participants ---------------------------------------------------------------------------------------
+
+    async def acquire_locks(self) -> None:
+        """Acquire the transaction's locks before any branch begins. Raises NotLocked, Deadlock or Unavailable."""
+        tx = self._tx
+        assert tx.locks is not None
+        tx.must_record = True  # the nodes need a recorded outcome to release the locks
+        tx.cluster = await tx.services.requests.admit(self._txid, tx.remaining_s())
+        try:
+            await tx.locks.acquire(tx.services.requests, self._txid, tx.remaining_s)
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            tx.lifecycle.advance(Stage.ENDING)
+            self._abort_reason = make_abort_reason(error)
+            try:
+                await self._abort_to_release_locks(tx.locks)
+            finally:
+                self._release_later()
+            raise
+
+    async def _abort_to_release_locks(self, locks: TransactionLocks) -> None:
+        """Record an abort to release the locks immediately instead of at the timeout."""
+        try:
+            await self._propose_abort()
+        except GeneratorExit:
+            raise
+        except BaseException as error:
+            locks.reset_owner_id()
+            if not isinstance(error, RaftcoordError):
+                raise
+
+    async def _close_branches(self) -> None:
+        """Close the connections of unfinished branches, and release the transaction's locks.
+
+        The locks are not released here if the nodes may have recorded a COMMIT.
+        """
+        try:
+            await self._tx.close_branches()
+        except GeneratorExit:  # a closed coroutine must not wait for the nodes
+            raise
+        except BaseException:
+            await self._release_locks()
+            raise
+        await self._release_locks()
+
+    async def _release_locks(self) -> None:
+        tx = self._tx
+        if tx.locks is None or tx.outcome is not None:
+            return
+        if self._progress is CommitProgress.PROPOSED:
+            tx.locks.reset_owner_id()
+        else:
+            await self._abort_to_release_locks(tx.locks)
+
+    async def _release_participants(self) -> None:
+        """Release the participants that the decision does not list.
+
+        With ``wait="completed"``, also wait until every branch has applied the outcome.
+        """
+        tx = self._tx
+        if not (tx.calls.called or tx.locks is not None or tx.left_to_resolver or tx.service_calls.used_branches):
+            return
+        if tx.outcome is not None and (tx.outcome.committed or tx.waits_for_all):
+            await tx.service_calls.finish(tx.remaining_s())
+        if tx.outcome is not None and tx.waits_for_all:
+            await self._wait_until_complete()
+        elif tx.outcome is not None and (names := tx.calls.list_unreleased()):
+            with contextlib.suppress(RaftcoordError):
+                await tx.calls.finish(names, _RELEASE_TIMEOUT_S)
+        self._release_later()
+
+    async def _wait_until_complete(self) -> None:
+        tx = self._tx
+        with contextlib.suppress(RaftcoordError):
+            if names := tx.calls.list_unfinished():
+                await tx.calls.finish(names, max(tx.remaining_s(), _RELEASE_TIMEOUT_S))
+        # Poll the ledger for databases left to the resolver, and for participants if the node predates ``finish``.
+        await _wait_for_acks(tx, {*tx.left_to_resolver, *tx.calls.list_unfinished()}, tx.remaining_s())
+
+    def _release_later(self) -> None:
+        """Release any remaining locks and participants in the background.
+
+        This may propose an ABORT, which has no effect if a COMMIT is already recorded.
+        """
+        tx = self._tx
+        tx.service_calls.finish_later()
+        txid, names, (reason, cause, branch, code) = self._txid, tx.calls.names, self._abort_reason
+        left = tx.calls.list_unreleased()
+        holds_locks = tx.locks is not None and self._progress is not CommitProgress.PROPOSED
+        must_abort = tx.outcome is None and bool(left or holds_locks)
+
+        async def release(executor: RequestExecutor) -> None:
+            if must_abort:
+                with contextlib.suppress(ForgottenTxid):
+                    await executor.decide(
+                        txid, Verdict.ABORT, names, reason, BACKGROUND_TIMEOUT_S, 0.0, cause, branch, code
+                    )
+            if left:
+                await executor.ask(operations.FINISH, (txid, left), BACKGROUND_TIMEOUT_S)
+
+        if must_abort or left:
+            tx.services.side_channel.send(release)
+
+
+async def prepare_branches(tx: ClientCoordinator, writers: list[EnlistedBranch]) -> BranchResults:
+    """Run the first phase. A joined service runs it too, and then leaves the decision to its caller."""
+
+    def prepare(branch: EnlistedBranch) -> SqlProgram[None]:
+        branch.session.check_changes_recorded()
+        if tx.services.events.transactions_wanted:
+            tx.services.events.emit(Asking(branch.gid.txid, branch.gid.branch))
+        return branch.prepare()
+
+    for branch in writers:
+        branch.touched = True
+    return await run_on_all(tx.io, writers, prepare, tx.check_deadline, _make_failure_hook(tx, "prepare"))
+
+
+async def wait_for_databases(tx: ClientCoordinator) -> None:
+    """Wait up to the timeout for the resolver to commit the branches that the commit has left prepared."""
+    await _wait_for_acks(tx, set(tx.left_to_resolver), tx.timeout)
+
+
+async def _wait_for_acks(tx: ClientCoordinator, waiting: set[str], seconds: float) -> None:
+    until = tx.io.time() + seconds
+    while waiting and (left_s := until - tx.io.time()) > 0:
+        with contextlib.suppress(RaftcoordError):
+            row = await tx.services.requests.ask(operations.SHOW, tx.internal_txid, seconds=left_s)
+            if row is not None:
+                waiting.intersection_update(row["outstanding"])
+        await tx.io.sleep(_ACK_POLL_S if waiting else 0)
+    if waiting:
+        _log.warning(
+            "transaction %s is decided, but %s did not apply the outcome before the timeout. For details, run: "
+            "raftcoord txn why %s",
+            tx.internal_txid,
+            ", ".join(sorted(waiting)),
+            tx.internal_txid,
+        )
+
+
+def _has_only_read(branch: EnlistedBranch) -> SqlProgram[bool]:
+    branch.session.check_changes_recorded()
+    return branch.session.dialect.has_no_writes(branch.gid, is_likely=branch.facts.has_read)
+
+
+def _make_failure_hook(tx: ClientCoordinator, kind: failure_points.Kind) -> FailurePointHook | None:
+    if (hook := failure_points.hook) is None:
+        return None
+    return lambda when, branch: hook.on_transaction_point(Point(when, kind, branch.gid.branch), tx)
+
+
+def _is_outage(error: BaseException | None) -> bool:
+    """Return whether the nodes may be down, in which case trying to record the abort would waste time."""
+    return isinstance(error, Unavailable) and not isinstance(error, ParticipantUnavailable)
