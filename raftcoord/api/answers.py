@@ -411,18 +411,15 @@ def _read_acknowledged_counts(result: Any) -> AcknowledgedCounts:
     raise UnreadableAnswer(result)
 
 
-def _read_closed_count(result: Any) -> int:
-    match result:
-        case {"closed": int(count)}:
+def _make_count_codec(key: str) -> Codec[int]:
+    """Return a codec for an integer that is sent in a map under ``key``."""
+
+    def read(result: Any) -> int:
+        if isinstance(result, dict) and isinstance(count := result.get(key), int):
             return count
-    raise UnreadableAnswer(result)
+        raise UnreadableAnswer(result)
 
-
-def _read_pause_ms(result: Any) -> int:
-    match result:
-        case {"paused_ms": int(left_ms)}:
-            return left_ms
-    raise UnreadableAnswer(result)
+    return Codec(read, lambda count: {key: count})
 
 
 def _read_confirmation(result: Any) -> None:
@@ -460,8 +457,8 @@ def _read_node_status(result: Any) -> NodeStatus:
 
 
 ACKNOWLEDGED_COUNTS: Final[Codec[AcknowledgedCounts]] = Codec(_read_acknowledged_counts, lambda done: done._asdict())
-CLOSED_COUNT: Final[Codec[int]] = Codec(_read_closed_count, lambda count: {"closed": count})
-PAUSE_DURATION: Final[Codec[int]] = Codec(_read_pause_ms, lambda left_ms: {"paused_ms": left_ms})
+CLOSED_COUNT: Final = _make_count_codec("closed")
+PAUSE_DURATION: Final = _make_count_codec("paused_ms")
 DONE: Final[Codec[None]] = Codec(_read_confirmation, lambda _: True)
 RECORD: Final[Codec[dict[str, Any]]] = Codec(_read_record, _pass_through)
 """The codec for a dict of recorded values, such as a participant binding, the horizon or the members."""

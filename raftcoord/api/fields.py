@@ -9,7 +9,7 @@ from __future__ import annotations
 import functools
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple, TypeVar, get_type_hints
+from typing import Any, Final, NamedTuple, get_type_hints
 
 from raftcoord import limits
 from raftcoord._internal.sanitize import is_printable
@@ -30,8 +30,6 @@ DECIDED: Final = "decided"
 COMPLETED: Final = "completed"
 STATE_FILTERS: Final = ("committed", "aborted", "open")
 MEMBERSHIP_CHANGES: Final = ("add", "remove", "replace")
-
-_T = TypeVar("_T")
 
 
 Schema = Mapping[str, Any]
@@ -54,8 +52,37 @@ def make_field(check: Callable[[Any], Any], schema: Schema) -> WireField:
     return WireField(check, check, schema)
 
 
-def _integer_schema(low: int, high: int) -> Schema:
-    return {"type": "integer", "minimum": low, "maximum": high}
+def make_integer_field(low: int, high: int, explain: Callable[[object], str]) -> WireField:
+    """Return a field for an integer from ``low`` to ``high``. ``explain`` returns the message for any other value."""
+
+    def check(value: object) -> int:
+        if type(value) is int and low <= value <= high:
+            return value
+        raise LocalProtocolError(explain(value))
+
+    return make_field(check, {"type": "integer", "minimum": low, "maximum": high})
+
+
+def make_flag_field(explain: Callable[[object], str]) -> WireField:
+    """Return a field for a bool. ``explain`` returns the message for any other value."""
+
+    def check(value: object) -> bool:
+        if type(value) is bool:
+            return value
+        raise LocalProtocolError(explain(value))
+
+    return make_field(check, {"type": "boolean"})
+
+
+def _make_choice_field(values: tuple[str, ...], explain: Callable[[object], str]) -> WireField:
+    """Return a field for one of the strings in ``values``. ``explain`` returns the message for any other value."""
+
+    def check(value: object) -> str:
+        if type(value) is str and value in values:
+            return value
+        raise LocalProtocolError(explain(value))
+
+    return make_field(check, _enum_schema(values))
 
 
 def _enum_schema(values: Iterable[str]) -> Schema:
@@ -155,21 +182,6 @@ def _read_verdict(value: object) -> Verdict:
     raise LocalProtocolError(f"verdict must be 0 for ABORT or 1 for COMMIT, got {str(value)[:60]!r}")
 
 
-def _validate_timeout_ms(value: object) -> int:
-    if type(value) is int and limits.TIMEOUT_MS_MIN <= value <= limits.TIMEOUT_MS_MAX:
-        return value
-    raise LocalProtocolError(
-        f"timeout must be an integer from {limits.TIMEOUT_MS_MIN} to {limits.TIMEOUT_MS_MAX} milliseconds, got "
-        f"{str(value)[:60]!r}"
-    )
-
-
-def _validate_wait(value: object) -> str:
-    if type(value) is str and value in (DECIDED, COMPLETED):
-        return value
-    raise LocalProtocolError(f"wait must be 'decided' or 'completed', got {_short_repr(value)}")
-
-
 @functools.lru_cache(maxsize=4096)
 def _validate_branch_cached(value: str) -> str:
     return validate_name(value, "branch")
@@ -253,7 +265,14 @@ TXIDS: Final = WireField(
 )
 TXID: Final = WireField(validate_txid, decode_txid, TXID_SCHEMA)
 VERDICT: Final = WireField(_validate_verdict, _read_verdict, _enum_schema(Verdict.__members__))
-TIMEOUT_MS: Final = make_field(_validate_timeout_ms, _integer_schema(limits.TIMEOUT_MS_MIN, limits.TIMEOUT_MS_MAX))
+TIMEOUT_MS: Final = make_integer_field(
+    limits.TIMEOUT_MS_MIN,
+    limits.TIMEOUT_MS_MAX,
+    lambda value: (
+        f"timeout must be an integer from {limits.TIMEOUT_MS_MIN} to {limits.TIMEOUT_MS_MAX} milliseconds, got "
+        f"{str(value)[:60]!r}"
+    ),
+)
 PAYLOADS: Final = WireField(
     validate_payloads,
     read_payloads,
@@ -285,7 +304,9 @@ SAGA: Final = WireField(
         "uniqueItems": True,
     },
 )
-WAIT: Final = make_field(_validate_wait, _enum_schema((DECIDED, COMPLETED)))
+WAIT: Final = _make_choice_field(
+    (DECIDED, COMPLETED), lambda value: f"wait must be 'decided' or 'completed', got {_short_repr(value)}"
+)
 BRANCH: Final = make_field(_validate_branch, _NAME_SCHEMA)
 BRANCHES: Final = WireField(validate_branches, _read_branches, _NAME_LIST_SCHEMA)
 BRANCHES_BY_TXID: Final = WireField(
@@ -304,24 +325,15 @@ BRANCHES_BY_TXID: Final = WireField(
 # -- texts --------------------------------------------------------------------------------------------------------
 
 
-def _is_line(value: object, length_max: int) -> bool:
-    return isinstance(value, str) and bool(value.strip()) and is_printable(value) and len(value) <= length_max
+def _make_line_field(what: str, length_max: int) -> WireField:
+    """Return a field for a non-blank line of printable text."""
 
+    def check(value: object) -> str:
+        if isinstance(value, str) and value.strip() and is_printable(value) and len(value) <= length_max:
+            return value
+        raise LocalProtocolError(f"{what} must have 1 to {length_max} printable characters, got {_short_repr(value)}")
 
-def _validate_operator_name(value: str) -> str:
-    if _is_line(value, limits.WHO_LENGTH_MAX):
-        return value
-    raise LocalProtocolError(
-        f"your name must have 1 to {limits.WHO_LENGTH_MAX} printable characters, got {_short_repr(value)}"
-    )
-
-
-def _validate_operator_reason(value: str) -> str:
-    if _is_line(value, limits.REASON_LENGTH_MAX):
-        return value
-    raise LocalProtocolError(
-        f"the reason must have 1 to {limits.REASON_LENGTH_MAX} printable characters, got {_short_repr(value)}"
-    )
+    return make_field(check, line_schema(length_max))
 
 
 def _validate_reason(value: object) -> str:
@@ -370,9 +382,9 @@ def _validate_code(value: object) -> str:
 
 CAUSE: Final = WireField(_validate_cause, _read_cause, _enum_schema(cause.value for cause in AbortCause))
 CODE: Final = make_field(_validate_code, {"type": "string", "pattern": f"^{CODE_PATTERN}$"})
-ACTOR_NAME: Final = make_field(_validate_operator_name, line_schema(limits.WHO_LENGTH_MAX))
+ACTOR_NAME: Final = _make_line_field("your name", limits.WHO_LENGTH_MAX)
 """The name of the person or program making the request."""
-OPERATOR_REASON: Final = make_field(_validate_operator_reason, line_schema(limits.REASON_LENGTH_MAX))
+OPERATOR_REASON: Final = _make_line_field("the reason", limits.REASON_LENGTH_MAX)
 """The reason that an operator gives for an administrative action."""
 REASON: Final = WireField(_validate_reason, _read_reason, {"type": "string", "maxLength": limits.REASON_LENGTH_MAX})
 ERROR: Final = make_field(_read_reason, {"type": "string"})
@@ -398,36 +410,15 @@ CREDENTIALS: Final = make_field(
 # -- names, numbers, times ----------------------------------------------------------------------------------------
 
 
-def _make_choice_field(what: str, values: tuple[str, ...]) -> WireField:
-    """Return a field that accepts only the strings in ``values``."""
-
-    def check(value: object) -> str:
-        if type(value) is str and value in values:
-            return value
-        raise LocalProtocolError(f"{_short_repr(value)} is not a {what}; use one of {', '.join(values)}")
-
-    return make_field(check, _enum_schema(values))
-
-
 def _make_name_field(what: str) -> WireField:
     return make_field(lambda value: validate_name(value, what), _NAME_SCHEMA)
 
 
 def make_limit_field(most: int) -> WireField:
     """Return a field for a listing's row limit, from 1 to ``most``."""
-
-    def check(value: object) -> int:
-        if type(value) is int and 1 <= value <= most:
-            return value
-        raise LocalProtocolError(f"limit must be a number from 1 to {most}, got {_short_repr(value)}")
-
-    return make_field(check, _integer_schema(1, most))
-
-
-def _validate_time_ms(value: object) -> int:
-    if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
-        return value
-    raise LocalProtocolError(f"expected a Unix time in whole milliseconds, or 0, got {_short_repr(value)}")
+    return make_integer_field(
+        1, most, lambda value: f"limit must be a number from 1 to {most}, got {_short_repr(value)}"
+    )
 
 
 def _validate_state_filter(value: object) -> str:
@@ -436,14 +427,6 @@ def _validate_state_filter(value: object) -> str:
     if type(value) is str and value in STATE_FILTERS:
         return value
     raise LocalProtocolError(f"state must be 'committed', 'aborted', 'open', or None for all, got {_short_repr(value)}")
-
-
-def _validate_log_index(value: object) -> int:
-    if type(value) is int and 0 <= value <= limits.LOG_INDEX_MAX:
-        return value
-    raise LocalProtocolError(
-        f"{_short_repr(value)} is not a log index; pass the index of an outcome, or 0 for all retained outcomes"
-    )
 
 
 def _validate_prefix(value: object) -> str:
@@ -455,28 +438,29 @@ def _validate_prefix(value: object) -> str:
     )
 
 
-def _validate_count(value: object) -> int:
-    if type(value) is int and 0 <= value <= limits.TIME_MS_MAX:
-        return value
-    raise LocalProtocolError(f"expected an integer from 0 to {limits.TIME_MS_MAX}, got {_short_repr(value)}")
-
-
-def _validate_flag(value: object) -> bool:
-    if type(value) is bool:
-        return value
-    raise LocalProtocolError(f"expected true or false, got {_short_repr(value)}")
-
-
-FLAG: Final = make_field(_validate_flag, {"type": "boolean"})
-COUNT: Final = make_field(_validate_count, _integer_schema(0, limits.TIME_MS_MAX))
+FLAG: Final = make_flag_field(lambda value: f"expected true or false, got {_short_repr(value)}")
+COUNT: Final = make_integer_field(
+    0, limits.TIME_MS_MAX, lambda value: f"expected an integer from 0 to {limits.TIME_MS_MAX}, got {_short_repr(value)}"
+)
 """A non-negative count, or a duration in milliseconds."""
-TIME_MS: Final = make_field(_validate_time_ms, _integer_schema(0, limits.TIME_MS_MAX))
-LOG_INDEX: Final = make_field(_validate_log_index, _integer_schema(0, limits.LOG_INDEX_MAX))
+TIME_MS: Final = make_integer_field(
+    0, limits.TIME_MS_MAX, lambda value: f"expected a Unix time in whole milliseconds, or 0, got {_short_repr(value)}"
+)
+LOG_INDEX: Final = make_integer_field(
+    0,
+    limits.LOG_INDEX_MAX,
+    lambda value: (
+        f"{_short_repr(value)} is not a log index; pass the index of an outcome, or 0 for all retained outcomes"
+    ),
+)
 PREFIX: Final = make_field(_validate_prefix, {"type": "string", "pattern": "^[0-9a-f]{0,32}$"})
 """The first hex digits of a txid."""
 STATE_FILTER: Final = optional(make_field(_validate_state_filter, _enum_schema(STATE_FILTERS)))
 """The state filter for a transaction listing, or None for all states."""
-MEMBERSHIP_CHANGE: Final = _make_choice_field("membership change", MEMBERSHIP_CHANGES)
+MEMBERSHIP_CHANGE: Final = _make_choice_field(
+    MEMBERSHIP_CHANGES,
+    lambda value: f"{_short_repr(value)} is not a membership change; use one of {', '.join(MEMBERSHIP_CHANGES)}",
+)
 NODE: Final = _make_name_field("node")
 PARTICIPANT: Final = _make_name_field("participant")
 DIGEST: Final = make_field(lambda value: _validate_digest(value), {"type": "string", "pattern": "^([0-9a-f]{16})?$"})

@@ -5,7 +5,7 @@ core/tables/locks.py defines the terms lease, ticket and flow.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable
 from typing import Annotated, Any, Final, NamedTuple
 
 from raftcoord import limits
@@ -44,42 +44,21 @@ def _validate_optional_names(value: Iterable[str]) -> tuple[str, ...]:
     return () if value in ((), []) else validate_lock_names(value)
 
 
-def _validate_ttl_ms(value: object) -> int:
-    if type(value) is int and limits.LOCK_TTL_MS_MIN <= value <= limits.LOCK_TTL_MS_MAX:
-        return value
-    low, high = limits.LOCK_TTL_MS_MIN // 1000, limits.LOCK_TTL_MS_MAX // 1000
-    raise LocalProtocolError(
-        f"ttl must be from {low} to {high} seconds, got {str(value)[:60]} ms; renew the lease to hold a lock longer"
-    )
+def _make_flag_field(name: str) -> fields.WireField:
+    return fields.make_flag_field(lambda value: f"{name} must be true or false, got {repr(value)[:60]}")
 
 
-def _make_flag_validator(name: str) -> Callable[[object], bool]:
-    def check(value: object) -> bool:
-        if type(value) is bool:
-            return value
-        raise LocalProtocolError(f"{name} must be true or false, got {repr(value)[:60]}")
-
-    return check
-
-
-def _validate_ticket_number(value: object) -> int:
-    if type(value) is int and 0 < value <= limits.LOCK_NUMBER_MAX:
-        return value
-    raise LocalProtocolError(f"a ticket number must be a positive integer, got {repr(value)[:60]}")
-
-
-def _validate_flow_id(value: object) -> int:
-    return 0 if type(value) is int and value == 0 else _validate_ticket_number(value)
+def _explain_ticket_number(value: object) -> str:
+    return f"a ticket number must be a positive integer, got {repr(value)[:60]}"
 
 
 def _validate_ticket_numbers(value: object) -> tuple[int, ...]:
     if isinstance(value, (list, tuple)) and len(value) <= limits.LOCK_TICKETS_MAX:
-        return tuple(map(_validate_ticket_number, value))
+        return tuple(map(_TICKET_NUMBER_FIELD.read, value))
     raise LocalProtocolError(f"expected a list of at most {limits.LOCK_TICKETS_MAX} ticket numbers")
 
 
 _NAME_SCHEMA: Final = fields.line_schema(limits.LOCK_NAME_LENGTH_MAX)
-_NUMBER_SCHEMA: Final = {"type": "integer", "minimum": 1, "maximum": limits.LOCK_NUMBER_MAX}
 _LOCK_NAME_FIELD: Final = fields.make_field(validate_lock_name, _NAME_SCHEMA)
 _LOCK_NAMES_FIELD: Final = fields.make_field(
     validate_lock_names,
@@ -91,23 +70,25 @@ _LOCK_NAMES_FIELD: Final = fields.make_field(
         "uniqueItems": True,
     },
 )
-_TICKET_NUMBER_FIELD: Final = fields.make_field(_validate_ticket_number, _NUMBER_SCHEMA)
+_TICKET_NUMBER_FIELD: Final = fields.make_integer_field(1, limits.LOCK_NUMBER_MAX, _explain_ticket_number)
 _TICKET_NUMBERS_FIELD: Final = fields.make_field(
-    _validate_ticket_numbers, {"type": "array", "items": _NUMBER_SCHEMA, "maxItems": limits.LOCK_TICKETS_MAX}
+    _validate_ticket_numbers,
+    {"type": "array", "items": _TICKET_NUMBER_FIELD.schema, "maxItems": limits.LOCK_TICKETS_MAX},
 )
-_TTL_MS_FIELD: Final = fields.make_field(
-    _validate_ttl_ms, {"type": "integer", "minimum": limits.LOCK_TTL_MS_MIN, "maximum": limits.LOCK_TTL_MS_MAX}
+_TTL_MS_FIELD: Final = fields.make_integer_field(
+    limits.LOCK_TTL_MS_MIN,
+    limits.LOCK_TTL_MS_MAX,
+    lambda value: (
+        f"ttl must be from {limits.LOCK_TTL_MS_MIN // 1000} to {limits.LOCK_TTL_MS_MAX // 1000} seconds, got "
+        f"{str(value)[:60]} ms; renew the lease to hold a lock longer"
+    ),
 )
-_BOOLEAN_SCHEMA: Final = {"type": "boolean"}
-_SHARED_FIELD: Final = fields.make_field(_make_flag_validator("shared"), _BOOLEAN_SCHEMA)
-_WOUNDS_FIELD: Final = fields.make_field(_make_flag_validator("wounds"), _BOOLEAN_SCHEMA)
-_IS_TRANSACTION_FIELD: Final = fields.make_field(_make_flag_validator("is_transaction"), _BOOLEAN_SCHEMA)
 LOCK_NAMES: Final = fields.make_field(
     _validate_optional_names,
     {"type": "array", "items": _NAME_SCHEMA, "maxItems": limits.LOCKS_TOGETHER_MAX, "uniqueItems": True},
 )
 """A possibly empty list of lock names."""
-FLOW: Final = fields.make_field(_validate_flow_id, {**_NUMBER_SCHEMA, "minimum": 0})
+FLOW: Final = fields.make_integer_field(0, limits.LOCK_NUMBER_MAX, _explain_ticket_number)
 """The id of the waiting thread or task, or 0 if the caller supplied none."""
 _Lease = Annotated[str, fields.IDENTITY]
 
@@ -135,13 +116,13 @@ class LockRequest(NamedTuple):
     lease: _Lease
     number: Annotated[int, _TICKET_NUMBER_FIELD]
     names: Annotated[tuple[str, ...], _LOCK_NAMES_FIELD]
-    shared: Annotated[bool, _SHARED_FIELD]
+    shared: Annotated[bool, _make_flag_field("shared")]
     program: Annotated[str, fields.ACTOR_NAME]
     flow: Annotated[int, _TICKET_NUMBER_FIELD]
     ttl_ms: Annotated[int, _TTL_MS_FIELD]
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
-    wounds: Annotated[bool, _WOUNDS_FIELD] = False
-    is_transaction: Annotated[bool, _IS_TRANSACTION_FIELD] = False
+    wounds: Annotated[bool, _make_flag_field("wounds")] = False
+    is_transaction: Annotated[bool, _make_flag_field("is_transaction")] = False
 
 
 class UnlockRequest(NamedTuple):
