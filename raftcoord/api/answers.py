@@ -385,7 +385,6 @@ def make_page_codec(read: Callable[[Any], T], write: Callable[[T], Any]) -> Code
     return Codec(read_page, write_page)
 
 
-ROW: Final[Codec[Row]] = Codec(_read_row, _pass_through)
 ROW_OR_NONE: Final[Codec[Row | None]] = Codec(
     lambda result: None if result is None else _read_row(result), _pass_through
 )

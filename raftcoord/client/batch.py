@@ -41,12 +41,7 @@ class Submitter(Protocol):
     def saga(self) -> Callable[..., Awaitable[Outcome]]: ...
 
 
-class _FutureLike(Protocol):
-    def done(self) -> bool:
-        """Return whether the submission has finished."""
-
-
-_B = TypeVar("_B", bound=_FutureLike)
+_B = TypeVar("_B", bound=asyncio.Future[Any] | Future[Any])
 
 
 class BatchSubmitter:

@@ -426,8 +426,7 @@ class _Lease:
         renewing, self._is_closed = self._renewing, True
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
-            self._clear_until = self._locking.now() + self.ttl_ms / 1000
-            self._hurry.set()
+            self._clear_orphaned_tickets()
         if renewing is None:
             return
         try:

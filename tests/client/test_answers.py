@@ -25,9 +25,9 @@ ROW: dict[str, Any] = {
 
 
 def test_valid_row_is_decoded() -> None:
-    assert answers.ROW.read(ROW) == {**ROW, "txid": TXID, "state": State.COMMITTED, "cause": None, "code": None}
+    assert answers.ROW_OR_NONE.read(ROW) == {**ROW, "txid": TXID, "state": State.COMMITTED, "cause": None, "code": None}
     progress = {"phase": "preparing", "ballots": {"a": "asked"}}
-    assert answers.ROW.read({**ROW, "running": progress})["running"] == progress
+    assert answers.ROW_OR_NONE.read({**ROW, "running": progress})["running"] == progress
 
 
 @pytest.mark.parametrize("field", ROW)
@@ -35,13 +35,13 @@ def test_valid_row_is_decoded() -> None:
 def test_row_with_wrong_field_type_is_rejected(field: str, junk: object) -> None:
     if type(junk) is not type(ROW[field]) or junk == b"x" or junk == [1]:
         with pytest.raises(UnreadableAnswer):
-            answers.ROW.read({**ROW, field: junk})
+            answers.ROW_OR_NONE.read({**ROW, field: junk})
 
 
 @pytest.mark.parametrize("field", ROW)
 def test_row_with_missing_field_is_rejected(field: str) -> None:
     with pytest.raises(UnreadableAnswer):
-        answers.ROW.read({key: value for key, value in ROW.items() if key != field})
+        answers.ROW_OR_NONE.read({key: value for key, value in ROW.items() if key != field})
 
 
 @pytest.mark.parametrize("state", [True, 1.0, 4, None, [1]])

@@ -134,9 +134,6 @@ class Failover:
         self._links = nodes.failover_order(last)
         self._untouched_until = deadline
         self._grace = grace
-        self._rng = nodes.rng
-        self._advice = nodes.advice
-        self._runtime = nodes.runtime
         self._time = nodes.runtime.time
         self._began = self._time()
         self._why: dict[str, str] = {}
@@ -259,9 +256,9 @@ class Failover:
     async def _back_off(self) -> None:
         """Sleep with exponential backoff and jitter, so that clients do not all retry at once."""
         self._must_pause = False
-        pause = backoff(self._pauses, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._rng.random() / 2)
+        pause = backoff(self._pauses, BACKOFF_S_MIN, BACKOFF_S_MAX) * (0.5 + self._nodes.rng.random() / 2)
         self._pauses += 1
-        await self._runtime.sleep(max(0.0, min(pause, self._deadline - self._time())))
+        await self._nodes.runtime.sleep(max(0.0, min(pause, self._deadline - self._time())))
 
     def _make_final_error(self) -> RaftcoordError:
         each = _format_reasons(self._why) or "the client is closed"
@@ -273,7 +270,7 @@ class Failover:
                 else ("no node reported the outcome in time")
             )
             # Omit rejections: their "nothing was attempted" does not hold for the transaction as a whole.
-            hint = "" if is_closed else f"; {self._advice() or '`raftcoord status` shows which nodes are down'}"
+            hint = "" if is_closed else f"; {self._nodes.advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_format_reasons(self._doubts)}){hint}")
         # An operator request, or an earlier request with this txid, may have taken effect.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
@@ -281,7 +278,7 @@ class Failover:
             return Unavailable(f"this client was closed before a node responded{sure} ({each}); create a new client")
         if self._overloaded:
             return Overloaded(f"the nodes are overloaded{sure} ({each}); retry after a delay")
-        if advice := self._advice():
+        if advice := self._nodes.advice():
             return Unavailable(f"no node completed the request in time{sure} ({each}); {advice}")
         return Unavailable(
             f"no node completed the request in time{sure} ({each}). Run `raftcoord status` to see which nodes are "

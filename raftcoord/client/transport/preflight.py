@@ -22,22 +22,15 @@ PROBE_TIMEOUT_S: Final = 2.0
 _RETRY_DELAY_S: Final = 0.1
 
 
-def admit_from_cache(nodes: Nodes, txid: TxId) -> str:
-    """Return the cluster id if the active node looks healthy and would accept ``txid``, or else ""."""
-    if nodes.links and not nodes.failing:
-        link = nodes.in_use
-        if link.ready is not None and not link.silent and link.accepts_txid(txid, nodes.runtime.time()):
-            return nodes.cluster.id
-    return ""
-
-
 async def admit(nodes: Nodes, txid: TxId, timeout: float) -> str:
     """Check that a node is ready to decide ``txid``, and return the cluster id.
 
     Raises Unavailable, FutureTxid or ForgottenTxid if the check fails.
     """
-    if cluster_id := admit_from_cache(nodes, txid):
-        return cluster_id
+    if nodes.links and not nodes.failing and nodes.cluster.id:
+        link = nodes.in_use
+        if link.ready is not None and not link.silent and link.accepts_txid(txid, nodes.runtime.time()):
+            return nodes.cluster.id
     deadline = nodes.runtime.time() + min(timeout, PROBE_TIMEOUT_S)
     earlier: list[RaftcoordError] = []
     while True:

@@ -104,20 +104,11 @@ class RequestExecutor:
             answer = None  # this request had no effect, but the earlier submit may commit
         if answer is None or answer.state is State.UNDECIDED:
             raise InDoubt(txid, "the transaction was already submitted, and its outcome is not known yet")
-        return await self._fetch_matching_outcome(operation, request, until + _OUTCOME_FETCH_MARGIN_S)
-
-    async def _fetch_matching_outcome(
-        self, operation: Operation[Any, TxnStatus], request: Any, until: float
-    ) -> TxnStatus:
-        """Resubmit to fetch the recorded outcome. Raises TxidUsed if the payloads differ.
-
-        The txid is decided, so a node answers this submit from its ledger and runs nothing.
-        """
-        try:
-            return await self._send_request(operation, request, until)
+        try:  # the txid is decided, so a node answers this submit from its ledger and runs nothing
+            return await self._send_request(operation, request, until + _OUTCOME_FETCH_MARGIN_S)
         except (Unavailable, Overloaded, RequestInDoubt):
             why = "the txid already has an outcome, but no node confirmed in time that the payloads match"
-            raise InDoubt(request.txid, why) from None
+            raise InDoubt(txid, why) from None
 
     async def status(self, txid: TxId | str, timeout: float) -> Answer:
         checked = fields.validate_txid(txid)
