@@ -37,11 +37,23 @@ show("config", raftcoord.Config.parse(f"cluster: shop\\ndata_dir: data\\n{nodes}
 show("provider", FakeProvider())
 """
 
+SINCE_0_5 = """
+config = raftcoord.Config.parse(f"cluster: shop\\ndata_dir: data\\n{nodes}")
+for kind in raftcoord.Clusters, raftcoord.AsyncClusters:
+    show(kind.__name__, kind([config]))
+for kind in raftcoord.Client, raftcoord.AsyncClient:
+    for name in "from_config", "from_env", "from_addresses", "local":
+        show(f"{kind.__name__}.{name}", [getattr(kind, name)])
+"""
+
 
 @pytest.mark.slow("it compiles another release")
-def test_captured_hashes_match_release_0_4(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("commit", "program"), [("0701c22b", PROGRAM), ("c087821b", PROGRAM + SINCE_0_5)], ids=["0.4", "0.5"]
+)
+def test_captured_hashes_match_release(tmp_path: Path, commit: str, program: str) -> None:
     def hashes(source: Path) -> list[str]:
-        command, env = [sys.executable, "-P", "-c", PROGRAM], os.environ | {"PYTHONPATH": str(source)}
+        command, env = [sys.executable, "-P", "-c", program], os.environ | {"PYTHONPATH": str(source)}
         return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=120).splitlines()
 
-    assert hashes(ROOT) == hashes(unpack("0701c22b", tmp_path))
+    assert hashes(ROOT) == hashes(unpack(commit, tmp_path))
