@@ -1,7 +1,7 @@
 """Transactions inside a Django TestCase, which rolls everything back. They need no cluster and no tables.
 
-A block is a savepoint in each database. A step is called directly, and undone at the end unless the block keeps it.
-Each undo is attempted once, and a failure is logged.
+A block is a savepoint in each database. Steps follow the rules of steps/order.py, but their rows are kept in memory.
+No worker retries an undo that fails, and earlier steps wait for it only with ``strict_order``.
 A task becomes an ``on_commit`` hook, so ``captureOnCommitCallbacks`` can run it. Keys last until the end of the test.
 """
 
@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from django.db import connections, transaction
@@ -30,9 +29,12 @@ from raftcoord.django.transaction import guard_step
 from raftcoord.errors import Aborted, LocalProtocolError
 from raftcoord.outbox.messages import PendingMessage
 from raftcoord.steps import context, values
-from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
+from raftcoord.steps.calls import load_result
+from raftcoord.steps.functions import Step, Task, dump_task_arguments
+from raftcoord.steps.order import StepCall, StepOrder, may_have_effect
 from raftcoord.steps.request import KeyOptions, fingerprint_digests, make_key_reused_error, validate_request_id
-from raftcoord.steps.undo import UNKNOWN, fetch_provider_result
+from raftcoord.steps.states import Job, JobState
+from raftcoord.steps.undo import UNKNOWN, KnownStep, fetch_provider_result, has_strict_order
 from raftcoord.types import Payload, TxId, validate_branch
 
 if TYPE_CHECKING:
@@ -53,51 +55,138 @@ class RolledBackError(Exception):
     """A placeholder exception that makes an Atomic or savepoint roll back when no real exception was raised."""
 
 
-@dataclass(eq=False)
-class _RecordedJob:
-    """A step call or scheduled task in a TestCase.
+class _Row:
+    """Stands in for a row that the transaction writes: a step's claim, a task, or a joined service's work.
 
     It is registered as an ``on_commit`` hook to detect rollbacks: Django drops hooks of rolled-back savepoints.
     """
 
-    function: Step[..., Any] | Task[...]
-    key: str
-    arguments: str
-    operation: Operation
-    context: str | None
-    result: Any = UNKNOWN
-    has_failed: bool = False
+    def __init__(self, aliases: Collection[str], operation: Operation, older: _Row | None = None) -> None:
+        self._aliases = aliases
+        self._operation = operation
+        self.older = older
+        """The previous claim on the same step."""
+        self.has_failed = self.is_received = False
+        for alias in aliases:
+            transaction.on_commit(self, using=alias)
 
     def __call__(self) -> None:
         """Do nothing. The hook exists only so that its removal reveals a rollback."""
 
-    def run(self) -> None:
-        assert isinstance(self.function, Task)
-        run_task(self.function, self.key, self.arguments, self.context)
+    @property
+    def exists(self) -> bool:
+        return all(any(hook is self for _, hook, _ in connections[alias].run_on_commit) for alias in self._aliases)
 
-    def undo(self, step: Step[..., Any]) -> bool:
-        """Undo the step, and return whether the undo succeeded."""
-        assert step._undo is not None
+    @property
+    def is_rolled_back(self) -> bool:
+        return self.has_failed or self._operation.has_failed or not self.exists
+
+    @property
+    def can_be_replaced(self) -> bool:
+        """Whether ``HomeBranch.claim`` would succeed. It fails if a rollback has restored an older claim."""
+        if self.exists:
+            return self.is_rolled_back
+        older = self.older
+        while older is not None and not older.exists:
+            older = older.older
+        return older is None
+
+
+class _Steps:
+    """Stands in for StepCalls and the worker."""
+
+    def __init__(self, aliases: Collection[str], operations: Operations) -> None:
+        self._aliases = aliases
+        self._operations = operations
+        self._claims: dict[str, _Row] = {}
+        self._known: dict[str, KnownStep] = {}
+        self._open: dict[str, Job] = {}
+        """The steps that were neither refused nor undone, oldest first."""
+        self._order = StepOrder(self._claims, self._known, self._open)
+
+    def run(self, call: StepCall) -> Any:
+        step, order, operations, operation = call.step, self._order, self._operations, self._operations.current()
+        order.count_call()
+        free = (each.id for each in order.iter_reusable(call) if self._claims[each.id].can_be_replaced)
+        reused = next((self._open[each] for each in free if each in self._open), None)
+        job = reused or self._create_intent(call, operation.follows)
+        claim = self._claims[job.id] = _Row(self._aliases, operation, self._claims.get(job.id))
         try:
-            with context.activate(self.context):
-                result = (
-                    fetch_provider_result(step, self.key, self.arguments) if self.result is UNKNOWN else self.result
-                )
-                if result is not UNKNOWN:
-                    user_code.call(step._undo, f"{self.key}-undo", result)
+            result = self._call(call, job) if job.result is None else load_result(step, job.result)
+            operations.check()
+        except BaseException as error:
+            claim.has_failed = True
+            if reused is None and isinstance(error, step._refusals):
+                del self._open[job.id]
+            raise
+        finally:
+            operations.last_step = max(operations.last_step, job.number)
+        claim.is_received = True
+        return result
+
+    def _create_intent(self, call: StepCall, follows: int) -> Job:
+        step, order = call.step, self._order
+        jobs = order.list_undos_before_call(step)
+        required = order.find_required(jobs, step)
+        for job in jobs:
+            order.begin_undo(job)
+        order.end_undos(jobs, [each for each in self._undo(jobs) if may_have_effect(each)], required)
+        order.last_number += 1
+        job = Job(str(TxId.new()), "", "", step.name, call.stored, JobState.OPEN, "", "", 0, 0, 0, None)
+        job = job._replace(source=step._source, context=call.context, number=order.last_number, follows=follows)
+        self._known[job.id] = KnownStep(step)
+        order.own[job.id] = self._open[job.id] = job
+        return job
+
+    def _call(self, call: StepCall, job: Job) -> Any:
+        step, known = call.step, self._known[job.id]
+        with self._operations.step_context(step.name):
+            known.result = user_code.call(step.function, job.id, *call.args, **call.kwargs)
+        stored = values.dump(known.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
+        self._open[job.id] = job._replace(result=stored)
+        return values.copy_value(known.result, stored)
+
+    def list_rolled_back(self) -> list[Job]:
+        return [
+            each
+            for each in self._open.values()
+            if each.id not in self._order.own or self._claims[each.id].is_rolled_back
+        ]
+
+    def finish(self, rolled_back: list[Job]) -> None:
+        """Undo steps as ``Request.undo`` does: those that have blocked a call, and then those that were never tried."""
+        self._undo(list(self._order.earlier.values()))
+        self._undo(rolled_back, may_retry=False)
+
+    def _undo(self, jobs: list[Job], *, may_retry: bool = True) -> list[Job]:
+        """Undo the open steps among ``jobs``, newest first. Return those that still need an undo."""
+        left: list[Job] = []
+        ids = {each.id for each in jobs}
+        for job in reversed([each for each in self._open.values() if each.id in ids]):
+            is_blocked = not job.failures and any(has_strict_order(self._known, each, job) for each in left)
+            if not is_blocked and (may_retry or not job.failures):
+                self._try_undo(job)
+            if job.id in self._open:
+                left.append(self._open[job.id])
+        return left[::-1]
+
+    def _try_undo(self, job: Job) -> None:
+        known = self._known[job.id]
+        assert known.step._undo is not None
+        try:
+            with context.activate(job.context):
+                if known.result is UNKNOWN:
+                    known.result = fetch_provider_result(known.step, job.id, job.arguments or "")
+                if known.result is not UNKNOWN:
+                    job = job._replace(undo_ms=0)  # the step has had an effect; see Job.has_only_failed
+                    user_code.call(known.step._undo, f"{job.id}-undo", known.result)
         except Exception:
             _log.warning(
-                "the undo of step %s failed; outside a TestCase, the undo would be retried", step.name, exc_info=True
+                "the undo of step %s failed; outside a TestCase, the undo would be retried", job.name, exc_info=True
             )
-            return False
-        return True
-
-
-class _PreparedCallMarker:
-    """An ``on_commit`` hook that marks a successful service call. Django drops it if its savepoint is rolled back."""
-
-    def __call__(self) -> None:
-        """Do nothing. The hook exists only so that its removal reveals a rollback."""
+            self._open[job.id] = job._replace(failures=job.failures + 1)
+        else:
+            del self._open[job.id]
 
 
 class Rehearsal:
@@ -108,11 +197,12 @@ class Rehearsal:
     def __init__(self, branches: Mapping[str, str]) -> None:
         self.txid = TxId.new()
         self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
-        self._work: list[_RecordedJob] = []
+        self._tasks: dict[_Row, Callable[[], None]] = {}
         self._rollback_only = RollbackOnly()
         self._calls = CallRules(self.txid, self._rollback_only, Lifecycle())
-        self._services: dict[str, _PreparedCallMarker] = {}
+        self._services: dict[str, _Row] = {}
         self.operations = Operations(ConnectionLock(False, None))
+        self._steps = _Steps(self._branches, self.operations)
         self._savepoints = contextlib.ExitStack()
         for block in filter(None, (handover.claim_block(connections[alias]) for alias in branches)):
             self._savepoints.push(block)
@@ -176,58 +266,17 @@ class Rehearsal:
         except Aborted as error:
             error.add_note("In a TestCase, mock the service with raftcoord.testing.receipt")
             raise
-        self._services[service] = hook = _PreparedCallMarker()
-        for alias in self._branches:
-            transaction.on_commit(hook, using=alias)
+        self._services[service] = _Row(self._branches, self.operations.current())
         return cast("_T", response)
 
     def step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
         """See Transaction.step."""
         with guard_step(self, self._branches, self._depths):
-            return self._call_step(step, *args, **kwargs)
-
-    def _call_step(self, step: Step[_P, _T], /, *args: _P.args, **kwargs: _P.kwargs) -> _T:
-        arguments = dump_step_arguments(step, args, kwargs)
-        self.operations.check()
-        earlier = self._reuse_or_undo_earlier_call(step, arguments)
-        work = self._record_job(step, arguments, earlier)
-        work.has_failed = True
-        try:
-            if work.result is UNKNOWN:
-                with self.operations.step_context(step.name):
-                    work.result = user_code.call(step.function, work.key, *args, **kwargs)
-        except step._refusals:
-            if earlier is None:
-                self._work.remove(work)
-            raise
-        stored = values.dump(work.result, f"the result of step {step.name}", limits.STEP_VALUE_BYTES_MAX)
-        self.operations.check()
-        work.has_failed = False
-        copy: _T = values.copy_value(work.result, stored)
-        return copy
-
-    def _reuse_or_undo_earlier_call(self, step: Step[..., Any], arguments: str) -> _RecordedJob | None:
-        """Return an earlier call of ``step`` that the new call can reuse, or None.
-
-        The only candidate is the step's first failed or rolled-back call. If it cannot be reused, it is undone,
-        together with all later steps that failed or were rolled back.
-        """
-        taken_back = [work for work in self._work if isinstance(work.function, Step) and not self._will_commit(work)]
-        calls = [work for work in taken_back if work.function is step]
-        for work in calls[:1]:
-            is_last = not any(map(self._will_commit, self._work[self._work.index(work) :]))
-            if step._is_same_call(work.arguments, arguments) and (work.has_failed or is_last):
-                return work
-        self._undo(taken_back[taken_back.index(calls[0]) :] if calls else [])
-        return None
-
-    def _undo(self, steps: list[_RecordedJob]) -> None:
-        failed: list[Step[..., Any]] = []
-        for work in reversed(steps):
-            if isinstance(step := work.function, Step):
-                self._work.remove(work)
-                if any(step._is_strict or each._is_strict for each in failed) or not work.undo(step):
-                    failed.append(step)
+            call = StepCall.validate(step, args, kwargs)
+            self.operations.check()
+            if failure := self._rollback_only.failure():
+                raise failure.error
+            return cast("_T", self._steps.run(call))
 
     def aborted(self, reason: str, branch: str | None = None) -> Aborted:
         """See Transaction.aborted."""
@@ -236,7 +285,9 @@ class Rehearsal:
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""
         self.operations.check()
-        self._record_job(task, dump_task_arguments(task, args, kwargs))
+        stored = dump_task_arguments(task, args, kwargs), context.serialize_current()
+        key = str(TxId.new())
+        self._tasks[_Row(self._branches, self.operations.current())] = lambda: run_task(task, key, *stored)
 
     def publish(self, topic: str, key: str, message: Payload) -> None:
         """Emulate ``Transaction.publish`` by validating the message.
@@ -244,27 +295,6 @@ class Rehearsal:
         The message is not stored, because the TestCase would roll it back anyway.
         """
         PendingMessage(topic, key, message)
-
-    def _record_job(
-        self, function: Step[..., Any] | Task[...], arguments: str, earlier: _RecordedJob | None = None
-    ) -> _RecordedJob:
-        work = _RecordedJob(
-            function, str(TxId.new()), arguments, self.operations.current(), context.serialize_current()
-        )
-        if earlier is None:
-            self._work.append(work)
-        else:
-            work.key, work.result = earlier.key, earlier.result
-            self._work[self._work.index(earlier)] = work
-        for alias in self._branches:
-            transaction.on_commit(work, using=alias)
-        return work
-
-    def _will_commit(self, work: _RecordedJob) -> bool:
-        return self._is_registered_hook(work) and not work.has_failed and not work.operation.has_failed
-
-    def _is_registered_hook(self, work: object) -> bool:
-        return all(any(hook is work for _, hook, _ in connections[alias].run_on_commit) for alias in self._branches)
 
     def end(self, kind: type[BaseException] | None) -> None:
         """Release the savepoints, or roll them back after an error.
@@ -282,23 +312,22 @@ class Rehearsal:
                 self._calls.close(self._branches.values())
                 if failure := self._rollback_only.failure():
                     raise failure.error
-                for service, hook in self._services.items():
-                    if not self._is_registered_hook(hook):
+                for service, row in self._services.items():
+                    if not row.exists:
                         raise self.aborted("a savepoint around its call was rolled back", service)
                 self.operations.check_finished(self.aborted)
         finally:
             self._undo_steps_and_schedule_tasks()
 
     def _undo_steps_and_schedule_tasks(self) -> None:
-        kept = [work for work in self._work if self._will_commit(work)]
+        tasks = [run for row, run in self._tasks.items() if not row.is_rolled_back]
+        rolled_back = self._steps.list_rolled_back()
         for alias in self._branches:
             hooks = connections[alias].run_on_commit
-            hooks[:] = [each for each in hooks if not isinstance(each[1], _RecordedJob | _PreparedCallMarker)]
-        self._undo([work for work in self._work if work not in kept])
-        alias = "default" if "default" in self._branches else next(iter(self._branches))
-        for work in kept:
-            if isinstance(work.function, Task):
-                transaction.on_commit(work.run, using=alias)
+            hooks[:] = [each for each in hooks if not isinstance(each[1], _Row)]
+        self._steps.finish(rolled_back)
+        for run in tasks:
+            transaction.on_commit(run, using="default" if "default" in self._branches else next(iter(self._branches)))
 
 
 def operations_of(tx: Transaction | Rehearsal) -> Operations:

@@ -1,9 +1,4 @@
-"""Runs the steps of one transaction, reusing the results of earlier attempts where possible.
-
-An earlier attempt's step is reused if it has the same function and arguments, and this attempt has reused the steps
-that it followed. Before the first new call, all other steps of earlier attempts are undone. Otherwise an old "revoke"
-could arrive after the new "grant". For the same reason, a step that this transaction has rolled back is undone before
-its function is called again.
+"""Runs the steps of one transaction. order.py decides which calls are reused, and which are undone before a new call.
 
 These undos run in another thread, so that they do not use the connections of the open transaction.
 """
@@ -11,13 +6,11 @@ These undos run in another thread, so that they do not use the connections of th
 from __future__ import annotations
 
 import inspect
-import logging
 import threading
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
-from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
@@ -25,31 +18,19 @@ from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
-from raftcoord.steps import context, legacy, restores, values
-from raftcoord.steps.functions import STEPS, Step, dump_step_arguments, is_strict
+from raftcoord.steps import legacy, restores, values
+from raftcoord.steps.functions import Step
 from raftcoord.steps.home_branch import Claim, HomeBranch
 from raftcoord.steps.interfaces import ENDED, Coordinator
 from raftcoord.steps.jobs import format_error
-from raftcoord.steps.origin import ANY_ORIGIN
+from raftcoord.steps.order import StepCall, StepOrder, is_held_undo, may_have_effect
 from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
 from raftcoord.steps.store import Store
-from raftcoord.steps.undo import KnownStep, Undoer, may_repeat, store_result
+from raftcoord.steps.undo import KnownStep, Undoer, may_repeat
 from raftcoord.types import TxId
 from raftcoord.values.snapshots import DoesNotFit
 
-_log: Final = logging.getLogger("raftcoord.steps")
-
 _POLL_INTERVAL_S: Final = 0.05
-
-
-class _StepCall(NamedTuple):
-    """The arguments of ``tx.step``. ``stored`` is their serialized form."""
-
-    step: Step[..., Any]
-    args: tuple[Any, ...]
-    kwargs: Mapping[str, Any]
-    stored: str
-    context: str | None
 
 
 class StepCalls:
@@ -63,52 +44,51 @@ class StepCalls:
         self._request = home.request
         self._txid = str(coordinator.internal_txid)
         self._has_read = False
-        self._count = 0
-        self._last_number = 0
-        self._earlier: dict[str, Job] = {}
-        """The unfinished steps of earlier attempts that were neither reused nor undone, oldest first."""
-        self._own: dict[str, Job] = {}
-        """The steps that this transaction has called or reused, and has not undone."""
+        self._order = StepOrder(home.claims, home.request.known, home.request.open_steps)
 
     async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
         """See Transaction.step."""
+        coordinator, operations, request = self._coordinator, self._operations, self._request
         try:
-            return await self._run_step(step, args, kwargs)
+            call, operation = StepCall.validate(step, args, kwargs), operations.current()
+            async with operations.turn:
+                self._check_can_commit()
+                store = await self._set_up_for_step()
+                await self._home.check_context(self._home.branch, store.steps, call.context)
+                claim, intent = await self._claim_reusable_intent(store, call) or await self._create_intent(
+                    store, call, operation.follows
+                )
+            try:
+                began = monotonic()
+                if intent.result is not None:
+                    result = load_result(step, intent.result)
+                else:
+                    coordinator.check_can_commit()
+                    if request.services.in_loop and not inspect.iscoroutinefunction(step.function):
+                        # Call and store in one thread, so that the result is stored even if the caller is cancelled.
+                        result = await request.call(self._call_in_thread, store, call, claim, intent)
+                    else:
+                        result = await self._call(store, call, claim, intent, request.call)
+                took_s = monotonic() - began
+                if intent.result is None:
+                    store.durations.record(step, took_s)
+                operations.check(is_work=not operation.is_whole_task)
+                if claim.is_rolled_back:
+                    raise LocalProtocolError(ENDED)
+                coordinator.longest_step_s = max(coordinator.longest_step_s, took_s)
+                coordinator.check_not_timed_out()
+                coordinator.check_can_commit()
+                claim.is_received = True
+                return result
+            except BaseException:
+                claim.mark_rolled_back()  # the program may catch the exception and commit
+                raise
+            finally:
+                operations.last_step = max(operations.last_step, intent.number)
         except Exception:
             if hook := failure_points.hook:
-                await hook.on_transaction_point(Point("after failed", "step", step.name), self._coordinator)
+                await hook.on_transaction_point(Point("after failed", "step", step.name), coordinator)
             raise
-
-    async def _run_step(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
-        call = _StepCall(step, args, kwargs, dump_step_arguments(step, args, kwargs), context.serialize_current())
-        operations = self._operations
-        operation = operations.current()
-        async with operations.turn:
-            self._check_can_commit()
-            store = await self._set_up_for_step()
-            await self._home.check_context(self._home.branch, store.steps, call.context)
-            claim, intent = await self._claim_reusable_intent(store, call) or await self._create_intent(
-                store, call, operation.follows
-            )
-        try:
-            began = monotonic()
-            result = await self._load_or_call(store, call, claim, intent)
-            took_s = monotonic() - began
-            if intent.result is None:
-                store.durations.record(step, took_s)
-            operations.check(is_work=not operation.is_whole_task)
-            if claim.is_rolled_back:
-                raise LocalProtocolError(ENDED)
-            self._coordinator.longest_step_s = max(self._coordinator.longest_step_s, took_s)
-            self._coordinator.check_not_timed_out()
-            self._coordinator.check_can_commit()
-            claim.is_received = True
-            return result
-        except BaseException:
-            claim.mark_rolled_back()  # the program may catch the exception and commit
-            raise
-        finally:
-            operations.last_step = max(operations.last_step, intent.number)
 
     def _check_can_commit(self) -> None:
         self._operations.check()
@@ -120,12 +100,7 @@ class StepCalls:
         This checks the step limit, sets up the home branch and the idle timeouts, and loads the steps of earlier
         attempts on first use.
         """
-        if self._count >= limits.STEPS_MAX:
-            raise LocalProtocolError(
-                f"this step was not called, because a transaction can run at most {limits.STEPS_MAX} steps; split the "
-                "work into smaller transactions"
-            )
-        self._count += 1
+        self._order.count_call()
         store, request = await self._home.join(), self._request
         await self._coordinator.limit_idle_time()
         may_have_steps = not self._has_read and (request.has_key or request.open_steps)
@@ -139,20 +114,18 @@ class StepCalls:
                     "reused or undone yet. Nothing was called. Try again later, or run `raftcoord job ls` to see the "
                     "reason"
                 )
-            self._last_number = max((each.number for each in found), default=0)
-            self._earlier = {each.id: each for each in found if each.state in UNFINISHED or _is_held_undo(each)}
-            request.open_steps.update(self._earlier)
+            self._order.last_number = max((each.number for each in found), default=0)
+            self._order.earlier = {each.id: each for each in found if each.state in UNFINISHED or is_held_undo(each)}
+            request.open_steps.update(self._order.earlier)
         self._has_read = True
         self._check_can_commit()  # the wait for the key may have used up the time
         return store
 
     # -- choosing the intent ------------------------------------------------------------------------------------------
 
-    async def _claim_reusable_intent(self, store: Store, call: _StepCall) -> tuple[Claim, Job] | None:
+    async def _claim_reusable_intent(self, store: Store, call: StepCall) -> tuple[Claim, Job] | None:
         """Claim a reusable intent with the same function and arguments. Return the claim and the intent, or None."""
-        for found in (*self._own.values(), *self._earlier.values()):
-            if not (self._matches_call(found, call) and self._has_same_predecessors(found)):
-                continue
+        for found in self._order.iter_reusable(call):
             if (claim := await self._home.claim(found.id)) is None:
                 continue
             known = self._request.known.get(found.id)
@@ -166,41 +139,15 @@ class StepCalls:
                 if intent is None:
                     claim.mark_rolled_back()
                     continue
-                if intent.result is None:  # the repeat may be the first call that has an effect
-                    await self._undo_before_call(
-                        store, [each for each in self._earlier.values() if each.came_after(intent)]
-                    )
+                await self._undo_before_call(store, self._order.list_undos_before_repeat(intent))
             if known is None:
                 self._request.known[intent.id] = KnownStep(call.step)
                 if intent.result is None:
                     self._request.repeated_steps.add(intent.id)
-            self._earlier.pop(intent.id, None)
-            self._own[intent.id] = intent
+            self._order.earlier.pop(intent.id, None)
+            self._order.own[intent.id] = intent
             return claim, intent
         return None
-
-    def _matches_call(self, intent: Job, call: _StepCall) -> bool:
-        if intent.state is not JobState.OPEN or intent.arguments is None:
-            return False
-        if intent.origin == ANY_ORIGIN:  # in a copied database, the original may have undone the step
-            return False
-        if context.required_values(intent.context) != context.required_values(call.context):
-            return False
-        is_same_function = (intent.name, intent.source) == (call.step.name, call.step._source)
-        is_same_function = is_same_function or STEPS.find(intent.name, intent.source) is call.step
-        return is_same_function and call.step._is_same_call(intent.arguments, call.stored)
-
-    def _has_same_predecessors(self, intent: Job) -> bool:
-        """Return whether the step recorded in ``intent`` follows the same steps now as in its first call."""
-        claims, own = self._home.claims, self._own.values()
-        if any(each.name == intent.name and intent.came_after(each) for each in self._list_rolled_back()):
-            return False
-        if intent.id in self._own:
-            later = (each for each in own if each.number > intent.number and not claims[each.id].is_rolled_back)
-            return not claims[intent.id].is_received or not any(later)
-        if any(each.state is JobState.OPEN and intent.came_after(each) for each in self._earlier.values()):
-            return False
-        return not intent.follows or any(each.number == intent.follows for each in own)
 
     def _take_over_intent(self, store: Store, found: Job, step: Step[..., Any]) -> Job | None:
         """Assign the intent ``found`` to this transaction, and restart the grace period of the request's steps.
@@ -217,16 +164,18 @@ class StepCalls:
             store.record_attempt(found.request, found.txid, reason, TxId.parse(found.txid).ms)
         return intent if intent.result is not None or may_repeat(step, store.now_ms() - intent.at_ms) else None
 
-    async def _create_intent(self, store: Store, call: _StepCall, follows: int) -> tuple[Claim, Job]:
+    async def _create_intent(self, store: Store, call: StepCall, follows: int) -> tuple[Claim, Job]:
         """Undo the steps that a new call supersedes, then store and return the call's claim and intent."""
-        step, request = call.step, self._request
-        await self._undo_before_call(store, [*self._earlier.values(), *await self._find_superseded(step)], step)
+        step, request, order = call.step, self._request, self._order
+        if order.may_supersede(step):
+            await self._home.find_removed_claims()
+        await self._undo_before_call(store, order.list_undos_before_call(step), step)
         self._check_can_commit()
         self._check_has_time(store, step)
-        self._last_number += 1
+        order.last_number += 1
         due_ms = self._compute_undo_due_ms(store)
         intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
-            number=self._last_number,
+            number=order.last_number,
             follows=follows,
             digest=step._digest(call.args, call.kwargs),
             at_ms=store.now_ms(),
@@ -239,7 +188,7 @@ class StepCalls:
             request.open_steps.add(intent.id)
             request.known[intent.id] = KnownStep(step, unsent_by=self._txid)
             await self._home.call_outside_transaction(store.steps.insert, intent)
-        self._own[intent.id] = intent
+        order.own[intent.id] = intent
         return claim, intent
 
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
@@ -249,7 +198,7 @@ class StepCalls:
         """
         coordinator, left_s = self._coordinator, self._coordinator.remaining_s()
         if (
-            not self._own
+            not self._order.own
             and left_s < coordinator.timeout / 2
             and left_s < (least_s := store.durations.min_duration_s(step))
         ):
@@ -267,61 +216,23 @@ class StepCalls:
 
     # -- undoing before a new call ------------------------------------------------------------------------------------
 
-    def _list_rolled_back(self) -> list[Job]:
-        """Return this transaction's rolled-back steps that still need an undo."""
-        claims, open_steps = self._home.claims, self._request.open_steps
-        return [each for each in self._own.values() if claims[each.id].is_rolled_back and each.id in open_steps]
-
-    async def _find_superseded(self, step: Step[..., Any]) -> list[Job]:
-        """Return the rolled-back steps that must be undone before ``step`` is called.
-
-        If ``step`` has ``strict_order``, all rolled-back steps are returned. Otherwise this method finds the first
-        rolled-back step that has ``strict_order`` or is an earlier call of ``step``. It returns that step and all
-        rolled-back steps after it.
-        """
-        own, known = list(self._own.values()), self._request.known
-        related = [each.number for each in own if each.name == step.name or known[each.id].step._is_strict]
-        if not related and not step._is_strict:
-            return []
-        await self._home.find_removed_claims()
-        rolled_back = self._list_rolled_back()
-        numbers = [each.number for each in rolled_back if step._is_strict or each.number in related]
-        return [each for each in rolled_back if numbers and each.number >= min(numbers)]
-
     async def _undo_before_call(self, store: Store, jobs: list[Job], step: Step[..., Any] | None = None) -> None:
         """Undo ``jobs`` before a call of ``step``. Raise Unavailable if a required undo does not finish in time."""
         if not jobs:
             return
-        known, needs_all = self._request.known, step is not None and step._is_strict
-        required = {job.id for job in jobs if job.id in self._earlier or needs_all or known[job.id].step._is_strict}
+        required = self._order.find_required(jobs, step)
         for job in jobs:
             if job.state is JobState.OPEN:
                 await self._home.claim_for_undo(job.id)
-            self._own.pop(job.id, None)
-            self._earlier[job.id] = job._replace(state=JobState.UNDOING)
+            self._order.begin_undo(job)
         wait_s = self._coordinator.remaining_s() / 2
-        if not any(job.id in required and _may_have_effect(job) for job in jobs):
+        if not any(job.id in required and may_have_effect(job) for job in jobs):
             wait_s = min(wait_s / 2, limits.UNDO_ORDER_WAIT_MS / 1000)
         left: list[Job] = await self._home.call_outside_transaction(
             self._undo_in_thread, store, [job.id for job in jobs], wait_s
         )
-        blocking = {job.id: job for job in left if job.id in required}
-        for job in jobs:
-            if job.id not in blocking:
-                del self._earlier[job.id]
-        self._request.blocking_steps = set(blocking)
-        for job in blocking.values():
-            raise Unavailable(
-                f"the next step was not called, because an earlier call of step {job.name} ({job.id}) must be undone "
-                "first. Try again later, or check the undo with `raftcoord job ls`"
-            )
-        for job in left:
-            _log.warning(
-                "step %s (%s) was rolled back, but its undo may not run until after the next step. If the undo and "
-                "the next step change the same object, use @step(strict_order=True)",
-                job.name,
-                job.id,
-            )
+        self._request.blocking_steps = required.intersection(job.id for job in left)
+        self._order.end_undos(jobs, left, required)
 
     def _undo_in_thread(self, store: Store, ids: list[str], wait_s: float) -> list[Job]:
         """Undo steps in a background thread. Return those that may still be in effect after ``wait_s``."""
@@ -342,31 +253,18 @@ class StepCalls:
         with suppress(TimeoutError):
             user_code.start_in_thread(undo).result(max(0.0, until - monotonic()))
         while True:
-            left = [
-                job for job in store.steps.list_unfinished(request.id) if job.id in chosen and _may_have_effect(job)
-            ]
+            left = [job for job in store.steps.list_unfinished(request.id) if job.id in chosen and may_have_effect(job)]
             if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
                 return left
             threading.Event().wait(_POLL_INTERVAL_S)  # a worker holds the lease
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
-    async def _load_or_call(self, store: Store, call: _StepCall, claim: Claim, intent: Job) -> Any:
-        request, step = self._request, call.step
-        if intent.result is not None:
-            try:
-                return step._load_result(intent.result)
-            except DoesNotFit as error:
-                raise LocalProtocolError(f"the result of step {step.name} cannot be restored: {error}") from None
-        self._coordinator.check_can_commit()
-        sending = partial(self._call_and_store_result, store, call, claim, intent)
-        if inspect.iscoroutinefunction(step.function):
-            return await sending(request.call)
-        # Call and store in one thread, so that the result is stored even if the caller is cancelled.
-        return await request.call(lambda: user_code.run_now(sending(_call_inline)))
+    def _call_in_thread(self, store: Store, call: StepCall, claim: Claim, intent: Job) -> Any:
+        return user_code.run_now(self._call(store, call, claim, intent, _call_inline))
 
-    async def _call_and_store_result(
-        self, store: Store, call: _StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
+    async def _call(
+        self, store: Store, call: StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
     ) -> Any:
         """Call the step function, store its result or refusal in the intent, and return a copy of the result."""
         step, known, ended = call.step, self._request.known[intent.id], threading.Event()
@@ -408,18 +306,17 @@ class StepCalls:
                 self._request.open_steps.discard(intent.id)
 
 
-def _is_held_undo(job: Job) -> bool:
-    """Return whether ``job`` is an undo that is on hold, but must run before a new step call starts.
+def load_result(step: Step[..., Any], stored: str) -> Any:
+    try:
+        return step._load_result(stored)
+    except DoesNotFit as error:
+        raise LocalProtocolError(f"the result of step {step.name} cannot be restored: {error}") from None
 
-    This applies to a paused undo, and to the undo of a ``strict_order`` step that is waiting for an operator.
-    """
-    return job.is_paused or (job.needs_operator and is_strict(job.source))
 
-
-def _may_have_effect(job: Job) -> bool:
-    """Return whether the step of ``job`` may still be in effect, so that a new call should wait for its undo."""
-    is_owed = job.state in (JobState.OPEN, JobState.UNDOING) or _is_held_undo(job)
-    return is_owed and (is_strict(job.source) or not job.has_only_failed)
+def store_result(store: Store, step_id: str, result: str) -> None:
+    """Store a step's result. If a worker had already given up on finding the result, schedule the undo again."""
+    if not store.store_open_result(step_id, result):
+        store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)
 
 
 async def _call_inline(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:

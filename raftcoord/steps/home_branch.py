@@ -29,7 +29,7 @@ from raftcoord.outbox import messages
 from raftcoord.outbox.messages import PendingMessage, find_outbox_schemas
 from raftcoord.steps import context, own_session, tables, values
 from raftcoord.steps.functions import Step, Task, dump_task_arguments
-from raftcoord.steps.interfaces import Branch, Coordinator, Operation, Services
+from raftcoord.steps.interfaces import Branch, Coordinator, Operation
 from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.request import Request
 from raftcoord.steps.states import ALL_BRANCHES, CANCELLED, Job, JobState, first_owner
@@ -107,11 +107,10 @@ class HomeBranch:
     All coroutines except ``write_now`` require the caller to hold the connection lock.
     """
 
-    def __init__(self, coordinator: Coordinator, services: Services, request: Request) -> None:
+    def __init__(self, coordinator: Coordinator, request: Request) -> None:
         # A cycle would keep the connections of a dropped block open.
         self._coordinator: Coordinator = weakref.proxy(coordinator)
         self._operations = coordinator.operations
-        self._services = services
         self.request = request
         self._txid = str(coordinator.internal_txid)
         self._rows: list[Row] = []
@@ -385,7 +384,7 @@ class HomeBranch:
         while True:
             session, was_idle = await self.call_outside_transaction(store.branches.acquire)
             try:
-                await self._coordinator.enlist(own_session.adapt_session(session, self._services))
+                await self._coordinator.enlist(own_session.adapt_session(session, self.request.services))
                 return
             except Unavailable:
                 if not (was_idle and session.is_closed()) or self._coordinator.find_branch(name) is not None:

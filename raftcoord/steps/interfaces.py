@@ -1,4 +1,4 @@
-"""What keys, steps and tasks need from their client and transaction. The classes in client/txn/ implement it."""
+"""The parts of a client and its transaction that keys, steps and tasks use. client/txn/ implements them."""
 
 from __future__ import annotations
 

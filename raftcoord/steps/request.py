@@ -130,7 +130,8 @@ class Request(ProcessBound):
     ) -> None:
         if key is None and (scope or fingerprint is not None):
             raise LocalProtocolError("the `scope` and `fingerprint` arguments require a `key` argument")
-        self._services = services
+        self.services = services
+        self.call = services.call
         self.join: Join | None = None
         """The verified Join, if the request commits with its HTTP caller."""
         super().__init__()
@@ -178,11 +179,7 @@ class Request(ProcessBound):
 
     @property
     def home(self) -> Home:
-        return self._services.settings.home or Home(())
-
-    async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Return the result of a plain or asynchronous function, without blocking the caller's event loop."""
-        return await self._services.call(function, *args, **kwargs)
+        return self.services.settings.home or Home(())
 
     def begin_attempt(self, txid: TxId, timeout: float) -> None:
         self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False
@@ -303,7 +300,8 @@ class Request(ProcessBound):
 
         Returns None if the request has no tasks and no open steps.
         """
-        steps, self.open_steps = self.open_steps, set()
+        steps = self.open_steps.copy()
+        self.open_steps.clear()
 
         def trigger_jobs(is_committed: bool | None) -> None:
             if is_committed:
@@ -316,7 +314,7 @@ class Request(ProcessBound):
         return trigger_jobs if steps or self.has_tasks else None
 
     def _wake_worker(self) -> None:
-        worker = self._services.settings.worker
+        worker = self.services.settings.worker
         if self.has_tasks and not (worker and worker.wake()) and (store := self.home.opened) is not None:
             store.wakeups.send()
 
@@ -342,7 +340,8 @@ class Request(ProcessBound):
         undone regardless of ``only``. If an undo fails, a worker retries it later.
         """
         ids, blocking = self.open_steps & (self.open_steps if only is None else only), self.blocking_steps
-        self.open_steps, self.blocking_steps = self.open_steps - ids, set()
+        self.open_steps -= ids
+        self.blocking_steps = set()
         self.wait_for_calls(ids, monotonic() + limits.UNDO_ORDER_WAIT_MS / 1000)
         store = self.home.open()
         undoer = Undoer(store, self.known)

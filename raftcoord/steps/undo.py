@@ -146,7 +146,7 @@ class Undoer:
     def _blocks_undo(self, later: Job, job: Job, now_ms: int, *, is_urgent: bool) -> bool:
         if job.was_tried:
             return False
-        if self._is_strict(later) or self._is_strict(job):
+        if has_strict_order(self._known, later, job):
             return True
         if later.state is JobState.HELD or self._is_running(later) or (is_urgent and later.has_only_failed):
             return False
@@ -175,7 +175,7 @@ class Undoer:
         ):
             return  # a transaction may still commit them all
         now_ms, pause_ms = self._store.now_ms(), limits.JOB_RETRY_MS_MIN
-        if has_deferred_blocker or (failing is not None and any(map(self._is_strict, (job, *blockers)))):
+        if has_deferred_blocker or (failing is not None and has_strict_order(self._known, job, *blockers)):
             pause_ms = min(max(pause_ms, (now_ms - job.at_ms) // 10), limits.JOB_LEASE_MS)
         reason = None if failing is None else f"waits for the undo of step {failing.name} ({failing.id})"
         self._steps.apply(
@@ -188,10 +188,6 @@ class Undoer:
 
     def _find_step(self, job: Job) -> Step[..., Any] | None:
         return self._known[job.id].step if job.id in self._known else STEPS.find(job.name, job.source)
-
-    def _is_strict(self, job: Job) -> bool:
-        step = self._find_step(job)
-        return is_strict(job.source) if step is None else step._is_strict
 
     def _is_running(self, job: Job) -> bool:
         return job.id in self._known and self._known[job.id].is_running
@@ -355,6 +351,15 @@ class Undoer:
         self._steps.apply(Transition.FIND_NOTHING, row, due_ms=min(asked_ms + pause_ms, last_ms))
 
 
+def has_strict_order(known: Mapping[str, KnownStep], *jobs: Job) -> bool:
+    """Return whether the undos of these jobs must wait for each other indefinitely."""
+    for job in jobs:
+        step = known[job.id].step if job.id in known else STEPS.find(job.name, job.source)
+        if is_strict(job.source) if step is None else step._is_strict:
+            return True
+    return False
+
+
 def _is_result_key_specific(step: Step[..., Any], job: Job, result: Any, others: list[str]) -> bool:
     """Return whether the lookup's ``result`` depends on this job's idempotency key.
 
@@ -431,9 +436,3 @@ def may_repeat(step: Step[..., Any], age_ms: int) -> bool:
     The limit is the step's key lifetime minus a safety margin.
     """
     return age_ms < step._key_lifetime_ms - min(step._key_lifetime_ms // 10, _KEY_EXPIRY_MARGIN_MS_MAX)
-
-
-def store_result(store: Store, step_id: str, result: str) -> None:
-    """Store a step's result. If a worker had already given up on finding the result, schedule the undo again."""
-    if not store.store_open_result(step_id, result):
-        store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)

@@ -66,6 +66,12 @@ def test_app_passes_its_suite(kind: str, tmp_path: Path, request: pytest.Fixture
     assert " passed" in output
 
 
+def test_test_case_reuses_and_undoes_steps_as_production_does(tmp_path: Path) -> None:
+    shop = Example(tmp_path)
+    shutil.copy(Path(__file__).with_name("parity_suite.py"), shop.path / "test_parity.py")
+    assert " passed" in shop.run("-m", "pytest", "-q", "--ds", "shop.settings", "--tb=short", "test_parity.py")
+
+
 FIRST_USE = """
 import os
 from contextlib import suppress

@@ -6,6 +6,7 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from typing import Any
@@ -397,3 +398,17 @@ def test_independent_serializable_requests_do_not_conflict(shop: Shop, provider:
     with ThreadPoolExecutor(4) as threads:
         list(threads.map(order, "abcd"))
     assert (shop.run_worker(), provider.paid, len(provider.mails)) == ([], [1] * 5, 5)
+
+
+@SQLITE
+def test_step_function_runs_at_most_seven_frames_below_the_call(shop: Shop) -> None:
+    """Each frame is a line in the traceback of a failed step, and a layer that a reader must follow."""
+
+    @raftcoord.step(name="list_frames")
+    def list_frames(key: str) -> list[str]:
+        return [each.name for each in traceback.extract_stack()]
+
+    list_frames.undo(lambda key, result: None)
+    with shop.new_client().transaction() as tx:
+        names = tx.step(list_frames)
+    assert len(names[names.index("step") + 1 :]) <= 7, names

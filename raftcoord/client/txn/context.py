@@ -109,7 +109,7 @@ class TransactionBlock:
             from raftcoord.steps.request import Request
 
             request = self._request or Request(self._services)
-            self._coordinator.home = self._home = HomeBranch(self._coordinator, self._services, request)
+            self._coordinator.home = self._home = HomeBranch(self._coordinator, request)
         return self._home
 
     def _begin_work(self) -> None:
