@@ -114,21 +114,22 @@ class WaitingHooks(ProcessBound):
             for key, each in due:
                 age_s = monotonic() - each.since
                 each.ask_at = monotonic() + min(age_s / 4, _POLL_S_MAX)
-                if (is_committed := self._fetch_outcome(*key, each)) is not None:
+                is_committed, outstanding = self._fetch_outcome(*key)
+                if outstanding:
+                    self._call_early_hooks(key[0], each, outstanding)
+                if is_committed is not None and not outstanding:
                     self._dispatch_hooks(key, is_committed)
                 elif age_s > limits.WAITING_HOOK_MS_MAX / 1000:
                     self._drop_hooks(key, "it has not finished within an hour")
 
-    def _fetch_outcome(self, txid: TxId, branch: str, entry: _HookEntry) -> bool | None:
+    def _fetch_outcome(self, txid: TxId, branch: str) -> tuple[bool | None, set[str]]:
+        """Return whether a COMMIT includes ``branch`` (None if unknown), and the branches that have yet to apply it."""
         with suppress(RaftcoordError):
             row = self._side_channel.ask(operations.SHOW, txid, seconds=_REQUEST_TIMEOUT_S)
             if row is not None and row["state"] is not State.UNDECIDED:
-                if row["state"] is not State.COMMITTED or branch not in row["branches"]:
-                    return False
-                if not row["outstanding"]:
-                    return True
-                self._call_early_hooks(txid, entry, set(row["outstanding"]))
-        return None
+                is_committed = row["state"] is State.COMMITTED and branch in row["branches"]
+                return is_committed, set(row["outstanding"] if is_committed else ())
+        return None, set()
 
     def _call_early_hooks(self, txid: TxId, entry: _HookEntry, outstanding: set[str]) -> None:
         entry.committed_at = min(entry.committed_at, monotonic())
