@@ -309,7 +309,7 @@ class Rehearsal:
                 for alias, name in self._branches.items():
                     if connections[alias].needs_rollback:
                         raise self.aborted(NEEDS_ROLLBACK_MESSAGE, name)
-                self._calls.close(self._branches.values())
+                self._calls.close(self._branches.values)
                 if failure := self._rollback_only.failure():
                     raise failure.error
                 for service, row in self._services.items():

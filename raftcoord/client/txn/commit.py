@@ -38,6 +38,7 @@ import contextlib
 import enum
 import logging
 from collections.abc import Coroutine, Sequence
+from functools import partial
 from typing import Any, Final, NoReturn
 
 from raftcoord import limits
@@ -62,14 +63,25 @@ from raftcoord.client.txn.calls import BACKGROUND_TIMEOUT_S
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BRANCH_ERRORS
 from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.client.txn.rollback_only import Failure
 from raftcoord.client.txn.stages import Stage
-from raftcoord.databases.programs import BranchStatus, ConnectionLost, NeverSent, SqlProgram
+from raftcoord.databases.programs import (
+    BranchEnded,
+    BranchStatus,
+    CannotPrepare,
+    ConnectionLost,
+    NeverSent,
+    Outdated,
+    SqlProgram,
+    Unpreparable,
+)
 from raftcoord.errors import (
     AbortCause,
     Aborted,
     ForgottenTxid,
     FutureTxid,
     InDoubt,
+    LocalProtocolError,
     Overloaded,
     ParticipantUnavailable,
     RaftcoordError,
@@ -156,11 +168,11 @@ class CommitProtocol:
             except GeneratorExit:
                 raise
             except BaseException as error:
-                await self._close_branches()
+                await self._close_and_unlock()
                 if isinstance(error, RaftcoordError):
                     await self._release_participants()
                 raise
-            await self._close_branches()
+            await self._close_and_unlock()
             await self._release_participants()
             if commits:
                 tx.lifecycle.advance(Stage.COMMITTED)
@@ -176,10 +188,10 @@ class CommitProtocol:
 
     async def _commit(self) -> None:
         tx = self._tx
-        await tx.stop_work()
+        await stop_work(tx)
         if tx.home is None:
             self._choose_commit_mode()
-        if failure := await tx.find_failure():
+        if failure := await find_failure(tx):
             await self._abort_and_raise(*failure)
         try:
             tx.operations.check_finished(tx.make_aborted_error)
@@ -242,7 +254,7 @@ class CommitProtocol:
 
     async def _select(self, branches: list[EnlistedBranch], question: SqlProtocol) -> list[EnlistedBranch]:
         """Return the branches on which ``question`` returns True. Abort if a branch fails or the deadline passes."""
-        answers = await run_on_all(self._io, branches, question, self._tx.check_deadline)
+        answers = await run_on_all(self._io, branches, question, partial(_check_deadline, self._tx))
         if answers.refused is not None:
             await self._abort_and_raise(*answers.refused)
         return answers.true
@@ -322,11 +334,8 @@ class CommitProtocol:
         """Acknowledge the committed branches: immediately if locks are held, otherwise in the background."""
         tx = self._tx
         if tx.locks is not None:
-            try:
+            with contextlib.suppress(RaftcoordError):
                 await tx.services.requests.ask(operations.COMPLETE, self._txid, done, seconds=ACK_TIMEOUT_S)
-            except RaftcoordError:
-                pass
-            else:
                 return
         tx.services.complete_later(self._txid, done)
 
@@ -336,7 +345,7 @@ class CommitProtocol:
             await reach("before", branch)
         session, patience_s = branch.session, self._io.time_limit_s()
         try:
-            tx.check_deadline()
+            _check_deadline(tx)
             self._progress = CommitProgress.COMMITTING_ALONE
             is_home = branch.facts.home is not None and tx.home is not None
             with tx.services.settings.around_home_commit() if is_home else contextlib.nullcontext():
@@ -408,7 +417,7 @@ class CommitProtocol:
         """
         tx = self._tx
         self._abort_reason = make_abort_reason(tx.convert_error(error, failed))
-        await tx.roll_back_after(failed, error)
+        await roll_back_after(tx, failed, error)
         if tx.must_record or any(branch.prepared for branch in tx.branches):
             await self._record_abort()
         raise tx.convert_error(error, failed) from error.__cause__
@@ -420,7 +429,7 @@ class CommitProtocol:
         is set or the application raised Refused, it also tries, unless the nodes appear to be down.
         """
         tx = self._tx
-        await tx.stop_work()
+        await stop_work(tx)
         await tx.roll_back_all()
         must_record = tx.must_record or isinstance(because, Refused)
         if tx.calls.list_unfinished() or (must_record and not _is_outage(because)):
@@ -472,13 +481,13 @@ class CommitProtocol:
             if not isinstance(error, RaftcoordError):
                 raise
 
-    async def _close_branches(self) -> None:
+    async def _close_and_unlock(self) -> None:
         """Close the connections of unfinished branches, and release the transaction's locks.
 
         The locks are not released here if the nodes may have recorded a COMMIT.
         """
         try:
-            await self._tx.close_branches()
+            await close_branches(self._tx)
         except GeneratorExit:  # a closed coroutine must not wait for the nodes
             raise
         except BaseException:
@@ -545,9 +554,31 @@ class CommitProtocol:
             tx.services.side_channel.send(release)
 
 
-async def prepare_branches(tx: ClientCoordinator, writers: list[EnlistedBranch]) -> BranchResults:
-    """Run the first phase. A joined service runs it too, and then leaves the decision to its caller."""
+# -- the steps that a joined service runs too --------------------------------------------------------------------------
 
+
+async def stop_work(tx: ClientCoordinator) -> None:
+    """Reject new work, and wait until no other task is using the connections."""
+    tx.lifecycle.advance(Stage.ENDING)
+    await tx.operations.finish()
+    tx.service_calls.close(tx.names_in_use)
+
+
+async def find_failure(tx: ClientCoordinator) -> Failure | None:
+    """Return the reason why the work of the block cannot be committed, or None."""
+    for branch in tx.branches:
+        branch.session.on_application_done()
+        try:
+            branch.session.check_not_released()
+        except BranchEnded as error:
+            return Failure(branch, error.with_traceback(None))
+    tx.calls.abort_if_vote_missing()
+    if tx.fences is not None:
+        await tx.fences.verify()
+    return tx.rollback_only.failure()
+
+
+async def prepare_branches(tx: ClientCoordinator, writers: list[EnlistedBranch]) -> BranchResults:
     def prepare(branch: EnlistedBranch) -> SqlProgram[None]:
         branch.session.check_changes_recorded()
         if tx.services.events.transactions_wanted:
@@ -556,7 +587,40 @@ async def prepare_branches(tx: ClientCoordinator, writers: list[EnlistedBranch])
 
     for branch in writers:
         branch.touched = True
-    return await run_on_all(tx.io, writers, prepare, tx.check_deadline, _make_failure_hook(tx, "prepare"))
+    return await run_on_all(tx.io, writers, prepare, partial(_check_deadline, tx), _make_failure_hook(tx, "prepare"))
+
+
+async def roll_back_after(tx: ClientCoordinator, failed: EnlistedBranch | None, error: RaftcoordError) -> None:
+    """Roll back all branches because of ``error``, and cache what it shows about the failed connection."""
+    if failed is not None and isinstance(error, Unpreparable):
+        failed.facts.always_ask = True
+    if failed is not None and isinstance(error, Outdated):
+        failed.facts.dialect = None
+    if failed is not None and isinstance(error, ConnectionLost):
+        await failed.close(tx.io)
+    await tx.roll_back_all()
+
+
+async def close_branches(tx: ClientCoordinator) -> None:
+    """Close the connections of unfinished branches, without further statements."""
+    tx.lifecycle.advance(Stage.CLOSED)
+    if left := [branch.session for branch in tx.branches if not branch.ended]:
+        await tx.io.close_all(left)
+
+
+# -- waiting for the outcome to be applied -----------------------------------------------------------------------------
+
+
+async def wait_until_released(tx: ClientCoordinator) -> bool:
+    """Wait for the called participants to roll back after an abort. Return False on timeout."""
+    try:
+        if names := tx.calls.list_unfinished():
+            await tx.calls.finish(names, tx.timeout)
+    except LocalProtocolError:  # older nodes do not support this request
+        pass
+    except RaftcoordError:
+        return False
+    return True
 
 
 async def wait_for_databases(tx: ClientCoordinator) -> None:
@@ -579,6 +643,16 @@ async def _wait_for_acks(tx: ClientCoordinator, waiting: set[str], seconds: floa
             tx.internal_txid,
             ", ".join(sorted(waiting)),
             tx.internal_txid,
+        )
+
+
+# -- helpers -----------------------------------------------------------------------------------------------------------
+
+
+def _check_deadline(tx: ClientCoordinator) -> None:
+    if tx.remaining_s() <= 0:
+        raise CannotPrepare(
+            f"the timeout of {tx.timeout:g} s expired before the transaction was decided", AbortCause.TIMEOUT
         )
 
 

@@ -101,7 +101,7 @@ class TransactionBlock:
 
     def wait_for_completion(self) -> None:
         """For integrations: end this block as if it had been created with ``wait="completed"``."""
-        self._coordinator.wait_for_completion()
+        self._coordinator.waits_for_all = True
 
     def _home_branch(self) -> HomeBranch:
         if self._home is None:

@@ -34,6 +34,7 @@ from raftcoord._internal.user_code import await_result, call_blocking, check_sig
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.abort_reason import make_abort_reason
+from raftcoord.client.txn.commit import wait_until_released
 from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import TookTooLong
 from raftcoord.client.txn.services import BlockClient
@@ -289,7 +290,7 @@ async def _plan_retry(
         if request.join is not None or (tx is not None and tx._coordinator.service_calls.forbids_retry):
             pause_s = None
         while True:
-            if pause_s is None or tx is None or await tx._coordinator.wait_until_released():
+            if pause_s is None or tx is None or await wait_until_released(tx._coordinator):
                 break
             pause_s = policy.next_backoff(error, has_key=request.has_key)
         if pause_s is None and error is not raised:

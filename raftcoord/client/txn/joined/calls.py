@@ -61,6 +61,11 @@ class ServiceCall:
     state: ReceiptState | None = None
     branches: tuple[str, ...] = ()
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The service, and the branches in its receipt."""
+        return (self.ticket.resource, *self.branches)
+
 
 class CallRules:
     """Judges the joined calls of one transaction, without I/O. Several threads can call different services at once."""
@@ -84,8 +89,7 @@ class CallRules:
     @property
     def used_branches(self) -> set[str]:
         """The branch names that services may have prepared. These names cannot be used for another call."""
-        calls = (call for call in self._calls if call.state is not ReceiptState.DECLINED)
-        return {name for call in calls for name in (call.ticket.resource, *call.branches)}
+        return {name for call in self._calls if call.state is not ReceiptState.DECLINED for name in call.names}
 
     def check_unused(self, name: str) -> None:
         """Raise LocalProtocolError if a service call has already used ``name`` as a branch name.
@@ -93,7 +97,7 @@ class CallRules:
         The name stays in use even if the service declined the call, because a duplicate of the HTTP request can still
         prepare that branch.
         """
-        if any(name in (call.ticket.resource, *call.branches) for call in self._calls):
+        if self._calls and any(name in call.names for call in self._calls):
             raise LocalProtocolError(f"the name {name!r} is already used for a service in this transaction")
 
     def add(self, service: str, others: Collection[str], left_s: float, key_id: str, key: str) -> ServiceCall:
@@ -236,11 +240,14 @@ class CallRules:
 
         return roll_back
 
-    def close(self, others: Collection[str]) -> None:
-        """Stop accepting calls. Force a rollback if a call is unfinished or its branches are invalid."""
+    def close(self, others: Callable[[], Collection[str]]) -> None:
+        """Stop accepting calls. Force a rollback if a call is unfinished or its branches are invalid.
+
+        ``others`` returns the names of the transaction's other branches.
+        """
         with self._lock:
             self._lifecycle.advance(Stage.SEALED)
-        names = [*others, *self.prepared_branches]
+        names = [*others(), *self.prepared_branches] if self._calls else []
         for call in self._calls:
             if call.state is None:
                 self._discard_key(call)
