@@ -26,7 +26,7 @@ from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 from raftcoord._internal import loops, portable
 from raftcoord._internal.loop_thread import LoopThread
@@ -71,15 +71,6 @@ def use_runner(runner: Runner) -> Iterator[None]:
         yield
     finally:
         _runner.reset(token)
-
-
-def run_now(work: Coroutine[Any, Any, _T]) -> _T:
-    """Run a coroutine that never suspends, and return its result."""
-    try:
-        work.send(None)
-    except StopIteration as ended:
-        return cast("_T", ended.value)
-    raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 
 def run_in_loop(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any, Any]) -> Any:

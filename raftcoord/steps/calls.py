@@ -10,6 +10,7 @@ import threading
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from raftcoord import limits
@@ -21,7 +22,7 @@ from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import legacy, restores, values
 from raftcoord.steps.functions import Step
 from raftcoord.steps.home_branch import Claim, HomeBranch
-from raftcoord.steps.interfaces import ENDED, Coordinator
+from raftcoord.steps.interfaces import Coordinator
 from raftcoord.steps.jobs import format_error
 from raftcoord.steps.order import StepCall, StepOrder, is_held_undo, may_have_effect
 from raftcoord.steps.states import UNFINISHED, Job, JobState, Transition
@@ -66,15 +67,13 @@ class StepCalls:
                     coordinator.check_can_commit()
                     if request.services.in_loop and not inspect.iscoroutinefunction(step.function):
                         # Call and store in one thread, so that the result is stored even if the caller is cancelled.
-                        result = await request.call(self._call_in_thread, store, call, claim, intent)
+                        result = await request.services.run_in_thread(partial(self._call, store, call, claim, intent))
                     else:
                         result = await self._call(store, call, claim, intent, request.call)
                 took_s = monotonic() - began
                 if intent.result is None:
                     store.durations.record(step, took_s)
-                operations.check(is_work=not operation.is_whole_task)
-                if claim.is_rolled_back:
-                    raise LocalProtocolError(ENDED)
+                operations.check(is_work=not operation.is_whole_task, is_rolled_back=claim.is_rolled_back)
                 coordinator.longest_step_s = max(coordinator.longest_step_s, took_s)
                 coordinator.check_not_timed_out()
                 coordinator.check_can_commit()
@@ -260,9 +259,6 @@ class StepCalls:
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
-    def _call_in_thread(self, store: Store, call: StepCall, claim: Claim, intent: Job) -> Any:
-        return user_code.run_now(self._call(store, call, claim, intent, _call_inline))
-
     async def _call(
         self, store: Store, call: StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
     ) -> Any:
@@ -270,9 +266,7 @@ class StepCalls:
         step, known, ended = call.step, self._request.known[intent.id], threading.Event()
         try:
             known.calls.append(ended)  # before the check, so that either this call or its undo notices the other
-            self._operations.check(is_work=False)
-            if claim.is_rolled_back:
-                raise LocalProtocolError(ENDED)
+            self._operations.check(is_work=False, is_rolled_back=claim.is_rolled_back)
             is_first, known.unsent_by = known.unsent_by == self._txid, ""
             if hook := failure_points.hook:
                 await hook.on_transaction_point(Point("before", "step", step.name, intent.id), self._coordinator)
@@ -317,7 +311,3 @@ def store_result(store: Store, step_id: str, result: str) -> None:
     """Store a step's result. If a worker had already given up on finding the result, schedule the undo again."""
     if not store.store_open_result(step_id, result):
         store.steps.apply(Transition.STORE_LATE_RESULT, store.steps.table.where(id=step_id), result=result)
-
-
-async def _call_inline(function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    return user_code.call(function, *args, **kwargs)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 
 from raftcoord.api.tickets import Ticket
 from raftcoord.databases.gid import Gid
@@ -14,11 +14,6 @@ from raftcoord.errors import AbortCause, Aborted, RaftcoordError
 from raftcoord.types import TxId
 
 _T = TypeVar("_T")
-
-ENDED: Final = (
-    "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
-    "block ends, for example with asyncio.TaskGroup"
-)
 
 
 class Services(Protocol):
@@ -31,6 +26,7 @@ class Services(Protocol):
     @property
     def wait(self) -> Callable[[Coroutine[Any, Any, Any]], Any] | None: ...
     async def call(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any: ...
+    async def run_in_thread(self, work: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any: ...
 
 
 class Join(Protocol):
@@ -54,7 +50,7 @@ class Operations(Protocol):
     @property
     def turn(self) -> AbstractAsyncContextManager[None]: ...
     def current(self) -> Operation: ...
-    def check(self, *, is_work: bool = True) -> None: ...
+    def check(self, *, is_work: bool = True, is_rolled_back: bool = False) -> None: ...
     def step_context(self, name: str) -> AbstractContextManager[None]: ...
 
 

@@ -132,6 +132,7 @@ class Request(ProcessBound):
             raise LocalProtocolError("the `scope` and `fingerprint` arguments require a `key` argument")
         self.services = services
         self.call = services.call
+        self.home: Home = services.settings.home or Home(())
         self.join: Join | None = None
         """The verified Join, if the request commits with its HTTP caller."""
         super().__init__()
@@ -176,10 +177,6 @@ class Request(ProcessBound):
         """The txid that has stored the result, once ``load_stored_result`` has found it."""
         self.is_duplicate = False
         """Whether the latest attempt found that another transaction owns the key."""
-
-    @property
-    def home(self) -> Home:
-        return self.services.settings.home or Home(())
 
     def begin_attempt(self, txid: TxId, timeout: float) -> None:
         self.txid, self.has_met_key, self.is_duplicate, self.has_tasks = txid, False, False, False

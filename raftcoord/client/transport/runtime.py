@@ -7,10 +7,9 @@ finishes without yielding.
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, cast
 
 from raftcoord._internal.forks import ProcessBound
-from raftcoord._internal.user_code import run_now as run_now
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -40,6 +39,15 @@ class Runtime(Protocol):
 
         Return the results so far, in completion order.
         """
+
+
+def run_now(work: Coroutine[Any, Any, _T]) -> _T:
+    """Run a coroutine that never suspends, and return its result."""
+    try:
+        work.send(None)
+    except StopIteration as ended:
+        return cast("_T", ended.value)
+    raise AssertionError("internal error: a coroutine of the synchronous client was suspended unexpectedly")
 
 
 class ForkGuard(ProcessBound):

@@ -24,11 +24,14 @@ from typing import Any, Final, TypeVar, cast
 
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.errors import LocalProtocolError, RaftcoordError
-from raftcoord.steps.interfaces import ENDED as ENDED
 
 _T = TypeVar("_T")
 _Method = TypeVar("_Method", bound=Callable[..., Coroutine[Any, Any, Any]])
 
+ENDED: Final = (
+    "this operation must run inside the block, but its transaction or savepoint is over; await each task before the "
+    "block ends, for example with asyncio.TaskGroup"
+)
 _SHARED_SAVEPOINT_MESSAGE: Final = (
     "a savepoint was rolled back while another task or thread was working in the same transaction, which would also "
     "undo that work; run the savepoint before or after it. Nothing was committed"
@@ -177,11 +180,16 @@ class Operations:
         found = _operation.get()
         return found if found is not None and found.owner is self.owner else Operation(self.owner, self.last_step)
 
-    def check(self, *, is_work: bool = True) -> None:
-        """Raise LocalProtocolError if the transaction is closed or was misused, and then call ``check_scopes``."""
+    def check(self, *, is_work: bool = True, is_rolled_back: bool = False) -> None:
+        """Raise LocalProtocolError if the transaction is closed or was misused, and then call ``check_scopes``.
+
+        ``is_rolled_back`` means that the caller's own operation was rolled back, which raises the same error.
+        """
         if self.is_closed or self._usage_error:
             raise LocalProtocolError(ENDED if self.is_closed else self._usage_error)
         self.check_scopes(is_work=is_work)
+        if is_rolled_back:
+            raise LocalProtocolError(ENDED)
 
     def check_scopes(self, *, is_work: bool = True) -> None:
         """Raise LocalProtocolError if the caller runs inside a block or savepoint that was rolled back.

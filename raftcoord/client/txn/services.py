@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol
 
 from raftcoord._internal import failure_points, user_code
 from raftcoord.client.transport.cluster_requests import ClusterRequests, clamp_timeout
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.telemetry.events import Observers
@@ -39,6 +40,11 @@ class ClientServices(NamedTuple):
         if hook := failure_points.hook:
             calling = hook.await_call(calling)
         return await calling if self.wait is None else self.wait(calling)
+
+    async def run_in_thread(self, work: Callable[[Any], Coroutine[Any, Any, Any]]) -> Any:
+        """Run ``work(call)`` to its end in one thread, even if the caller is cancelled. ``call`` stays in it."""
+        call = self._replace(in_loop=False).call
+        return await self.call(lambda: run_now(work(call)))
 
 
 class BlockClient(Protocol):
