@@ -69,7 +69,6 @@ def test_function_cannot_end_the_transaction(shop: Shop, provider: Provider, end
         assert (session.run(lambda _: 2, key="k"), shop.spent, provider.paid) == (2, (0, 0), [])
 
 
-@pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
 @pytest.mark.parametrize("driver", ["asyncpg", "aiomysql", "aiomysql-on-mysql", "aiosqlite"], indirect=True)
 async def test_async_session_has_keys_steps_and_tasks(shop: Shop, provider: Provider) -> None:
     async def buy(session: AsyncSession) -> str:
@@ -82,7 +81,8 @@ async def test_async_session_has_keys_steps_and_tasks(shop: Shop, provider: Prov
         assert await session.run(buy, key="k") == await session.run(buy, key="k") == "charge-1"
         with pytest.raises(LocalProtocolError, match="`await` is missing"):
             async with session.begin():
-                session.after_commit(confirm, await session.step(charge, "visa", 1))
+                forgotten = session.after_commit(confirm, await session.step(charge, "visa", 1))
+        forgotten.close()  # or the garbage collector would warn about it during a later test
     assert (provider.paid, shop.run_worker(), shop.spent, len(provider.mails)) == ([500], [], (1, 0), 1)
 
 
