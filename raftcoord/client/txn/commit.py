@@ -591,7 +591,7 @@ async def prepare_branches(tx: ClientCoordinator, writers: list[EnlistedBranch])
 
 
 async def roll_back_after(tx: ClientCoordinator, failed: EnlistedBranch | None, error: RaftcoordError) -> None:
-    """Roll back all branches because of ``error``, and cache what it shows about the failed connection."""
+    """Roll back all branches because of ``error``, and update the failed connection's cache."""
     if failed is not None and isinstance(error, Unpreparable):
         failed.facts.always_ask = True
     if failed is not None and isinstance(error, Outdated):
