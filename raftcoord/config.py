@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, ClassVar, Final, NoReturn, Self
 
 from raftcoord import limits
-from raftcoord._internal import strict_yaml
+from raftcoord._internal import no_nodes, strict_yaml
 from raftcoord._internal.generated_config import relocate_data_dir
 from raftcoord._internal.strict_yaml import Value
 from raftcoord._internal.text_files import decode_text
@@ -114,11 +114,14 @@ class Address:
 
 def parse_url(url: str) -> list[Address]:
     """Return the distinct client addresses in ``raftcoord://host1,host2:port``. Raises ConfigError if it is invalid."""
+    if url == no_nodes.URL:
+        raise no_nodes.make_error("this program")
     scheme, _, hosts = url.strip().removesuffix("/").partition("://")
     form = "write raftcoord://host1,host2:7501"
     if scheme.lower() != "raftcoord" or set(hosts) & set("@/?#"):  # not shown, because it may contain a password
         raise ConfigError(
-            f"the cluster URL is invalid; {form}, without a user, path or options. For TLS, set RAFTCOORD_CREDENTIALS"
+            f"the cluster URL is invalid; {form}, without a user, path or options. For TLS, set "
+            f"RAFTCOORD_CREDENTIALS. For one database without nodes, write {no_nodes.URL}"
         )
     found = []
     for host in map(str.strip, hosts.split(",")):
@@ -212,6 +215,7 @@ class Config:
         allow_network_disk: Whether nodes may store their data on a network file system.
         path: The file that the configuration was read from.
         url: The cluster URL, if a command discovered the cluster by URL instead of reading a configuration file.
+            If it is "none", there are no nodes.
     """
 
     cluster: str
@@ -229,7 +233,8 @@ class Config:
 
     def __post_init__(self) -> None:
         _check_name(self.cluster, "cluster", "cluster")
-        _check_nodes(self.nodes)
+        if self.url != no_nodes.URL:
+            _check_nodes(self.nodes)
         _check_resources(self.resources)
         if not self.url:  # the nodes have checked their own addresses
             _check_addresses(self.nodes, self.allows_remote_nodes, self.tls is not None)
@@ -315,6 +320,8 @@ class Config:
     @property
     def endpoints(self) -> list[tuple[str, int, str]]:
         """The host, port and node name of each configured client address. A URL contains no names."""
+        if self.url == no_nodes.URL:
+            return [no_nodes.ENDPOINT]
         if self.url:
             return [(each.host, each.port, "") for each in parse_url(self.url)]
         return [(node.client.host, node.client.port, node.name) for node in self.nodes]
@@ -425,6 +432,11 @@ def _format_yaml_host(host: str) -> str:
 
 def _format_hours(ms: int) -> str:
     return f"{ms / HOUR_MS:.9f}".rstrip("0").rstrip(".")
+
+
+def make_config_without_nodes(resources: Iterable[ResourceConfig] = ()) -> Config:
+    """Return the Config for the cluster URL "none"."""
+    return Config(no_nodes.URL, (), resources=tuple(resources), url=no_nodes.URL)
 
 
 def _check_name(value: str, what: str, *where: str | int) -> None:

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftcoord._internal import no_nodes
 from raftcoord.api.environment import URL, credentials_file
 from raftcoord.client.synchronous import Client
-from raftcoord.config import Address, Config, NodeConfig, parse_url
+from raftcoord.config import Address, Config, NodeConfig, make_config_without_nodes, parse_url
 from raftcoord.errors import Unavailable
 
 
@@ -16,6 +17,8 @@ def discover(url: str) -> Config:
 
     The Config refers to no cluster.yaml or data directory. Raises ConfigError or Unavailable.
     """
+    if url == no_nodes.URL:
+        return make_config_without_nodes()
     credentials = credentials_file()
     with Client.from_addresses(map(str, parse_url(url)), credentials=credentials, prefer="any") as client:
         answers = client.nodes()

@@ -21,9 +21,12 @@ from raftcoord._frameworks.common import require_sync_client
 from raftcoord._frameworks.http import NOT_COMMITTED, answer
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
+from raftcoord.client.txn.integration import Integration
 from raftcoord.django import private
 from raftcoord.django.block import DEFAULT_TIMEOUT_S, Block, in_thread
+from raftcoord.django.rehearsal import Rehearsal
 from raftcoord.errors import Aborted, InDoubt, Refused, Unavailable
+from raftcoord.types import TxId
 
 _TRANSACTION_ATTRIBUTE: Final = "_raftcoord_open"
 _FIRST_ERROR_STATUS: Final = 400
@@ -118,7 +121,11 @@ class _RequestTransaction:
             return error
         is_refusal = isinstance(error, NOT_COMMITTED) and not isinstance(error, InDoubt)
         txid = getattr(error, "txid", None) if is_refusal else None
-        return error if txid is not None and txid == self.transaction.txid else self._block.lost(error)
+        return error if txid is not None and txid == self._reveal_txid() else self._block.lost(error)
+
+    def _reveal_txid(self) -> TxId | None:
+        tx = self.transaction
+        return tx.txid if isinstance(tx, Rehearsal) else Integration(tx).reveal_txid()
 
     def end(self, error: BaseException | None, status: int) -> None:
         """Commit or roll back the request's transaction.

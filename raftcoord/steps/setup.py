@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from typing import Final
 
 from raftcoord.databases import drivers, schema
 from raftcoord.databases.database import Database
@@ -14,6 +15,11 @@ from raftcoord.errors import ConfigError
 from raftcoord.outbox import messages
 from raftcoord.steps import tables
 from raftcoord.steps.store import convert_database_error
+
+STRANDED_ADVICE: Final = (
+    "If they remain, start the nodes that you used before, and finish them with: RAFTCOORD_URL=raftcoord://HOST "
+    "RAFTCOORD_RESOURCES=NAME=URL raftcoord resolver run --once. For a local node, run: raftcoord up -c raftcoord-data"
+)
 
 
 @contextmanager
@@ -27,6 +33,16 @@ def open_session(resource: ResourceConfig) -> Iterator[DriverSession]:
             session.close()
     except (SqlError, ConnectionLost) as error:
         raise convert_database_error(resource, error) from None
+
+
+def describe_stranded_branches(session: DriverSession, resource: ResourceConfig) -> str:
+    """Describe the database's prepared branches for a program without nodes. Return "" if there are none."""
+    if not (gids := [each.gid for each in session.run(session.dialect.list_prepared(None)) if each.here]):
+        return ""
+    return (
+        f"the database {resource.name!r} has prepared transactions ({len(gids)}, such as {min(gids)}). They keep their "
+        "locks, and a program without nodes cannot finish them"
+    )
 
 
 def find_tables(session: DriverSession) -> str | None:

@@ -252,6 +252,7 @@ class Link(ABC):
         If ``any_cluster`` is true, a node whose cluster has no id yet is accepted.
         """
         if self.conn is None:
+            self._settings.require_nodes("this request")
             await self.dial(until)
             if self.conn is None and self._settings.reload is not None:
                 self._settings.reload(self._settings)

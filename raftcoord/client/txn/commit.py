@@ -359,8 +359,8 @@ class CommitProtocol:
                 f"{error}. COMMIT was sent to {branch.gid.branch!r}, the only branch with changes, so the transaction "
                 "may have committed. If it has an idempotency key, retry with the same key. Otherwise do not repeat "
                 f"it yet: wait at least {patience_s:.1f} s and until the server has ended the lost session, then check "
-                "that database for the outcome. To have the cluster record the outcome of such transactions in "
-                "future, read tx.txid inside the block"
+                "that database for the outcome. If you have nodes, reading tx.txid inside the block makes them record "
+                "the outcome of such transactions"
             ) from None
         except BRANCH_ERRORS as error:
             await tx.roll_back_all()
@@ -431,7 +431,7 @@ class CommitProtocol:
         tx = self._tx
         await stop_work(tx)
         await tx.roll_back_all()
-        must_record = tx.must_record or isinstance(because, Refused)
+        must_record = tx.must_record or (isinstance(because, Refused) and tx.services.settings.has_nodes)
         if tx.calls.list_unfinished() or (must_record and not _is_outage(because)):
             await self._record_abort()
 

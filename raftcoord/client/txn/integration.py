@@ -46,6 +46,10 @@ class Integration(NamedTuple):
         """The id in raftcoord's rows and errors. Reading it does not force the nodes to record the outcome."""
         return self.tx._coordinator.internal_txid
 
+    def reveal_txid(self) -> TxId | None:
+        """Return ``tx.txid`` for a message or an error page. Unlike that property, this also works without nodes."""
+        return self.tx.txid if self.tx._services.settings.has_nodes else self.txid
+
     @property
     def isolation_level(self) -> str | None:
         return self.tx._isolation_level

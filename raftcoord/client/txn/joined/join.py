@@ -70,6 +70,7 @@ class Join:
 
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
         """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
+        services.settings.require_nodes("a joined service")
         ticket, shared = self.ticket, get_join_state(services)
         if ticket.has_expired(wall_ms()):
             raise reject_ticket("the ticket has expired; check the clocks of the caller and the service")

@@ -1,0 +1,25 @@
+"""The cluster URL "none", with which an application declares that it has one database and no nodes.
+
+That database commits every transaction in one phase, so nothing is prepared and nothing needs a decision.
+"""
+
+from typing import Final
+
+from raftcoord.errors import ConfigError
+
+URL: Final = "none"
+
+ENDPOINT: Final = (URL, 0, "")
+"""The only endpoint of a client without nodes. ``Link.open`` refuses to connect to it."""
+
+CLUSTER_ID: Final = "6e6f6e6500000000"
+"""The cluster in the names of such a client's branches. They are not prepared, so no database stores it."""
+
+
+def make_error(what: str) -> ConfigError:
+    """Return the error for ``what``, which needs a decision."""
+    return ConfigError(
+        f"{what} needs a raftcoord node, but the cluster URL is {URL!r}. To get one, run `raftcoord init` and "
+        "`raftcoord up`, and set the URL to the cluster's, such as raftcoord://127.0.0.1:7501. On a single server, "
+        "Client.local, or Django without a URL, starts a node by itself. Keys and pending jobs stay in the database"
+    )
