@@ -46,7 +46,7 @@ urlpatterns = [
 TESTS = """
 import re
 from django.contrib.auth.models import User
-from django.test import Client, TestCase
+from django.test import Client, TestCase, override_settings
 from shop.models import Item, Order
 
 KEY = {"Idempotency-Key": "1"}
@@ -68,6 +68,7 @@ class Guides(TestCase):
             self.assertEqual(self.client.get(path).status_code, 405)
         self.assertEqual(Order.objects.count(), 2)
 
+    @override_settings(RAFTCOORD=GUIDE_SETTING)
     def test_checkout_needs_the_csrf_token(self):
         self.client.force_login(User.objects.create())
         self.client.get("/form")
@@ -75,6 +76,7 @@ class Guides(TestCase):
         sent = [self.client.post("/buy", {"item": "tea", "card": "visa"}, headers=KEY | each) for each in ({}, token)]
         self.assertEqual([each.status_code for each in sent], [403, 201])
 
+    @override_settings(RAFTCOORD=GUIDE_SETTING)
     def test_form(self):
         hidden = dict(re.findall(r'name="(.+?)" value="(.+?)"', self.client.get("/form").content.decode()))
         sent = [self.client.post("/form", hidden | {"card": "visa"}) for _ in range(2)]
@@ -94,7 +96,9 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
     run("-m", "django", "startproject", "mysite", ".")
     (readme,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.S)
     mock = block("python", "from unittest import mock\nimport httpx")
-    tags = re.findall(r"`(\{% .*? %\})`", (GUIDES / "django.md").read_text())
+    guide = (GUIDES / "django.md").read_text()
+    tags = re.findall(r"`(\{% .*? %\})`", guide)
+    (setting,) = re.findall(r"`RAFTCOORD = (.*?)`", guide)
     files = {
         "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,
         "mysite/urls.py": URLS,
@@ -104,7 +108,7 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
         "shop/models.py": MODELS,
         "shop/views.py": block("python django_checkout") + block("python forms"),
         "shop/templates/checkout.html": f"<form>{''.join(tags)}</form>",
-        "shop/tests.py": f"CALL_WITH_MOCK = {mock!r}\n{TESTS}",
+        "shop/tests.py": f"CALL_WITH_MOCK = {mock!r}\nGUIDE_SETTING = {setting}\n{TESTS}",
     }
     for app in "orders", "stock":
         files[f"{app}/models.py"] = "from shop.models import Item, Order"

@@ -10,14 +10,12 @@ from pathlib import Path
 
 import pytest
 
-from raftcoord import Config
-from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.support.pages import block, blocks
 from tests.support.paths import program_environment
 from tests.support.until import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.slow("it starts a node and runs programs")]
+pytestmark = [pytest.mark.cluster, pytest.mark.slow("it runs programs")]
 
 MODELS = """
 import os, uuid
@@ -100,7 +98,7 @@ class Project:
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.environment = program_environment() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+        self.environment = program_environment() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "RAFTCOORD_URL": "none"}
         self.write(payments=block("python payments.py") + block("python", "@charge.lookup"))
 
     def write(self, **modules: str) -> None:
@@ -120,8 +118,7 @@ class Project:
 @pytest.fixture
 def project(tmp_path: Path) -> Iterator[Project]:
     yield Project(tmp_path)
-    if (path := tmp_path / "raftcoord-data" / "cluster.yaml").exists():
-        LocalCluster(Config.load(path)).stop_all()
+    assert not (tmp_path / "raftcoord-data").exists()
 
 
 def make_async(code: str) -> str:
@@ -146,7 +143,10 @@ def fastapi_project(project: Project, postgresql: DatabaseServer, request: pytes
 
 
 def test_checkout_commits_once_and_renamed_task_runs(project: Project) -> None:
-    """The two guides share a test, so that only one node starts."""
+    """The second guide continues with the first one's variables and database."""
+    export, *commands = block("sh checkout").splitlines()
+    project.environment |= dict(each.split("=", 1) for each in export.split()[1:])
+    assert commands == ["python checkout.py"] * 2
     project.write(checkout=block("python checkout.py"), mails=block("python", "# mails.py, before"))
     assert "confirmed order" in project.run("checkout.py")
     assert project.run("checkout.py") == "order 1\n"
@@ -156,9 +156,7 @@ def test_checkout_commits_once_and_renamed_task_runs(project: Project) -> None:
     log = project.path / "worker.log"
     with (
         log.open("w") as output,
-        subprocess.Popen(
-            [*command, "-c", "raftcoord-data"], cwd=project.path, env=project.environment, stdout=output
-        ) as worker,
+        subprocess.Popen(command, cwd=project.path, env=project.environment, stdout=output) as worker,
     ):
         try:
             until(lambda: "receipt for order 7 in en" in log.read_text())
@@ -176,9 +174,8 @@ def test_fastapi_checkout_needs_no_setup(fastapi_project: Project) -> None:
 
 
 @pytest.mark.nightly
-def test_fastapi_fixtures_start_no_local_node(fastapi_project: Project) -> None:
+def test_fastapi_fixtures_replace_the_lifespan(fastapi_project: Project) -> None:
     assert "2 passed" in fastapi_project.run_pytest()
-    assert not (fastapi_project.path / "raftcoord-data").exists()
 
 
 @pytest.mark.nightly
