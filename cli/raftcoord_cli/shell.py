@@ -77,9 +77,8 @@ def _temporary_cluster() -> Iterator[dict[str, Any]]:
     with ExitStack() as opened:
         directory = Path(opened.enter_context(TemporaryDirectory(prefix="raftcoord-")))
         banks = {name: opened.enter_context(closing(SqliteParticipant(directory / name))) for name in _BANKS}
-        cluster = opened.enter_context(
-            testing.cluster()
-        )  # entered last, so that the cluster stops before the banks close
+        # Entered last, so that the cluster stops before the banks close.
+        cluster = opened.enter_context(testing._run_cluster({}, has_nodes=True))
         for name, bank in banks.items():
             bank.open_accounts(_OPENING_BALANCES)
             cluster.serve(bank, name)

@@ -15,6 +15,24 @@ ENDPOINT: Final = (URL, 0, "")
 CLUSTER_ID: Final = "6e6f6e6500000000"
 """The cluster in the names of such a client's branches. They are not prepared, so no database stores it."""
 
+# The calls that both a transaction and its stand-in for Django's TestCase refuse.
+PARTICIPANT: Final = "a participant"
+JOINED_CALL: Final = "a joined call"
+JOINED_SERVICE: Final = "a joined service"
+LOCK: Final = "a lock"
+
+
+def require_nodes(has_nodes: bool, what: str) -> None:
+    """Raise ConfigError if there are no nodes. ``what`` is the subject of the message."""
+    if not has_nodes:
+        raise make_error(what)
+
+
+def can_reveal_txid(has_nodes: bool, *, is_over: bool) -> bool:
+    """Return whether a transaction has a txid for the program. Raises ConfigError if it would need a decision."""
+    require_nodes(has_nodes or is_over, "reading the txid")
+    return has_nodes
+
 
 def make_error(what: str) -> ConfigError:
     """Return the error for ``what``, which needs a decision."""

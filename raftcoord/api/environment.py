@@ -9,6 +9,7 @@ import os
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from raftcoord._internal import no_nodes
 from raftcoord.errors import ConfigError
 
 URL: Final = "RAFTCOORD_URL"
@@ -29,6 +30,11 @@ def cluster_source() -> ClusterSource:
     if url and config:
         raise ConfigError(f"both {URL} and {CONFIG} are set, and could refer to different clusters; unset one of them")
     return ClusterSource(url, Path(config) if config else None)
+
+
+def has_nodes() -> bool:
+    """Return False if RAFTCOORD_URL is "none". This is all that the test helpers read from the environment."""
+    return os.environ.get(URL, "").strip() != no_nodes.URL
 
 
 def credentials_file() -> Path | None:

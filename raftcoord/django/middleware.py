@@ -125,7 +125,7 @@ class _RequestTransaction:
 
     def _reveal_txid(self) -> TxId | None:
         tx = self.transaction
-        return tx.txid if isinstance(tx, Rehearsal) else Integration(tx).reveal_txid()
+        return tx._own_txid if isinstance(tx, Rehearsal) else Integration(tx).reveal_txid()
 
     def end(self, error: BaseException | None, status: int) -> None:
         """Commit or roll back the request's transaction.

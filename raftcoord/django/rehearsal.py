@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 from django.db import connections, transaction
 
 from raftcoord import limits
-from raftcoord._internal import user_code
+from raftcoord._internal import no_nodes, user_code
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.joined.calls import CallRules
 from raftcoord.client.txn.joined.sending import OutgoingRequest
@@ -190,16 +190,20 @@ class _Steps:
 
 
 class Rehearsal:
-    """Stands in for the Transaction in a TestCase. Its ``txid`` is not recorded anywhere, and ``outcome`` is None."""
+    """Stands in for the Transaction in a TestCase. Its ``txid`` is not recorded anywhere, and ``outcome`` is None.
+
+    If the cluster URL is ``none``, it refuses the calls that need a node, as the Transaction does.
+    """
 
     outcome = None
+    _has_nodes = True
 
     def __init__(self, branches: Mapping[str, str]) -> None:
-        self.txid = TxId.new()
+        self._own_txid = TxId.new()
         self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
         self._tasks: dict[_Row, Callable[[], None]] = {}
         self._rollback_only = RollbackOnly()
-        self._calls = CallRules(self.txid, self._rollback_only, Lifecycle())
+        self._calls = CallRules(self._own_txid, self._rollback_only, Lifecycle())
         self._services: dict[str, _Row] = {}
         self.operations = Operations(ConnectionLock(False, None))
         self._steps = _Steps(self._branches, self.operations)
@@ -208,6 +212,11 @@ class Rehearsal:
             self._savepoints.push(block)
         self._savepoints.enter_context(self.savepoint())
         self._depths = {alias: len(connections[alias].atomic_blocks) for alias in branches}
+
+    @property
+    def txid(self) -> TxId | None:
+        """See Transaction.txid."""
+        return self._own_txid if no_nodes.can_reveal_txid(self._has_nodes, is_over=self.operations.is_closed) else None
 
     @staticmethod
     def is_on(branches: Mapping[str, str]) -> bool:
@@ -235,6 +244,7 @@ class Rehearsal:
 
         No fence is written, because the TestCase rolls back all changes anyway.
         """
+        no_nodes.require_nodes(self._has_nodes, no_nodes.LOCK)
         lock.check()
 
     def call(self, participant: str, payload: object, timeout: float | None = None) -> Payload:
@@ -242,6 +252,7 @@ class Rehearsal:
 
         A real participant cannot be used, because a TestCase never commits its transaction.
         """
+        no_nodes.require_nodes(self._has_nodes, no_nodes.PARTICIPANT)
         if participant not in STUBS:
             raise LocalProtocolError(
                 f"participant {participant!r} cannot be called in a TestCase, which rolls everything back; use a "
@@ -256,6 +267,7 @@ class Rehearsal:
         The service must be mocked. A real service refuses the ticket, because it is not signed with a node's key.
         """
         sending = OutgoingRequest(send, args, options)
+        no_nodes.require_nodes(self._has_nodes, no_nodes.JOINED_CALL)
         call = self._calls.add(service, self._branches.values(), _TICKET_TTL_S, "0" * 16, "")
         try:
             try:
@@ -280,7 +292,7 @@ class Rehearsal:
 
     def aborted(self, reason: str, branch: str | None = None) -> Aborted:
         """See Transaction.aborted."""
-        return Aborted(self.txid, reason, branch)
+        return Aborted(self._own_txid, reason, branch)
 
     def after_commit(self, task: Task[_P], /, *args: _P.args, **kwargs: _P.kwargs) -> None:
         """See Transaction.after_commit."""

@@ -26,6 +26,7 @@ def cluster() -> Iterator[OneNodeCluster]:
     """Run a test cluster for ``atomic`` to use. Tasks and failed undos run when you call ``settle()``.
 
     When the block ends, the cluster closes its connections and participants, so that Django can drop the databases.
+    If the project's cluster URL is ``none``, no node starts.
     """
     options = conf.load()
     if not _is_test_database(options.home):
@@ -36,7 +37,7 @@ def cluster() -> Iterator[OneNodeCluster]:
     urls = {
         name: conf.build_database_url(alias) for alias, name in options.resources.items() if _is_test_database(alias)
     }
-    with testing.cluster(urls) as made, runtime.use_async_to_sync():
+    with testing._run_cluster(urls, has_nodes=options.has_nodes) as made, runtime.use_async_to_sync():
         made.closes_participants = True
         made._awaiting = runtime.use_async_to_sync
         made.reset()

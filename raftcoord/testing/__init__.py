@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.portable import require_unix
+from raftcoord.api import environment
 from raftcoord.testing.faults import with_faults
 from raftcoord.testing.provider import FakeProvider
 from raftcoord.testing.receipts import receipt
@@ -33,6 +34,9 @@ _NONE: Final[Mapping[str, str]] = MappingProxyType({})
 def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
     """Run a test cluster for the duration of a ``with`` block, and delete its data afterwards.
 
+    If RAFTCOORD_URL is ``none``, no node starts, and the limits of production apply: whatever needs a node raises
+    ConfigError, including ``serve``, ``addresses`` and ``unreachable``. Other values of the variable are ignored.
+
     Args:
         resources: Database URLs by resource name. The cluster creates the marker table in each database, and runs a
             resolver that finishes abandoned branches. SQLite files must already exist.
@@ -45,10 +49,17 @@ def cluster(resources: Mapping[str, str] = _NONE) -> Iterator[OneNodeCluster]:
         with raftcoord.testing.cluster() as cluster, cluster.client() as client:
             cluster.fail_next("after-decision")  # the next transaction raises InDoubt
     """
-    require_unix("the node of a test cluster")
-    from raftcoord.testing.one_node import OneNodeCluster
+    with _run_cluster(resources, has_nodes=environment.has_nodes()) as made:
+        yield made
 
-    with _temporary_directory() as directory, OneNodeCluster(directory, resources) as made:
+
+@contextmanager
+def _run_cluster(resources: Mapping[str, str], *, has_nodes: bool) -> Iterator[OneNodeCluster]:
+    require_unix("the node of a test cluster" if has_nodes else "a test cluster")
+    from raftcoord.testing.one_node import ClusterWithoutNodes, OneNodeCluster
+
+    kind = OneNodeCluster if has_nodes else ClusterWithoutNodes
+    with _temporary_directory() as directory, kind(directory, resources) as made:
         yield made
 
 

@@ -24,9 +24,9 @@ from contextlib import (
 )
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, Self, TypeVar, cast
+from typing import Any, Final, NoReturn, Self, TypeVar, cast
 
-from raftcoord._internal import loops
+from raftcoord._internal import loops, no_nodes
 from raftcoord._internal.env import Env
 from raftcoord._internal.user_code import (
     call,
@@ -40,7 +40,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.settings import ClientSettings
 from raftcoord.client.txn.integration import services_of
-from raftcoord.config import Address, Config, NodeConfig, Timing
+from raftcoord.config import Address, Config, NodeConfig, Timing, make_config_without_nodes
 from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import SyncThread
 from raftcoord.databases import registry
@@ -59,7 +59,7 @@ from raftcoord.resolver.listing import make_marks
 from raftcoord.resolver.resource import Resource
 from raftcoord.rpc.http_service import make_trusted_service
 from raftcoord.steps import setup
-from raftcoord.steps.home import find_homes
+from raftcoord.steps.home import Home, find_homes
 from raftcoord.steps.store import Store
 from raftcoord.steps.worker import StepWorker
 from raftcoord.storage.node_db import NodeDb
@@ -87,7 +87,8 @@ class OneNodeCluster:
     """The test cluster that ``raftcoord.testing.cluster()`` returns.
 
     Attributes:
-        config: The configuration to pass to ``Client.from_config``. ``config.path`` is the path to its cluster.yaml.
+        config: The configuration to pass to ``Client.from_config``. ``config.path`` is the path to its cluster.yaml,
+            or None if there are no nodes.
     """
 
     config: Config
@@ -282,7 +283,8 @@ class OneNodeCluster:
         if asyncio._get_running_loop() and any(map(inspect.iscoroutinefunction, (action, check, setup))):
             raise LocalProtocolError("crash_test would block the running event loop; await crash_test_async instead")
         with ExitStack() as stack, self._awaiting():
-            recovery = Recovery(self.config, stack, self._wait_for_participants_and_hooks)
+            client = stack.enter_context(Client(self.async_client(name="crash test")))
+            recovery = Recovery(self.config, client, stack, self._wait_for_participants_and_hooks)
             return CrashTest(recovery, action, check, setup).run(only)
 
     async def crash_test_async(
@@ -474,6 +476,48 @@ class OneNodeCluster:
                     await client.forget_participant(name, "the test")
 
 
+class ClusterWithoutNodes(OneNodeCluster):
+    """The test cluster for the URL "none". It has no thread, port or resolver."""
+
+    def __enter__(self) -> Self:
+        self.config = make_config_without_nodes(self._resources)
+        self._relay = FaultProxy(0)  # it is not started, and only holds the faults for one-phase commits
+        for each in self._resources:
+            Home(self._resources, has_nodes=False)  # refuses what production refuses at its start
+            setup.create_missing_marker_tables([each])
+            _create_message_tables(each)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if os.getpid() == self._pid:  # a forked child may exit its parent's with block
+            self._is_closed = True
+            self._open.close()
+
+    def async_client(self, **options: Any) -> AsyncClient:
+        if not (self._resources or options.get("resources")):  # checked late, so that unrelated tests still run
+            raise ConfigError(
+                "the cluster URL is 'none', so the test cluster needs your database; pass it to cluster(), or return "
+                "it from the fixture raftcoord_resources"
+            )
+        return super().async_client(**options)
+
+    @property
+    def addresses(self) -> list[str]:
+        raise no_nodes.make_error("cluster.addresses")
+
+    def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
+        raise no_nodes.make_error(no_nodes.PARTICIPANT)
+
+    def unreachable(self) -> NoReturn:
+        raise no_nodes.make_error("cluster.unreachable()")
+
+    def _resolve_prepared_branches(self) -> None:
+        """Do nothing, because no branch is prepared."""
+
+    def _wait_for_participants_and_hooks(self) -> None:
+        """Do nothing, because there are no participants or joined services."""
+
+
 def _make_resource(name: str, url: str) -> ResourceConfig:
     """Build a resource's configuration, resolving a relative SQLite path against the working directory."""
     resource = ResourceConfig(Branch(name), url, directory=Path.cwd())
@@ -486,6 +530,12 @@ def _has_prepared_branches(resource: ResourceConfig) -> bool:
         return any(each.here for each in session.run(session.dialect.list_prepared(None)))
 
 
+def _create_message_tables(resource: ResourceConfig) -> None:
+    with setup.open_session(resource) as session, suppress(SqlError):  # the outbox is optional, and needs privileges
+        ensure_tables(session)
+        ensure_inbox(session)
+
+
 @contextmanager
 def _run_resolver(config: Config) -> Iterator[list[Resource]]:
     """Create raftcoord's tables in each resource, and run an in-process resolver for the duration of the block."""
@@ -495,8 +545,6 @@ def _run_resolver(config: Config) -> Iterator[list[Resource]]:
         for finding in make_marks(config, each, cluster).findings:
             if finding.fatal and finding is not PREPARE_DISABLED:
                 raise ConfigError(f"resource {each.name} ({each.shown()}): {finding.what}; {finding.fix}")
-        with setup.open_session(each) as session, suppress(SqlError):  # the outbox is optional, and needs privileges
-            ensure_tables(session)
-            ensure_inbox(session)
+        _create_message_tables(each)
     with serve.resolving(config, threading.Event(), checks_work=False) as resources:
         yield resources

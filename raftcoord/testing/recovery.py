@@ -7,8 +7,10 @@ from contextlib import ExitStack, closing, suppress
 from time import sleep
 from typing import Final
 
+from raftcoord._internal import no_nodes
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
+from raftcoord.api.locks import LockRow
 from raftcoord.client.synchronous import Client
 from raftcoord.config import Config
 from raftcoord.databases.resource_config import ResourceConfig
@@ -36,17 +38,19 @@ class Recovery:
     outcomes.
     """
 
-    def __init__(self, config: Config, stack: ExitStack, finish_participants: Callable[[], None]) -> None:
+    def __init__(
+        self, config: Config, client: Client, stack: ExitStack, finish_participants: Callable[[], None]
+    ) -> None:
         self._config = config
         self._stack = stack
         self._finish_participants = finish_participants
-        self._client = stack.enter_context(Client.from_config(config, name="crash test"))
-        self._cluster = self._client.cluster_id()
+        self._client = client
+        self._cluster = client.cluster_id() if config.nodes else no_nodes.CLUSTER_ID
         self._homes: list[Home] | None = None
         self._earlier_tokens: set[int] = set()
         self._resources: dict[str, Resource] = {}
         names = frozenset(each.name for each in config.resources)
-        for each in config.resources:
+        for each in config.resources if config.nodes else ():
             settle_ms = 0 if each.database().dialect.name in _NO_SETTLE_DIALECTS else ResolverBounds.settle_ms
             bounds, elsewhere = ResolverBounds(settle_ms=settle_ms, every_ms=20), each.elsewhere(config.resources)
             resource = Resource(each, names, self._client, safety_s=0, elsewhere=elsewhere, bounds=bounds)
@@ -54,14 +58,17 @@ class Recovery:
 
     def record_held_locks(self) -> None:
         """Record the locks that are held now. They belong to the test, so a simulated crash does not release them."""
-        self._earlier_tokens = {row.token for row in self._client.admin.held_locks().rows}
+        self._earlier_tokens = {row.token for row in self._list_held_locks()}
+
+    def _list_held_locks(self) -> Sequence[LockRow]:
+        return self._client.admin.held_locks().rows if self._config.nodes else ()
 
     def check_clients(self, process: SimulatedProcess) -> None:
         """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
         for each in list(process.transactions):
             if each.cluster not in ("", self._cluster):
                 raise ConfigError("the action uses another cluster; give it a client from the test cluster's client()")
-            if unknown := sorted(set(each.branch_names) - set(self._resources)):
+            if unknown := sorted(set(each.branch_names) - self._client.resources):
                 raise ConfigError(
                     f"the test cluster has no URL for {', '.join(unknown)}, and could not recover after a crash; "
                     "pass the databases to cluster(), or return them from the fixture raftcoord_resources"
@@ -69,7 +76,7 @@ class Recovery:
 
     def recover_after(self, process: SimulatedProcess) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
-        for each in process.transactions:
+        for each in process.transactions if self._config.nodes else ():  # or the database has ended them
             prepared = [branch.gid.branch for branch in each.branches if branch.touched]
             if process.is_dead and (prepared or each.must_record) and not each.is_local:
                 self._client.resolve(each.internal_txid)
@@ -89,7 +96,7 @@ class Recovery:
             raise Unavailable(f"resource {resource.name} ({resource.where}): {reason}")
 
     def _end_leases(self) -> None:
-        for row in self._client.admin.held_locks().rows:
+        for row in self._list_held_locks():
             if row.token and row.token not in self._earlier_tokens and not (row.txid or row.lost):
                 with suppress(LocalProtocolError):  # it was released in the meantime
                     self._client.admin.break_lock(row.names[0], "crash_test", "its holder died")

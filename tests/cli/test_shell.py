@@ -80,3 +80,9 @@ def test_shell_handles_tab_ctrl_c_and_ctrl_d(tmp_path: Path) -> None:
             os.close(theirs)
             os.close(ours)
     assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.nightly
+def test_temporary_cluster_has_a_node_even_if_the_url_is_none() -> None:
+    done = process("shell", stdin="print('nodes:', len(rc.nodes()))\n", env={**os.environ, "RAFTCOORD_URL": "none"})
+    assert "nodes: 1" in done.stdout

@@ -41,3 +41,22 @@ def test_unused_plugin_does_not_import_node(tmp_path: Path) -> None:
     )
     done = pytest_in(tmp_path)
     assert done.returncode == 0, done.stdout
+
+
+WITHOUT_RESOURCES = """
+import pytest, raftcoord
+def test_unrelated(raftcoord_cluster):
+    raftcoord_cluster.settle()
+def test_client(request):
+    with pytest.raises(raftcoord.ConfigError, match="needs your database.*raftcoord_resources"):
+        request.getfixturevalue("raftcoord_client")
+"""
+
+
+def test_without_nodes_fixtures_need_a_database_only_for_a_client(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(ENVIRONMENT, "RAFTCOORD_URL", "none")
+    (tmp_path / "test_it.py").write_text(WITHOUT_RESOURCES)
+    done = pytest_in(tmp_path)
+    assert "2 passed" in done.stdout, done.stdout + done.stderr

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from raftcoord import limits
+from raftcoord._internal import no_nodes
 from raftcoord._internal.env import monotonic, wall_ms
 from raftcoord._internal.sanitize import RateLimitedLogger
 from raftcoord.api.tickets import (
@@ -70,7 +71,7 @@ class Join:
 
     async def verify(self, services: ClientServices, resources: Collection[str]) -> None:
         """Verify the ticket for a service with ``resources``. Raises InvalidTicket, Unavailable or Overloaded."""
-        services.settings.require_nodes("a joined service")
+        services.settings.require_nodes(no_nodes.JOINED_SERVICE)
         ticket, shared = self.ticket, get_join_state(services)
         if ticket.has_expired(wall_ms()):
             raise reject_ticket("the ticket has expired; check the clocks of the caller and the service")
