@@ -221,18 +221,19 @@ def kills(night: Night) -> None:
 
 def steps(night: Night) -> None:
     """New generated stories with keys, steps and tasks leave the provider's books right, in each kind of database."""
-    play_stories(night, STORIES)
+    play_stories(night, STORIES, [*HOMES, "postgresql --no-nodes", "sqlite --no-nodes"])
 
 
 def services(night: Night) -> None:
     """New generated stories with joined services commit exactly their successful calls, in each kind of database."""
-    play_stories(night, SERVICE_STORIES, "--nodes", "3")
+    play_stories(night, SERVICE_STORIES, [f"{each} --nodes 3" for each in HOMES])
 
 
-def play_stories(night: Night, module: str, *options: str) -> None:
-    for at, database in enumerate(HOMES):
-        minutes, seed = night.left_s / 60 / (len(HOMES) - at), random.SystemRandom().randrange(1 << 31)
-        command = (sys.executable, "-m", module, database, *options, "--seed", str(seed), "--minutes", f"{minutes:.2f}")
+def play_stories(night: Night, module: str, runs: list[str]) -> None:
+    """Share the time between ``runs``, each of which is a database with options."""
+    for at, arguments in enumerate(map(str.split, runs)):
+        minutes, seed = night.left_s / 60 / (len(runs) - at), random.SystemRandom().randrange(1 << 31)
+        command = (sys.executable, "-m", module, *arguments, "--seed", str(seed), "--minutes", f"{minutes:.2f}")
         done = night.call(*command)
         counts = re.findall(r"^(\d+) stories passed$", "\n".join(done.lines), re.MULTILINE)
         night.tested["stories"] += sum(map(int, counts))

@@ -1,7 +1,7 @@
 """Runs django_programs.py in Django's ``atomic`` and in raftcoord's, and prints the observations as JSON.
 
 Django's settings are global, so test_django.py starts this module once per driver. Its argument is a JSON object with
-the driver, the DATABASES setting, and the extras.
+the driver, the DATABASES setting, the extras, and whether there are nodes.
 """
 
 from __future__ import annotations
@@ -197,6 +197,7 @@ def main(given: dict[str, Any]) -> None:
         DATABASES=given["databases"],
         INSTALLED_APPS=["raftcoord.django", "tests.differential"],
         DEFAULT_AUTO_FIELD="django.db.models.AutoField",
+        RAFTCOORD={} if given["has_nodes"] else {"URL": "none", "DATABASES": ["default"]},
         ROOT_URLCONF=__name__,
         SECRET_KEY="only for tests",
         USE_TZ=True,
@@ -206,10 +207,13 @@ def main(given: dict[str, Any]) -> None:
     from tests.differential import django_programs
 
     setup_test_environment()
-    urlpatterns.append(path("", atomic("stock", join=True, timeout=_TIMEOUT_S)(_service)))
+    if given["has_nodes"]:
+        urlpatterns.append(path("", atomic("stock", join=True, timeout=_TIMEOUT_S)(_service)))
     django_programs.create_tables()
     connections["default"].force_debug_cursor = True
     names = [name for name, (_, vendors) in django_programs.PROGRAMS.items() if db.connection.vendor in vendors]
+    if not given["has_nodes"]:
+        names.remove("nested_block_on_other_database")
     expected: dict[tuple[str, str], Any] = {}
     with testing.cluster():
         for number, name in enumerate(names):

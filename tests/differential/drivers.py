@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Coroutine
 from pathlib import Path
@@ -17,6 +18,7 @@ from unittest.mock import patch
 from uuid import uuid4
 
 import raftcoord
+from raftcoord import testing
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.integrations.sqlalchemy import JoinTicket
 from raftcoord.outbox.messages import ensure_tables
@@ -26,6 +28,7 @@ from tests.databases.connections import ASYNC, SYNC, maybe_await
 from tests.services.orm import Services, spend
 
 EXTRAS = ("key", "step", "task", "message", "savepoint", "second", "service")
+EXTRAS_WITHOUT_NODES = EXTRAS[:-2]
 
 _ID = {
     "postgresql": "serial PRIMARY KEY",
@@ -149,9 +152,9 @@ def confirm(key: str) -> None:
 
 
 class World(contextlib.ExitStack):
-    """A home database, a second database and a joined service."""
+    """A home database, a second database and a joined service. Without nodes, only the home database."""
 
-    def __init__(self, bank: Bank, directory: Path) -> None:
+    def __init__(self, bank: Bank, directory: Path, *, has_nodes: bool) -> None:
         super().__init__()
         self.bank, kind = bank, bank.kind
         deferred = "" if kind == "mariadb" else "DEFERRABLE INITIALLY DEFERRED"
@@ -165,18 +168,25 @@ class World(contextlib.ExitStack):
             self.enter_context(patch.dict(registry, clear=True))
         self._charge, self._confirm = raftcoord.step(charge), raftcoord.task(confirm)
         self._charge.undo(refund)
-        others = {name: SqliteBank(directory / f"{name}.db") for name in ("orders", "stock")}
-        self._services = self.enter_context(Services({**others, "home": bank}))
-        self._stock = self._services.sessions("stock")
-        self._second = self.enter_context(contextlib.closing(others["orders"].connect()))
-        self._options: dict[str, Any] = {
-            "resources": {"home": bank.url, "orders": others["orders"].url},
-            "home": "home",
-        }
-        self._config = self._services.cluster.config
+        self.has_nodes = has_nodes
+        self._options: dict[str, Any] = {"resources": {"home": bank.url}, "home": "home"}
+        if has_nodes:
+            self._start_cluster(directory)
+        else:
+            self.enter_context(contextlib.closing(bank))
+            with patch.dict(os.environ, RAFTCOORD_URL="none"):
+                self._config = self.enter_context(testing.cluster({"home": bank.url})).config
         self._client = self.enter_context(raftcoord.Client.from_config(self._config, **self._options))
         self._loop = self.enter_context(asyncio.Runner())
         self._async_client: Any = None
+
+    def _start_cluster(self, directory: Path) -> None:
+        others = {name: SqliteBank(directory / f"{name}.db") for name in ("orders", "stock")}
+        self._services = self.enter_context(Services({**others, "home": self.bank}))
+        self._stock = self._services.sessions("stock")
+        self._second = self.enter_context(contextlib.closing(others["orders"].connect()))
+        self._options["resources"]["orders"] = others["orders"].url
+        self._config = self._services.cluster.config
 
     def observe(self, program: Program, driver: Driver, extras: Collection[str] | None, runs: int) -> list[Observed]:
         """Run the program ``runs`` times on one new connection. If ``extras`` is None, do not use raftcoord."""

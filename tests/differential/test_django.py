@@ -15,6 +15,7 @@ from tests.django.example import entry
 from tests.support.paths import ROOT, program_environment
 
 EXTRAS: Final = ("nothing", "key", "step", "task", "message", "savepoint", "second database", "joined service")
+EXTRAS_WITHOUT_NODES: Final = EXTRAS[:-2]
 SETUPS: Final[dict[str, tuple[str, str, dict[str, Any]]]] = {
     "psycopg": ("psycopg", "postgresql", {}),
     "psycopg-server-side-binding": ("psycopg", "postgresql", {"server_side_binding": True}),
@@ -82,7 +83,9 @@ def listed_difference(name: str, kind: str, extra: str, host: dict[str, Any]) ->
     return {}
 
 
-def observe(setup: str, directory: Path, request: pytest.FixtureRequest, *, is_complete: bool) -> list[Any]:
+def observe(
+    setup: str, directory: Path, request: pytest.FixtureRequest, *, is_complete: bool, has_nodes: bool
+) -> list[Any]:
     """Return the program, the extra, Django's observations and raftcoord's for each combination."""
     driver, kind, options = SETUPS[setup]
     pytest.importorskip(driver)
@@ -95,7 +98,8 @@ def observe(setup: str, directory: Path, request: pytest.FixtureRequest, *, is_c
             server = request.getfixturevalue(kind)
             server.create_database(name := f"differential_{secrets.token_hex(4)}")
             databases[alias] = {**entry(server, name), "OPTIONS": options, "TEST": {"NAME": name}}
-    given = {"driver": driver, "databases": databases, "extras": EXTRAS, "is_complete": is_complete, "listed": LISTED}
+    given = {"driver": driver, "databases": databases, "is_complete": is_complete, "listed": LISTED}
+    given |= {"has_nodes": has_nodes, "extras": EXTRAS if has_nodes else EXTRAS_WITHOUT_NODES}
     command = [sys.executable, "-m", "tests.differential.django_runner", json.dumps(given)]
     done = subprocess.run(command, cwd=ROOT, env=program_environment(), capture_output=True, text=True, timeout=450)
     assert done.returncode == 0, done.stdout[-300:] + done.stderr[-5000:]
@@ -104,17 +108,22 @@ def observe(setup: str, directory: Path, request: pytest.FixtureRequest, *, is_c
 
 @pytest.mark.slow("it runs a Django project")
 @pytest.mark.parametrize(
-    ("setup", "is_complete"),
+    ("setup", "is_complete", "has_nodes"),
     [
-        *((setup, False) for setup in ("psycopg", "sqlite")),
-        *(pytest.param(setup, True, marks=pytest.mark.nightly) for setup in SETUPS),
+        *((setup, False, True) for setup in ("psycopg", "sqlite")),
+        *(pytest.param(setup, True, True, marks=pytest.mark.nightly) for setup in SETUPS),
+        *(
+            pytest.param(setup, True, False, marks=pytest.mark.nightly, id=f"{setup}-no-nodes")
+            for setup, (_, kind, _) in SETUPS.items()
+            if kind in ("postgresql", "sqlite")
+        ),
     ],
 )
 def test_programs_behave_as_in_django(
-    setup: str, is_complete: bool, tmp_path: Path, request: pytest.FixtureRequest
+    setup: str, is_complete: bool, has_nodes: bool, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     """By default, a program that is not listed runs with only one of the extras."""
-    results, differences = observe(setup, tmp_path, request, is_complete=is_complete), []
+    results, differences = observe(setup, tmp_path, request, is_complete=is_complete, has_nodes=has_nodes), []
     for name, extra, host, ours in results:
         instead = listed_difference(name, SETUPS[setup][1], extra, host)
         if instead:

@@ -10,7 +10,7 @@ import pytest
 from tests.databases.banks import MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.databases.connections import ASYNC, SYNC
 from tests.differential import mariadb_programs, postgresql_programs, sqlite_programs
-from tests.differential.drivers import EXTRAS, Driver, Program, World
+from tests.differential.drivers import EXTRAS, EXTRAS_WITHOUT_NODES, Driver, Program, World
 
 MODULES = (postgresql_programs, mariadb_programs, sqlite_programs)
 LISTED = {name: title for module in MODULES for name, title in module.LISTED.items()}
@@ -18,16 +18,27 @@ DRIVERS = [*(Driver(name, False) for name in SYNC), *(Driver(name, True) for nam
 DEFAULT_DRIVERS = ("psycopg", "asyncpg", "pymysql", "sqlite3")
 DEFAULT_COMBINATIONS = (("key", "step", "task", "message", "savepoint"), ("task", "second"))
 ALL_COMBINATIONS = ((), *((each,) for each in EXTRAS), EXTRAS)
+COMBINATIONS_WITHOUT_NODES = ((), *((each,) for each in EXTRAS_WITHOUT_NODES), EXTRAS_WITHOUT_NODES)
+NO_NODES = "-no-nodes"
+"""Ends the name of a server that is used with the cluster URL "none"."""
 
 
 def cases() -> Iterator[Any]:
     for module in MODULES:
-        for program in module.programs:
+        for number, program in enumerate(module.programs):
             for driver in filter(program.runs_on, DRIVERS):
                 for server in ("mariadb", "mysql") if driver.kind == "mariadb" else (driver.kind,):
                     name = f"{server}-{driver}-{program.name}"
                     is_default = str(driver) in DEFAULT_DRIVERS or program.name in module.ON_EVERY_DRIVER
                     if is_default and server != "mysql":
+                        yield pytest.param(module, program, driver, server, False, id=name)
+                    yield pytest.param(
+                        module, program, driver, server, True, id=f"{name}-all", marks=pytest.mark.nightly
+                    )
+                if driver.kind != "mariadb":
+                    server = driver.kind + NO_NODES
+                    name = f"{server}-{driver}-{program.name}"
+                    if str(driver) in ("psycopg", "sqlite3") and number % 5 == 0:
                         yield pytest.param(module, program, driver, server, False, id=name)
                     yield pytest.param(
                         module, program, driver, server, True, id=f"{name}-all", marks=pytest.mark.nightly
@@ -46,9 +57,10 @@ def world(request: pytest.FixtureRequest, worlds: dict[str, World], server: str,
     if server not in worlds:
         while worlds:
             worlds.popitem()[1].close()
-        path, on_server = tmp_path_factory.mktemp(server), PostgreSqlBank if server == "postgresql" else MariaDbBank
-        bank = SqliteBank(path / "home.db") if server == "sqlite" else on_server(request.getfixturevalue(server))
-        worlds[server] = World(bank, path)
+        kind = server.removesuffix(NO_NODES)
+        path, on_server = tmp_path_factory.mktemp(kind), PostgreSqlBank if kind == "postgresql" else MariaDbBank
+        bank = SqliteBank(path / "home.db") if kind == "sqlite" else on_server(request.getfixturevalue(kind))
+        worlds[server] = World(bank, path, has_nodes=kind == server)
     return worlds[server]
 
 
@@ -63,7 +75,11 @@ def test_program_observes_the_same(module: Any, program: Program, driver: Driver
     runs = 2 if is_full else 1
     plain = world.observe(program, driver, None, runs)
     assert isinstance(plain[0].result, Exception) == program.name.endswith("_error"), plain[0].result
-    for extras in ALL_COMBINATIONS if is_full else DEFAULT_COMBINATIONS:
+    if world.has_nodes:
+        combinations = ALL_COMBINATIONS if is_full else DEFAULT_COMBINATIONS
+    else:
+        combinations = COMBINATIONS_WITHOUT_NODES if is_full else (EXTRAS_WITHOUT_NODES,)
+    for extras in combinations:
         for theirs, ours in zip(plain, world.observe(program, driver, extras, runs), strict=True):
             if not (program.name in module.LISTED and module.check_listed(program.name, driver, extras, theirs, ours)):
                 assert ours.comparable() == theirs.comparable(), (extras, ours.result)

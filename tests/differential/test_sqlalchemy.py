@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import importlib.util
 import inspect
+import os
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 from uuid import uuid4
 
 import pytest
@@ -58,7 +60,14 @@ DRIVERS = {
 """The URL scheme and the module of each driver."""
 REFUSING_IN_STREAMS = ("asyncmy", "mysqldb", "mariadbconnector")
 EXTRAS = ("nothing", "key", "step", "task", "message", "savepoint", "second database", "joined service")
-DEFAULT = {("psycopg", "key"), ("asyncpg", "step"), ("pymysql", "task"), ("pysqlite", "second database")}
+NEEDING_NODES = ("second database", "joined service")
+DEFAULT = {
+    ("psycopg", "key", True),
+    ("asyncpg", "step", True),
+    ("pymysql", "task", True),
+    ("pysqlite", "second database", True),
+    ("pysqlite", "step", False),
+}
 """The combinations that do not wait for the nightly run."""
 
 SPEND = sa.text("UPDATE accounts SET amount = amount - 1")
@@ -102,9 +111,12 @@ def wait(result: Any) -> Any:
 
 
 class World(ExitStack):
-    """A cluster with the programs' database ``orders``, a second database ``stock`` and a service ``points``."""
+    """A cluster with the programs' database ``orders``, a second database ``stock`` and a service ``points``.
 
-    def __init__(self, orders: Bank, directory: Path) -> None:
+    Without nodes, the cluster has only ``orders``.
+    """
+
+    def __init__(self, orders: Bank, directory: Path, *, has_nodes: bool) -> None:
         super().__init__()
         banks = {"orders": orders, **{name: SqliteBank(directory / f"{name}.db") for name in ("stock", "points")}}
         self.banks = {name: self.enter_context(closing(each)) for name, each in banks.items()}
@@ -112,7 +124,9 @@ class World(ExitStack):
         Base.metadata.create_all(sa.create_engine(self.url("orders", scheme), poolclass=sa.NullPool))
         for statement in SCHEMA[orders.kind]:
             orders.sql(statement)
-        self.cluster = self.enter_context(testing.cluster(resources={name: each.url for name, each in banks.items()}))
+        urls = {name: each.url for name, each in banks.items() if has_nodes or each is orders}
+        with patch.dict(os.environ, RAFTCOORD_URL="" if has_nodes else "none"):
+            self.cluster = self.enter_context(testing.cluster(resources=urls))
         self.client = self.cluster.client(home="orders")
         self._points = attach(sa.create_engine(self.url("points", "sqlite")), "points")
         self.callback(self._points.dispose)
@@ -217,23 +231,29 @@ def _sync_engine(engine: Any) -> Any:
 
 
 @pytest.fixture(scope="module")
-def worlds() -> Iterator[dict[str, World]]:
-    yield (found := dict[str, World]())
+def worlds() -> Iterator[dict[tuple[str, bool], World]]:
+    yield (found := dict[tuple[str, bool], World]())
     for each in found.values():
         each.close()
 
 
 @pytest.fixture
-def world(driver: str, worlds: dict[str, World], request: pytest.FixtureRequest, tmp_path_factory: Any) -> World:
+def world(
+    driver: str,
+    has_nodes: bool,
+    worlds: dict[tuple[str, bool], World],
+    request: pytest.FixtureRequest,
+    tmp_path_factory: Any,
+) -> World:
     scheme, module = DRIVERS[driver]
     if importlib.util.find_spec(module) is None:
         pytest.skip(f"{module} is not installed")
     kind = scheme.partition("+")[0].replace("mysql", "mariadb")
-    if kind not in worlds:
+    if (kind, has_nodes) not in worlds:
         path, on_server = tmp_path_factory.mktemp(kind), PostgreSqlBank if kind == "postgresql" else MariaDbBank
         orders = SqliteBank(path / "orders.db") if kind == "sqlite" else on_server(request.getfixturevalue(kind))
-        worlds[kind] = World(orders, path)
-    return worlds[kind]
+        worlds[kind, has_nodes] = World(orders, path, has_nodes=has_nodes)
+    return worlds[kind, has_nodes]
 
 
 def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[Any], list[Any]]]:
@@ -279,11 +299,19 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
 
 
 @pytest.mark.parametrize(
-    ("driver", "extra"),
+    ("driver", "extra", "has_nodes"),
     [
-        pytest.param(driver, extra, marks=() if (driver, extra) in DEFAULT else pytest.mark.nightly)
-        for driver in DRIVERS
+        pytest.param(
+            driver,
+            extra,
+            has_nodes,
+            id=f"{driver}-{extra}{'' if has_nodes else '-no-nodes'}",
+            marks=() if (driver, extra, has_nodes) in DEFAULT else pytest.mark.nightly,
+        )
+        for driver, (scheme, _) in DRIVERS.items()
         for extra in EXTRAS
+        for has_nodes in (True, False)
+        if has_nodes or (scheme.startswith(("postgresql", "sqlite")) and extra not in NEEDING_NODES)
     ],
 )
 def test_programs_observe_the_same(world: World, driver: str, extra: str) -> None:

@@ -76,7 +76,7 @@ def test_failed_story_prints_replay_command(monkeypatch: pytest.MonkeyPatch, tmp
     monkeypatch.setenv("PYTHONPATH", str(tmp_path))
     monkeypatch.setattr(nightly, "STORIES", "stories")
     nightly.steps(night := Night(1.0, None, tmp_path))
-    assert (night.tested, night.failed) == ({"stories": 21}, ["python -m stories mysql --replay STORY"])
+    assert (night.tested, night.failed) == ({"stories": 35}, ["python -m stories mysql --replay STORY"])
 
 
 @pytest.mark.nightly

@@ -24,7 +24,7 @@ from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.steps.generated.entries import ENTRIES
 from tests.steps.generated.examples import EXAMPLES
-from tests.steps.generated.stories import Story, generate, parse, simpler
+from tests.steps.generated.stories import Story, generate, in_one_database, parse, simpler
 from tests.steps.generated.world import Play, World
 from tests.support.paths import ROOT
 from tests.support.servers import StartedElsewhere
@@ -41,13 +41,17 @@ def options() -> argparse.Namespace:
     parser.add_argument("--count", type=int, default=3, help="stories for each entry point, or repeats of --replay")
     parser.add_argument("--minutes", type=float, help="continue with new stories for this time")
     parser.add_argument("--entry", action="append", choices=ENTRIES, help="only this entry point; can be repeated")
+    parser.add_argument("--no-nodes", action="store_true", help="use one database, and the cluster URL 'none'")
     parser.add_argument("--replay", type=parse, metavar="STORY", help="play this story, with raftcoord's log")
     parser.add_argument("--server", nargs=2, metavar=("PORT", "DIRECTORY"), help="use this running test server")
-    return parser.parse_args()
+    given = parser.parse_args()
+    if given.no_nodes and given.database not in ("postgresql", "sqlite"):
+        parser.error("--no-nodes needs postgresql or sqlite")
+    return given
 
 
 def new_banks(given: argparse.Namespace, stack: ExitStack) -> dict[str, Bank]:
-    names = ("default", "second")
+    names = ("default",) if given.no_nodes else ("default", "second")
     if given.database == "sqlite":
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         return {name: stack.enter_context(closing(SqliteBank(directory / f"{name}.db"))) for name in names}
@@ -114,17 +118,20 @@ def reduced(play: Play, database: str) -> Play:
 def report(play: Play, database: str) -> None:
     line = "".join(each.strip() for each in repr(play.story).splitlines())
     print(play.story, *play.log, *(f"BROKEN RULE: {each}" for each in dict.fromkeys(play.problems)), sep="\n")
-    print(f"To repeat it:\n{PROGRAM} {database} --replay {shlex.quote(line)}", flush=True)
+    option = "" if play.world.has_nodes else " --no-nodes"
+    print(f"To repeat it:\n{PROGRAM} {database}{option} --replay {shlex.quote(line)}", flush=True)
 
 
 def main() -> int:
     given, count = options(), 0
     os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")  # see tests/conftest.py
+    os.environ["RAFTCOORD_URL"] = "none" if given.no_nodes else ""
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")
     logging.basicConfig(level=logging.WARNING if given.replay else logging.CRITICAL)
     with ExitStack() as stack:
         world = stack.enter_context(World(new_banks(given, stack)))
-        for story in chosen_stories(given):
+        stories = chosen_stories(given)
+        for story in map(in_one_database, stories) if given.no_nodes else stories:
             if (play := played(world, story, given.database)).problems:
                 report(play if given.replay else reduced(play, given.database), given.database)
                 return 1

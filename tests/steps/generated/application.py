@@ -293,7 +293,14 @@ class Attempt:
             return None
         label, reserve = f"call {self.number}.{self.work.index(work)}", work.statement
         payload = {"label": label, "seconds": reserve.pauses * PAUSE_S, "is_declined": reserve.is_declined}
-        await maybe_await(self.tx.call(self._unused_services.pop(), payload))
+        try:
+            await maybe_await(self.tx.call(self._unused_services.pop(), payload))
+        except raftcoord.ConfigError:
+            if play.world.has_nodes:
+                raise
+            return None
+        if not play.world.has_nodes:
+            play.problems.append(f"a participant call is accepted without nodes: {label}")
         return label
 
     async def publish(self, work: Work) -> str:

@@ -158,6 +158,27 @@ def simpler(root: Any) -> Iterator[Any]:
             yield replace(root, **{field.name: field.default})
 
 
+_POINTS_WITHOUT_NODES = {
+    "before commit second": "before commit default",
+    "after prepare second": "before commit default",
+    "after decision": "after commit default",
+}
+
+
+def in_one_database(root: Any) -> Any:
+    """``root`` with every write and failure point in the home database."""
+    match root:
+        case Write():
+            return Write()
+        case Interrupt(kind, str(at)):
+            return Interrupt(kind, _POINTS_WITHOUT_NODES.get(at, at))
+        case Request(order="elsewhere"):
+            return in_one_database(replace(root, order="first"))
+        case Block(body):
+            return replace(root, body=[in_one_database(each) for each in body])
+    return root
+
+
 FUNCTIONS = ("charge", "async_charge", "searchable", "async_searchable", "grant", "strict", "recorded", "eu", "us")
 SIMPLE_FAULTS = (("lost",), ("down",), ("declined",))
 FAULTS = (*SIMPLE_FAULTS, ("400",), ("500",), ("late",), ("429",), ("lost", "429"), ("lost", "down"), ("down", "lost"))

@@ -17,6 +17,23 @@ def test_each_effect_is_committed_undone_or_reported(database: str, request: pyt
     command = [sys.executable, "-m", "tests.steps.generated", database]
     if database in ("mariadb", "sqlite"):  # all examples, and one story for each entry point; scripts/nightly has more
         command += ["--count", "1"]
+    play(command, database, request)
+
+
+@pytest.mark.slow("plays up to 90 stories")
+@pytest.mark.parametrize(
+    ("database", "entries"),
+    [
+        ("postgresql", ("client-decorator-async", "sqlalchemy-run", "django-decorator")),
+        *(pytest.param(each, (), marks=pytest.mark.nightly) for each in ("postgresql", "sqlite")),
+    ],
+)
+def test_rules_hold_without_nodes(database: str, entries: tuple[str, ...], request: pytest.FixtureRequest) -> None:
+    command = [sys.executable, "-m", "tests.steps.generated", database, "--no-nodes"]
+    play([*command, *(f"--entry={each}" for each in entries)], database, request)
+
+
+def play(command: list[str], database: str, request: pytest.FixtureRequest) -> None:
     if database != "sqlite":
         server = request.getfixturevalue(database)
         command += ["--server", str(server.port), str(server.directory)]

@@ -1,4 +1,4 @@
-"""Plays stories on two real databases and a test cluster."""
+"""Plays stories on two real databases and a test cluster, or on one database without nodes."""
 
 from __future__ import annotations
 
@@ -58,6 +58,7 @@ class World(ExitStack):
         # A worker that interrupts a request waits this long for each of its claims.
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
         self.cluster = self.enter_context(testing.cluster({name: bank.url for name, bank in banks.items()}))
+        self.has_nodes = bool(self.cluster.config.nodes)
         self.entries = self.enter_context(Entries(self.cluster, banks, _set_up_django(banks)))
         self.enter_context(runtime.override_client(self.entries.sync_client))
         self.home = self.entries.sync_client._settings.home
@@ -71,7 +72,7 @@ class World(ExitStack):
                     self.tables.setdefault((session, table), []).append(column)
         self.outbox = self.enter_context(closing(drivers.connect(banks["default"].url)))
         messages.ensure_tables(self.outbox)
-        self.services = {name: Service() for name in NAMES}
+        self.services = {name: Service() for name in NAMES if self.has_nodes}
         for name, service in self.services.items():
             self.cluster.serve(service, name)
         self.enter_context(process.installed())
