@@ -66,7 +66,6 @@ DEFAULT = {
     ("asyncpg", "step", True),
     ("pymysql", "task", True),
     ("pysqlite", "second database", True),
-    ("pysqlite", "step", False),
 }
 """The combinations that do not wait for the nightly run."""
 

@@ -120,7 +120,7 @@ def test_other_urls_are_ignored(url: str, monkeypatch: pytest.MonkeyPatch) -> No
 
 
 @pytest.mark.slow("a crash test has many runs")
-@pytest.mark.parametrize("shop", ["postgresql", *nightly("sqlite")], indirect=True)
+@pytest.mark.parametrize("shop", nightly("postgresql", "sqlite"), indirect=True)
 def test_crash_test_passes_with_the_client_of_production(shop: Shop) -> None:
     with Client.from_env(resources={"orders": shop.banks["orders"].url}) as shop.client:
         events = {event for run in shop.crash(shop.buy) for event in run.split("; ")}

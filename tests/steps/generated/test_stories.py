@@ -22,15 +22,14 @@ def test_each_effect_is_committed_undone_or_reported(database: str, request: pyt
 
 @pytest.mark.slow("plays up to 90 stories")
 @pytest.mark.parametrize(
-    ("database", "entries"),
+    ("database", "options"),
     [
-        ("postgresql", ("client-decorator-async", "sqlalchemy-run", "django-decorator")),
+        ("postgresql", ("--count=1", "--entry=client-decorator-async", "--entry=django-decorator")),
         *(pytest.param(each, (), marks=pytest.mark.nightly) for each in ("postgresql", "sqlite")),
     ],
 )
-def test_rules_hold_without_nodes(database: str, entries: tuple[str, ...], request: pytest.FixtureRequest) -> None:
-    command = [sys.executable, "-m", "tests.steps.generated", database, "--no-nodes"]
-    play([*command, *(f"--entry={each}" for each in entries)], database, request)
+def test_rules_hold_without_nodes(database: str, options: tuple[str, ...], request: pytest.FixtureRequest) -> None:
+    play([sys.executable, "-m", "tests.steps.generated", database, "--no-nodes", *options], database, request)
 
 
 def play(command: list[str], database: str, request: pytest.FixtureRequest) -> None:
