@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal import logs, loops, permissions
+from raftcoord._internal import logs, loops, no_nodes, permissions
 from raftcoord._internal.env import Env
 from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.sanitize import sanitize
@@ -461,6 +461,8 @@ async def _run_workers(
 
 
 def _node_addresses(config: Config) -> list[NodeAddress]:
+    if not config.nodes:
+        raise no_nodes.make_error("a participant")
     if uses_invitations(config):
         return [NodeAddress(node.client.host, node.client.port, node.name) for node in load_members(config)]
     return [NodeAddress(*endpoint) for endpoint in config.endpoints]
