@@ -23,7 +23,7 @@ from raftcoord import AsyncClient, Client, ConfigError, Refused, TxId
 from raftcoord.fastapi import atomic
 from raftcoord.integrations import zope
 from raftcoord.integrations.sqlalchemy import Session, attach
-from raftcoord.participants.serve import serve
+from raftcoord.participants.serve import serve_in_thread
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.no_nodes.shop import Shop, charge, confirm, provider
 from tests.support.paths import program_environment
@@ -169,8 +169,10 @@ def test_transaction_commits_after_caught_refusal(shop: Shop, client: Client, wh
         lambda client: next(iter(client.watch())),
         lambda client: client.admin.transactions(),
         lambda _: Client.from_env(resolver=True),
-        lambda _: serve(lambda: Mock(raftcoord.Participant), "bank"),
-        lambda _: serve(lambda: Mock(raftcoord.Participant), "bank", raftcoord.Config("shop", (), url="none")),
+        lambda _: serve_in_thread(lambda: Mock(raftcoord.Participant), "bank"),
+        lambda _: serve_in_thread(
+            lambda: Mock(raftcoord.Participant), "bank", raftcoord.Config("shop", (), url="none")
+        ),
     ],
 )
 def test_cluster_requests_are_refused(client: Client, use: Callable[[Client], object]) -> None:
