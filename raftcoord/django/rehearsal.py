@@ -117,7 +117,7 @@ class _Steps:
         except BaseException as error:
             claim.has_failed = True
             if reused is None and isinstance(error, step._refusals):
-                del self._open[job.id]
+                del self._open[job.id], order.own[job.id]
             raise
         finally:
             operations.last_step = max(operations.last_step, job.number)

@@ -86,7 +86,8 @@ class StepOrder:
     def iter_reusable(self, call: StepCall) -> Iterator[Job]:
         """Yield the intents that ``call`` may reuse. It reuses the first that is still open and that it can claim."""
         for found in (*self.own.values(), *self.earlier.values()):
-            if self._has_same_predecessors(found) and call.matches(found):
+            # The cheapest test comes first, because each call checks every step.
+            if self._has_same_predecessors(found) and call.matches(found) and not self._follows_rolled_back(found):
                 yield found
 
     def _has_same_predecessors(self, intent: Job) -> bool:
@@ -96,13 +97,14 @@ class StepOrder:
             later = (
                 each for each in reversed(own) if each.number > intent.number and not claims[each.id].is_rolled_back
             )
-            if claims[intent.id].is_received and any(later):
-                return False
-        elif any(each.state is JobState.OPEN and intent.came_after(each) for each in self.earlier.values()) or (
-            intent.follows and not any(each.number == intent.follows for each in own)
-        ):
+            return not claims[intent.id].is_received or not any(later)
+        if any(each.state is JobState.OPEN and intent.came_after(each) for each in self.earlier.values()):
             return False
-        return not any(each.name == intent.name and intent.came_after(each) for each in self._list_rolled_back())
+        return not intent.follows or any(each.number == intent.follows for each in own)
+
+    def _follows_rolled_back(self, intent: Job) -> bool:
+        """Return whether an earlier call of the same function was rolled back, and still needs its undo."""
+        return any(each.name == intent.name and intent.came_after(each) for each in self._list_rolled_back())
 
     def _list_rolled_back(self) -> list[Job]:
         """Return this transaction's rolled-back steps that still need an undo."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from datetime import UTC, datetime, time, timedelta, timezone, tzinfo
@@ -211,3 +212,7 @@ def test_dict_with_attribute_access_keeps_its_stored_form(caplog: pytest.LogCapt
     assert b"raftcoord.api.subclasses:AttributeDict" in bytes.fromhex(again)  # as release 0.5.0 stores it
     assert values.load(again).id == 7
     assert not caplog.records
+
+
+def test_dict_with_attribute_access_is_unpickled_under_its_former_name() -> None:
+    assert pickle.loads(b"craftcoord.api.subclasses\nAttributeDict\n.") is AttributeDict

@@ -1,0 +1,3 @@
+"""The former home of AttributeDict. Applications may have pickled a restored result under this name."""
+
+from raftcoord.values.subclasses import AttributeDict as AttributeDict
