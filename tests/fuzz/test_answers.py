@@ -137,7 +137,7 @@ def test_any_response_is_parsed_or_rejected(result: Any) -> None:
             lambda known: known.state is not State.UNDECIDED and is_outcome(known),
         ),
         (lambda: answers.ROWS.read(result), lambda page: all(map(is_row, page[0]))),
-        (lambda: answers.ROW_OR_NONE.read(result), is_row),
+        (lambda: answers.ROW_OR_NONE.read(result), lambda row: row is None or is_row(row)),
         (lambda: answers.STATUS.read(result), lambda found: type(found) is dict),
     ):
         try:

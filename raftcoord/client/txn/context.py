@@ -1,12 +1,11 @@
-"""The base class of Transaction and AsyncTransaction, and the warning for accidentally nested transactions."""
+"""The base class of Transaction and AsyncTransaction."""
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
-from contextvars import ContextVar, Token
-from typing import TYPE_CHECKING, Any, Final, TypeVar
+from contextvars import Token
+from typing import TYPE_CHECKING, Any, TypeVar
 from weakref import ref
 
 from raftcoord._internal import failure_points
@@ -14,6 +13,7 @@ from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.joined.service import JoinedCoordinator
+from raftcoord.client.txn.nesting import open_block
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -31,12 +31,6 @@ if TYPE_CHECKING:
     from raftcoord.steps.request import Request
 
 _T = TypeVar("_T")
-
-_block: Final[ContextVar[ref[TransactionBlock] | None]] = ContextVar("raftcoord_open_block", default=None)
-"""The transaction block of the current thread or task.
-
-A task started inside a block keeps this value even after the block ends.
-"""
 
 
 class TransactionBlock:
@@ -70,7 +64,7 @@ class TransactionBlock:
             self._home_branch()
         self._entered = False
         self._owner = client
-        self._token: Token[ref[TransactionBlock] | None] | None = None
+        self._token: Token[Any] | None = None
 
     @property
     def txid(self) -> TxId | None:
@@ -245,7 +239,7 @@ class TransactionBlock:
 
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
-        self._token = _block.set(ref(self))
+        self._token = open_block.set(ref(self))
         if self._request is not None and self._request.join is not None:
             self._joined_locks = JoinedLocks()
 
@@ -253,7 +247,7 @@ class TransactionBlock:
         token, self._token = self._token, None
         if token is not None:
             with suppress(ValueError):  # a framework may exit the block in a different context
-                _block.reset(token)
+                open_block.reset(token)
 
     def _check_open(self) -> None:
         """Raise LocalProtocolError unless the block has been entered and is still open."""
@@ -269,16 +263,3 @@ class TransactionBlock:
                 "client.transaction() as tx`"
             )
         return self._coordinator.check_enlistment(connection, branch)
-
-
-def warn_if_nested(client: object, method: str) -> None:
-    """Warn if ``client.method`` is called inside a block of the same client."""
-    found = _block.get()
-    block = None if found is None else found()
-    if block is not None and block._owner is client and not block.is_over:
-        warnings.warn(
-            f"{method}() inside a transaction() block is a separate transaction: it is committed even if the block is "
-            "rolled back. Call it after the block, and only if the block succeeded",
-            RuntimeWarning,
-            stacklevel=3,
-        )

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftcoord import AsyncClient, Client
-from raftcoord.client.txn.context import warn_if_nested
+from raftcoord.client.txn.nesting import warn_if_nested
 from tests.client.scripted_node import Awaited, ClientOf, cluster, committed
 
 
