@@ -233,7 +233,7 @@ class Config:
 
     def __post_init__(self) -> None:
         _check_name(self.cluster, "cluster", "cluster")
-        if self.url != no_nodes.URL:
+        if self.has_nodes:
             _check_nodes(self.nodes)
         _check_resources(self.resources)
         if not self.url:  # the nodes have checked their own addresses
@@ -318,9 +318,14 @@ class Config:
         return self.allow_remote or self.tls is not None
 
     @property
+    def has_nodes(self) -> bool:
+        """False if the cluster URL is "none"."""
+        return self.url != no_nodes.URL
+
+    @property
     def endpoints(self) -> list[tuple[str, int, str]]:
         """The host, port and node name of each configured client address. A URL contains no names."""
-        if self.url == no_nodes.URL:
+        if not self.has_nodes:
             return [no_nodes.ENDPOINT]
         if self.url:
             return [(each.host, each.port, "") for each in parse_url(self.url)]

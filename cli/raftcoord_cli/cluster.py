@@ -20,7 +20,7 @@ from raftcoord_cli.options import (
     with_cluster,
     with_output,
 )
-from raftcoord_cli.reports import make_loading_reporter
+from raftcoord_cli.reports import make_loading_reporter, sanitize_line
 
 if TYPE_CHECKING:
     from raftcoord.config import Config
@@ -32,6 +32,9 @@ _POLL_INTERVAL_S: Final = 0.2
 
 _VOTER_TIMEOUT_S: Final = 2.0
 """How long to wait for a started node to become a voter before reporting it as missing."""
+
+_JOB_COUNTS: Final = {"pending": "total", "failing": "with_error", "held": "held", "overdue": "overdue"}
+"""The counts that ``status`` shows without nodes, and their fields in JobCounts. A job can be in several."""
 
 _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", "bright_yellow")
 
@@ -176,7 +179,9 @@ def status(config: Config, output: Output) -> int:
     This includes its role, its term, its progress, and the connected participants. Any problems are listed below the
     table.
 
-    Exit code 5 if there is no leader.
+    With RAFTCOORD_URL=none, the command shows the database and its unfinished work instead.
+
+    Exit code 5 if there is no leader, or if that database cannot be reached.
     """
     import asyncio
     from dataclasses import replace
@@ -184,6 +189,9 @@ def status(config: Config, output: Output) -> int:
     from raftcoord.client.members import save_latest_members
     from raftcoord.tls.expiry import find_expiry_warnings
     from raftcoord_cli.view import fetch_view
+
+    if not config.has_nodes:
+        return _print_database_status(config, output)
 
     async def query_nodes() -> ClusterView:
         async with connect_async(config, "status") as client:
@@ -193,6 +201,39 @@ def status(config: Config, output: Output) -> int:
     save_latest_members(config, view.answers)
     output.print_result(view.to_json(), view.render)
     return 0 if view.leader else UNAVAILABLE
+
+
+def _print_database_status(config: Config, output: Output) -> int:
+    """Print the status of an application without nodes, and return the exit code."""
+    from raftcoord.api.problems import make_work_problem
+    from raftcoord.outbox import messages
+    from raftcoord.resolver.owed_work import read_owed_work
+    from raftcoord.steps import home, setup
+
+    (resource,) = home.Home(config.resources, has_nodes=False).resources
+    with setup.open_session(resource) as session:
+        stranded = setup.describe_stranded_branches(session, resource)
+        topics = [] if setup.find_schema_prefix(session, messages.TABLE) is None else messages.read_backlog(session)
+    counts, late = read_owed_work(resource)
+    jobs = {name: sum(getattr(each, field) for _, each in counts) for name, field in _JOB_COUNTS.items()}
+    problems = [make_work_problem(resource.name, each) for each in late]
+    lines = [
+        f"no nodes; the database {resource.name} ({resource.shown()}) is reachable",
+        f"undos and tasks: {', '.join(f'{count} {name}' for name, count in jobs.items())}",
+        f"outbox messages: {sum(each.messages for each in topics)} pending",
+        *(each.text for each in problems),
+        *[f"{stranded}. {setup.STRANDED_ADVICE}"] * bool(stranded),
+    ]
+    value = {
+        "cluster": config.cluster,
+        "nodes": [],
+        "database": {"name": resource.name, "where": resource.shown(), "prepared": stranded or None},
+        "jobs": jobs,
+        "topics": [each._asdict() for each in topics],
+        "problems": [each.to_json() for each in problems],
+    }
+    output.print_result(value, "\n".join(map(sanitize_line, lines)))
+    return 0
 
 
 @click.command()

@@ -67,6 +67,8 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
 
     It warns if 80% of the connections that a database server allows are in use, and shows raftcoord's share.
 
+    With RAFTCOORD_URL=none, it checks the database, and always reports failing, held and overdue work as errors.
+
     --audit compares every transaction in the ledger with the databases, while they are in use. Run it after a
     recovery, or after a database was restored from a backup.
 

@@ -29,6 +29,7 @@ if TYPE_CHECKING:
     from raftcoord.admin.jobs import HomeDatabases, Selection
     from raftcoord.config import Config
     from raftcoord.steps.history import AttemptRow, JobRow, RequestHistory
+    from raftcoord.types import TxId
 
 _STATE_DESCRIPTIONS: Final = {
     "open": "called; will be undone unless its transaction or a retry commits",
@@ -298,13 +299,26 @@ def explain_key(key: str, scope: str | None, config: Config, output: Output) -> 
     """Print the attempts, steps, undos and tasks of the requests with ``key``."""
     with _open_home_databases(config) as homes:
         found = homes.read_history(key, scope)
-    found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
+    if key:  # without a key, an undone step may have been rolled back to a savepoint of a committed transaction
+        found = [each._replace(attempts=[_fetch_outcome(row, each, config) for row in each.attempts]) for each in found]
     nothing = (
         f"the key {key!r} is not stored: it was never used, has expired, or its transaction has not reached a step or "
         "its commit"
     )
     text = "\n".join(line for each in found for line in _format_history(key, each))
     output.print_result({"key": key, "requests": [each.to_json() for each in found]}, text or nothing)
+
+
+def explain_txid(txid: TxId, config: Config, output: Output) -> None:
+    """Print the request that a transaction belongs to, without asking the nodes."""
+    with _open_home_databases(config) as homes:
+        found = homes.find_requests(txid)
+    if not found:
+        raise click.UsageError(
+            f"{txid} is not stored, so its outcome is unknown. Without nodes, only transactions with a key, step or "
+            "task are recorded, until their rows expire. To look up the request by its idempotency key, use --key"
+        )
+    explain_key(*found[0], config, output)
 
 
 @contextmanager
@@ -327,6 +341,9 @@ def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config)
 
     if attempt.state != "unknown":
         return attempt
+    unfinished = attempt._replace(reason="the transaction is still running, or its program exited before the commit")
+    if not config.has_nodes:
+        return history.infer_failure(unfinished)
     try:
         with connect(config, "txn") as client:
             answer = client.status(attempt.txid, timeout=_STATUS_TIMEOUT_S)
@@ -336,15 +353,13 @@ def _fetch_outcome(attempt: AttemptRow, history: RequestHistory, config: Config)
         return attempt._replace(
             state="committed" if answer.state is State.COMMITTED else "failed", reason=answer.reason
         )
-    return history.infer_failure(
-        attempt._replace(reason="the transaction is still running, or its program exited before the commit")
-    )
+    return history.infer_failure(unfinished)
 
 
 def _format_history(key: str, history: RequestHistory) -> Iterator[str]:
     scope = f", scope {sanitize_line(history.scope)}" * bool(history.scope)
     yield (
-        f"key {sanitize_line(key)}{scope} in {history.resource}: "
+        f"{f'key {sanitize_line(key)}{scope}' if key else 'request without a key'} in {history.resource}: "
         f"{'COMMITTED' if history.is_committed else 'no commit found'}"
     )
     for attempt in history.attempts:

@@ -40,6 +40,18 @@ _COMMANDS_NEEDING_FILE: Final = ("up", "down", "node", "certs", "backup", "resto
 _SERVICE_COMMANDS: Final = ("worker", "resolver run", "outbox run", "participant run", "participant http")
 """Long-running commands that wait for a cluster URL to respond, since they may boot before the nodes."""
 
+_COMMANDS_WITHOUT_NODES: Final = (
+    "job",
+    "outbox",
+    "worker",
+    "status",
+    "doctor",
+    "txn why",
+    "resource init",
+    "resource ls",
+)
+"""The commands and groups that work with the cluster URL "none"."""
+
 _COMMAND_HINTS: Final = {"restart": "; use 'node stop', and then 'node start'"}
 """Hints for commands that users expect from other tools, where the closest match would do something else."""
 
@@ -220,10 +232,13 @@ def _discover_cluster(ctx: click.Context, url: str) -> Config:
 def _config_from_environment(ctx: click.Context, path: Path) -> Config:
     from dataclasses import replace
 
+    from raftcoord._internal import no_nodes
     from raftcoord.api import environment
     from raftcoord.config import Config
 
-    url = environment.cluster_source().url
+    url, names = environment.cluster_source().url, _command_names(ctx)
+    if url == no_nodes.URL and {names[0], " ".join(names)}.isdisjoint(_COMMANDS_WITHOUT_NODES):
+        raise no_nodes.make_error(f"`raftcoord {' '.join(names)}`")
     config = _discover_cluster(ctx, url) if url else Config.load(path)
     if urls := environment.resource_urls():
         from raftcoord.client.asynchronous import _merge_resource_urls

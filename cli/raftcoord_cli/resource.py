@@ -43,14 +43,17 @@ def init(name: str | None, config: Config, output: Output) -> int:
     """Create the marker table in resource NAME, or in all resources.
 
     The table proves which branches were committed. It also records its cluster and resource, so that a connection to
-    another database is refused. An existing table is not changed.
+    another database is refused. An existing table is not changed. With RAFTCOORD_URL=none, the tables for keys, steps
+    and tasks are created too.
 
     The command also reports any other missing setup. Exit code 2: branches cannot be prepared in the database; 5: the
     database cannot be reached.
     """
     from raftcoord.errors import ConfigError, RaftcoordError
     from raftcoord.resolver.listing import cluster_of, make_marks, named
+    from raftcoord.steps.home import Home
 
+    Home(config.resources, has_nodes=config.has_nodes)  # without nodes, this refuses a second database and MySQL
     rows: list[dict[str, Any]] = []
     lines, unfit, code = [], [], 0
     chosen = named(config, name)
@@ -69,13 +72,13 @@ def init(name: str | None, config: Config, output: Output) -> int:
             continue
         rows.append({"name": each.name, "named": is_named, "findings": [finding._asdict() for finding in findings]})
         later = "" if is_named else "; the resolver registers the database when the cluster is running"
-        lines.append(f"{each.name} ({each.shown()}): the marker table is ready{later}")
+        ready = f"the marker table is ready{later}" if config.has_nodes else "the tables are ready"
+        lines.append(f"{each.name} ({each.shown()}): {ready}")
         lines += [click.style(f"  {finding.what}: {finding.fix}", fg="yellow") for finding in findings]
         unfit += [each.name] * any(finding.fatal for finding in findings)
     if unfit:
-        lines.append(
-            click.style(f"two-phase commit cannot be used in {', '.join(unfit)} until that is fixed", fg="red")
-        )
+        what = "two-phase commit" if config.has_nodes else "raftcoord"
+        lines.append(click.style(f"{what} cannot be used in {', '.join(unfit)} until that is fixed", fg="red"))
     output.print_result({"resources": rows}, "\n".join(lines))
     return max(code, USAGE if unfit else 0)
 

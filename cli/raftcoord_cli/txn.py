@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from raftcoord_cli.errors import ABORTED, IN_DOUBT
-from raftcoord_cli.job import explain_key
+from raftcoord_cli.job import explain_key, explain_txid
 from raftcoord_cli.options import (
     CommandGroup,
     FiniteFloatRange,
@@ -137,7 +137,8 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
     """Explain the state of a transaction, and what to do.
 
     The timeline comes from all nodes. Each node keeps its last few thousand transactions until it restarts, or more
-    with past_mib in cluster.yaml. All times are UTC.
+    with past_mib in cluster.yaml. All times are UTC. With RAFTCOORD_URL=none, the command reads the request's
+    attempts and jobs from the database.
     """
     if key and txid is None:
         explain_key(key, scope, config, output)
@@ -151,6 +152,9 @@ def why(txid: str | None, key: str | None, scope: str | None, config: Config, ou
         parsed = TxId.parse(txid)
     except LocalProtocolError as error:
         raise LocalProtocolError(f"{error}. To look up an idempotency key, use --key") from None
+    if not config.has_nodes:
+        explain_txid(parsed, config, output)
+        return
     with connect(config, "txn") as client:
         found = client.why(parsed)
         is_known = found.state is not None

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource_name, with_cluster
+from raftcoord_cli.options import Output, add_cwd_to_path, complete_resource_name, with_cluster, with_metrics
 from raftcoord_cli.outbox import (
     parse_header_options,
     parse_target_options,
@@ -16,7 +16,7 @@ from raftcoord_cli.outbox import (
 )
 
 if TYPE_CHECKING:
-    from raftcoord.config import Config
+    from raftcoord.config import Address, Config
 
 
 @click.command()
@@ -36,7 +36,12 @@ if TYPE_CHECKING:
     help="Number of threads that run tasks. Undo functions run in a separate pool of the same size.",
 )
 @click.option(
-    "--resolver", is_flag=True, help="Also run the resolver. If RAFTCOORD_URL is set, the resolver always runs."
+    "--once",
+    is_flag=True,
+    help="Run the jobs and send the messages that are due, delete expired rows, and exit. No resolver runs.",
+)
+@click.option(
+    "--resolver", is_flag=True, help="Also run the resolver. This is the default if RAFTCOORD_URL lists nodes."
 )
 @click.option(
     "--participant",
@@ -46,17 +51,20 @@ if TYPE_CHECKING:
     help="Also serve a participant. OBJECT is a Participant, or a function that returns one. Repeatable.",
 )
 @with_relay_options(required=False)
+@with_metrics
 @with_cluster
 def worker(
     modules: tuple[str, ...],
     home: str | None,
     threads: int,
+    once: bool,
     resolver: bool,
     participants: tuple[str, ...],
     targets: tuple[str, ...],
     secret_file: Path | None,
     timeout: float,
     headers: tuple[str, ...],
+    metrics: Address | None,
     config: Config,
     output: Output,
 ) -> None:
@@ -64,12 +72,22 @@ def worker(
 
     Any number of workers can run. With --to, it also sends the messages in the outbox of the home database. For a
     program with Client.local, pass its directory to -c. A Django project uses `manage.py raftcoord_worker`.
+
+    With --once, the exit code is 0 even if a job fails, and 5 if the database cannot be reached.
     """
+    from raftcoord._internal import no_nodes
     from raftcoord.errors import ConfigError
     from raftcoord.rpc.http_service import read_secret
     from raftcoord.steps.home import Home
     from raftcoord.worker import Relays, function_names, import_application, serve
 
+    if not config.has_nodes and (resolver or participants):
+        raise no_nodes.make_error("--resolver" if resolver else "--participant")
+    if once and (resolver or participants or metrics):
+        raise click.UsageError(
+            "--resolver, --participant and --metrics require a worker that keeps running; omit --once. To run the "
+            "resolver once, use `raftcoord resolver run --once`"
+        )
     if not (modules or resolver or participants or targets):
         raise click.UsageError(
             "the worker has nothing to run; specify the MODULE that defines your steps and tasks, such as shop.payments"
@@ -103,6 +121,16 @@ def worker(
     added = parse_header_options(headers, by_topic)
     warn_unused_webhook_options(by_topic)
     relays = Relays(by_topic, read_secret(secret_file) if targets else b"", timeout, added)
-    resolver = resolver or bool(config.url and config.resources)
-    chosen = Home(config.resources, home)
-    serve(config, chosen, on_ready, threads=threads, has_resolver=resolver, relays=relays, participants=served)
+    resolver = resolver or bool(config.url and config.resources and config.has_nodes and not once)
+    chosen = Home(config.resources, home, has_nodes=config.has_nodes)
+    serve(
+        config,
+        chosen,
+        on_ready,
+        threads=threads,
+        has_resolver=resolver,
+        relays=relays,
+        participants=served,
+        metrics=metrics,
+        once=once,
+    )

@@ -24,6 +24,7 @@ from raftcoord.steps.jobs import Jobs
 from raftcoord.steps.states import PENDING, Job, RequestId, Value
 from raftcoord.steps.store import Store
 from raftcoord.storage.known_members import uses_invitations
+from raftcoord.types import TxId
 
 
 class Selection(NamedTuple):
@@ -159,6 +160,10 @@ class HomeDatabases:
             with store.convert_errors():
                 found += read_histories(store, columns)
         return found
+
+    def find_requests(self, txid: TxId) -> list[RequestId]:
+        """Return the requests that a transaction, step or task belongs to."""
+        return sorted(request for store in self._stores for request in store.find_requests(txid))
 
 
 @contextmanager

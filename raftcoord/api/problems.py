@@ -259,7 +259,11 @@ def _find_overdue_work(received: Mapping[str, list[ReceivedReport]]) -> Iterator
         ]
         oldest = {(work.kind, work.name): work for work in sorted(found, key=lambda work: work.age_ms)}
         for _, work in sorted(oldest.items()):
-            yield Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work), work)
+            yield make_work_problem(branch, work)
+
+
+def make_work_problem(branch: str, work: OverdueWork) -> Problem:
+    return Problem(WORK_PROBLEMS[work.kind], [branch], *describe_overdue_work(branch, work), work)
 
 
 def _find_disconnected_participants(statuses: Mapping[str, Any], answering: Iterable[NodeStatus]) -> Iterator[Problem]:

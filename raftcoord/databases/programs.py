@@ -289,6 +289,10 @@ class Finding(NamedTuple):
     fatal: bool
 
 
+class PrepareFinding(Finding):
+    """A Finding that concerns only prepared transactions, and therefore no application without nodes."""
+
+
 def to_text(value: object) -> str:
     """Convert a column value to a string. Some drivers return bytes, for example if the database has no encoding."""
     return value.decode(errors="replace") if isinstance(value, bytes) else str(value)

@@ -62,6 +62,11 @@ class MessagePager:
         """The keys that the last read left out, if it reached the end of the table."""
         self._repeat_at = 0.0
 
+    def exclude_new_messages(self) -> None:
+        """Limit the pages to the messages that exist now."""
+        ((newest,),) = self._query(f"SELECT MAX(number) {self._from_topic_sql}")
+        self._from_topic_sql += f" AND number <= {int(newest or 0)}"
+
     def reread(self, failed: Collection[RowId]) -> list[OutboxMessage]:
         """Reread the ``failed`` messages, and return those that still exist. Pass at most ``rows`` messages."""
         numbers, ids = ", ".join([str(each.number) for each in failed]), {each.id for each in failed}

@@ -124,6 +124,8 @@ class OutboxRelay:
         """Accepted messages that have yet to be deleted."""
         self._stopping = threading.Event()
         self._is_closed = False
+        self._is_once = False
+        """Whether ``run`` tries each existing message once and returns, and raises the errors of the database."""
         self._limited_log = RateLimitedLogger(log, time.monotonic)
         self._rng = random.Random()
         self._errors = ErrorWriter(self.topic, bounds)
@@ -146,12 +148,15 @@ class OutboxRelay:
                             self._waits_for_lock = True
                             log.info("outbox topic %s: another relay serves it; this relay is on standby", self.topic)
                 except (SqlError, ConnectionLost, OSError) as error:
+                    if self._is_once:
+                        raise
                     self._waits_for_database = True
                     self._limited_log.warning("outbox topic %s is waiting for its database: %s", self.topic, str(error))
                     self._apply_queued_progress()
                     if self._sending and not self._is_closed:
                         self._adapter.cancel()
-                stop.wait(_RETRY_DELAY_S)
+                if self._is_once or stop.wait(_RETRY_DELAY_S):
+                    return
         finally:
             self._close()
 
@@ -163,6 +168,8 @@ class OutboxRelay:
         self._errors.reset()
         try:
             pages = MessagePager(lock.session, self._find_table(lock.session), self.topic, self._bounds)
+            if self._is_once:
+                pages.exclude_new_messages()
             self._send_until_stopped(lock, pages, stop)
             self._drain_and_close(lock, pages)
         except SqlError as error:
@@ -181,6 +188,8 @@ class OutboxRelay:
             self._errors.update(lock.session, self._last_error(), now)
             self._log_backlog(lock.session, now)
             self._prune_keys(lock.session, now)
+            if self._is_once and (not self._sending or now < self._sender.throttle.paused_until):
+                return
             if not has_more or self._adapter.has_batches:  # a read during a batch would have to leave out all its keys
                 self._wait_for_progress()
 
@@ -246,7 +255,7 @@ class OutboxRelay:
         now, rows = time.monotonic(), pages.rows
         if now < self._sender.throttle.paused_until or sum(self._sending.values()) >= self._bounds.held_bytes_max:
             return False
-        retries, page = self._read_due_retries(pages, now), []
+        retries, page = [] if self._is_once else self._read_due_retries(pages, now), []
         taken = self._sending.keys() | self._held.keys()
         if len(taken) < self._bounds.held_keys_max:
             page = pages.read_oldest(taken, {key: held.row.number for key, held in self._held.items()}, now)

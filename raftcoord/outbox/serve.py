@@ -58,16 +58,27 @@ def run_relays(
     stop: threading.Event,
     timeout: float,
     headers: Mapping[str, Mapping[str, str]] | None = None,
+    *,
+    once: bool = False,
 ) -> Iterator[None]:
-    """Run one relay thread per topic for the duration of the block. A relay that fails sets ``stop``."""
+    """Run one relay thread per topic for the duration of the block. A relay that fails sets ``stop``.
+
+    With ``once``, the relays instead send the waiting messages after the block, one topic at a time.
+    """
     url, unserved, relays = _resource_url(config, resource), UnservedTopics(targets), list[OutboxRelay]()
     for topic, to in targets.items():
         adapter = adapter_for(to, secret, config, timeout, (headers or {}).get(topic))
         end_s = END_S if isinstance(adapter, Webhook) else _BROKER_SHUTDOWN_TIMEOUT_S
         relays.append(OutboxRelay(url, validate_topic(topic), adapter, unserved=unserved, end_s=end_s))
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted
-    with daemon.run_in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
+    if once:
         yield
+        for relay in relays:
+            relay._is_once = True
+            relay.run(stop)
+    else:
+        with daemon.run_in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
+            yield
 
 
 def create_tables(config: Config, resource: str) -> None:

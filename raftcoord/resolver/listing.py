@@ -22,12 +22,14 @@ from raftcoord.databases.programs import (
     Finding,
     LoginRefused,
     PreparedBranchInfo,
+    PrepareFinding,
     SqlError,
 )
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
 from raftcoord.errors import ConfigError, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import ResolverBounds
+from raftcoord.steps.setup import create_tables
 
 _OWN_CLUSTER = "ours"
 
@@ -131,7 +133,7 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
     """Create the marker table if it is missing, add the resource's owner row, and check the database.
 
     ``cluster`` is the cluster id, or "" if the id is unknown. Without the id, the owner row is left for the resolver to
-    add later.
+    add later. Without nodes, the tables for keys, steps and tasks are created too.
 
     Raises Unavailable if the database is unreachable. Raises ConfigError if the database rejects a statement or belongs
     to another resource.
@@ -140,7 +142,11 @@ def make_marks(config: Config, resource: ResourceConfig, cluster: str) -> SetupR
         schema.create_marker_table(session)
         if cluster:
             claim(session, Owner(cluster, resource.name), resource.elsewhere(config.resources))
-        return SetupResult(bool(cluster), session.run(session.database.checks.check()))
+        findings = session.run(session.database.checks.check())
+        if not config.has_nodes:
+            create_tables(session, resource)
+            findings = [each for each in findings if not isinstance(each, PrepareFinding)]
+        return SetupResult(bool(cluster), findings)
 
 
 def of_others(resource: ResourceConfig, cluster: str) -> list[PreparedBranchInfo]:

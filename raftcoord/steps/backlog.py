@@ -94,6 +94,11 @@ class Backlog:
         for span in self._spans.values():  # these rows stay due if their fetch fails or skips them
             self.floor.include(span.first_ms)
 
+    def scan_all(self, until_ms: int) -> None:
+        """Update the spans from all rows that are due by ``until_ms``, however many there are."""
+        for state in self._states:
+            self._update_spans(state, self.jobs.count_due(state, 0, until_ms, None), until_ms)
+
     def sweep(self, now_ms: int) -> None:
         """Read the next page of a long backlog, unless it is too soon after the last page."""
         for state, sweep in self._sweeps.items():

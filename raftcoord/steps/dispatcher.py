@@ -59,6 +59,9 @@ class Dispatcher(JobRunner):
 
     ``fetch``, ``record_progress``, ``renew_leases`` and ``release_leases`` must run in one thread. They raise SqlError
     or ConnectionLost.
+
+    With ``until_ms``, only the jobs that are due by that time are fetched. Each request's undos are then dispatched
+    once, even if their rows stay due, and the thread runs them whether or not their functions have a free slot.
     """
 
     def __init__(
@@ -67,8 +70,11 @@ class Dispatcher(JobRunner):
         siblings: SiblingDatabases,
         around: Callable[[], AbstractContextManager[None]],
         scheduler: Scheduler,
+        until_ms: int | None = None,
     ) -> None:
         super().__init__()
+        self._until_ms = until_ms
+        self._reselect_delay_s = math.inf if until_ms else _RESELECT_DELAY_S
         self._store = store
         self._siblings = siblings
         self._around = around
@@ -131,14 +137,16 @@ class Dispatcher(JobRunner):
         backlog, has_more, store = self.backlogs[kind], False, self._store
         if (surveys or backlog.spans) and store.missing_columns and context.has_required_hook():
             store.refresh()  # another process may have migrated the tables
-        if surveys:
+        if surveys and self._until_ms:
+            backlog.scan_all(self._until_ms)
+        elif surveys:
             backlog.scan_newest(store.now_ms())
         backlog.sweep(store.now_ms())
         for span in backlog.spans:
             lane = self._scheduler.lane(kind, span.name)
             lane.is_suspect |= span.stage is Stage.EXPIRED
             can_pause = span.stage is Stage.REPEAT and span.first_ms > store.now_ms() - _RETRY_DELAY_MS_MAX
-            if not (count := self._scheduler.count_jobs_to_fetch(lane, can_pause=can_pause)):
+            if not (count := self._scheduler.count_jobs_to_fetch(lane, can_pause=can_pause and not self._until_ms)):
                 continue
             if kind == "task" and span.stage is not Stage.EXPIRED:
                 has_more |= backlog.lease(span, count, partial(self._queue_leased_tasks, lane))
@@ -222,13 +230,13 @@ class Dispatcher(JobRunner):
         except BaseException:  # such as SystemExit from an undo
             _log.exception("a job failed and will be retried")
         if not is_leased:
-            self._chosen[_get_work_unit(job)] = monotonic() + _RESELECT_DELAY_S
+            self._chosen[_get_work_unit(job)] = monotonic() + self._reselect_delay_s
         elif not is_done:
             self._stop_tracking_lease(kind, job)
 
     def try_acquire_slot(self, job: Job) -> bool:
-        return job.id not in self._leased["step"] and self._scheduler.try_switch_lane(
-            self._scheduler.lane("step", job.name)
+        return job.id not in self._leased["step"] and (
+            bool(self._until_ms) or self._scheduler.try_switch_lane(self._scheduler.lane("step", job.name))
         )
 
     def is_stalled(self, job: Job) -> bool:
@@ -239,9 +247,8 @@ class Dispatcher(JobRunner):
 
         def call_with_lease(leased: Job) -> bool:
             self._leased[kind][job.id] = leased
-            self._chosen[_get_work_unit(job)] = (
-                monotonic() + _RESELECT_DELAY_S
-            )  # if it hangs, the other steps need another thread
+            # If it hangs, the other steps need another thread.
+            self._chosen[_get_work_unit(job)] = monotonic() + self._reselect_delay_s
             try:
                 has_worked = call(leased)
             finally:

@@ -109,12 +109,13 @@ def _gauge(name: str, about: str, *labels: str) -> GaugeMetricFamily:
 
 
 @contextmanager
-def served(address: Address, tallies: Sequence[BranchTally]) -> Iterator[int]:
+def served(address: Address, tallies: Sequence[BranchTally], *others: Collector) -> Iterator[int]:
     """Serve the metrics at ``address`` and yield the port. Raises ConfigError if the port cannot be opened."""
     registry = CollectorRegistry()
     for collector in (ProcessCollector, PlatformCollector, GCCollector):
         collector(registry=registry)
-    registry.register(BranchMetrics(tallies))
+    for each in (BranchMetrics(tallies), *others):
+        registry.register(each)
     try:
         server = _MetricsServer(address, make_wsgi_app(registry))
     except OSError as error:

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftcoord.admin.doctor import branches, connections, disks, tables
 from raftcoord.admin.doctor.branches import PreparedBranches
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
+from raftcoord.api.problems import make_work_problem
 from raftcoord.databases import local_ledgers
 from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.drivers import connect
@@ -23,12 +24,15 @@ from raftcoord.databases.programs import (
     ConnectionLost,
     LoginRefused,
     PreparedBranchInfo,
+    PrepareFinding,
     SqlError,
     Statement,
 )
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.databases.session import DriverSession
-from raftcoord.errors import ConfigError
+from raftcoord.errors import ConfigError, Unavailable
+from raftcoord.resolver.owed_work import read_owed_work
+from raftcoord.steps import setup
 
 LOGIN: Final = "login"
 RECHECK_DELAY_S: Final = 1.0
@@ -47,7 +51,7 @@ class DatabaseReport(NamedTuple):
     limits: Sequence[ConnectionLimit] = ()
 
 
-def check_database(resource: ResourceConfig, now_ms: Callable[[], int]) -> DatabaseReport:
+def check_database(resource: ResourceConfig, now_ms: Callable[[], int], *, has_nodes: bool = True) -> DatabaseReport:
     """Run all checks on ``resource``. ``now_ms`` returns the wall-clock time."""
     subject = f"resource {resource.name}"
     try:
@@ -75,7 +79,9 @@ def check_database(resource: ResourceConfig, now_ms: Callable[[], int]) -> Datab
         except SqlError as error:
             what = f"the connections could not be counted: {resource.scrub(str(error))}"
             rows.append(Row(subject, connections.CONNECTIONS, Severity.NOTE, what))
-        return DatabaseReport(rows, _run_checks(session, resource.name, where, url, now_ms, rows), limits)
+        found = _run_checks(session, resource.name, where, url, now_ms, rows, has_nodes=has_nodes)
+        rows += () if has_nodes else _check_work(session, resource)
+        return DatabaseReport(rows, found, limits)
     except ConnectionLost as error:
         rows.append(unreachable_row(resource.name, f"{where}: {resource.scrub(str(error))}"))
     except SqlError as error:
@@ -100,7 +106,14 @@ def unreachable_row(name: str, why: str) -> Row:
 
 
 def _run_checks(
-    session: DriverSession, name: str, where: str, url: str, now_ms: Callable[[], int], rows: list[Row]
+    session: DriverSession,
+    name: str,
+    where: str,
+    url: str,
+    now_ms: Callable[[], int],
+    rows: list[Row],
+    *,
+    has_nodes: bool,
 ) -> PreparedBranches | None:
     subject, database = f"resource {name}", session.database
     checks = database.checks
@@ -110,7 +123,7 @@ def _run_checks(
         rows += _check_sqlite_file(subject, path)
     fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
-    findings = session.run(checks.check())
+    findings = [each for each in session.run(checks.check()) if has_nodes or not isinstance(each, PrepareFinding)]
     for finding in findings:
         verdict = Severity.ERROR if finding.fatal else Severity.WARNING
         fix = f"{INIT_COMMAND} {name}" if finding.fix == INIT_COMMAND else finding.fix
@@ -127,11 +140,33 @@ def _run_checks(
         {each.gid for each in located if not each.here},
     )
     try:
-        rows += _check_local_ledgers(subject, session, now_ms())
+        rows += _check_local_ledgers(subject, session, now_ms()) if has_nodes else []
         rows += tables.check_tables(subject, session, path)
     except (SqlError, ConnectionLost) as error:
         rows.append(Row(subject, "tables", Severity.NOTE, f"raftcoord's tables could not be checked: {error}"))
     return found
+
+
+def _check_work(session: DriverSession, resource: ResourceConfig) -> Iterator[Row]:
+    """Report what a resolver would report. Without nodes there is no other alert, so unfinished work is an error."""
+    subject = f"resource {resource.name}"
+    if stranded := setup.describe_stranded_branches(session, resource):
+        yield Row(subject, "prepared", Severity.ERROR, stranded, setup.STRANDED_ADVICE)
+    if setup.find_tables(session) is None:
+        yield Row(subject, "tables", Severity.WARNING, "there are no tables for keys, steps and tasks", INIT_COMMAND)
+    try:
+        counts, late = read_owed_work(resource)
+    except (ConfigError, Unavailable) as error:
+        yield Row(subject, "work", Severity.ERROR, f"overdue work was not checked: {error}")
+        return
+    for problem in (make_work_problem(resource.name, each) for each in late):
+        what, fix = f"{problem.what} {problem.why}", f"{problem.todo} {problem.run}"
+        yield Row(subject, problem.kind.replace("_", " "), Severity.ERROR, what, fix)
+    if failing := sorted({each.name for _, each in counts if each.with_error and not each.overdue}):
+        what = f"jobs of {', '.join(failing)} have failed, and are not overdue yet"
+        yield Row(subject, "failing jobs", Severity.ERROR, what, "to see the errors, run: raftcoord job ls")
+    if not late and not failing:
+        yield Row(subject, "work", Severity.OK, "no undo, task or message is failing, held or overdue")
 
 
 def _check_local_ledgers(subject: str, session: DriverSession, now_ms: int) -> list[Row]:

@@ -26,6 +26,7 @@ from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, RaftcoordError, Unavailable
 from raftcoord.node.preflight import LISTEN_SETTING, explain_local_only
 from raftcoord.rpc.destination import LOOKUP_S_MAX
+from raftcoord.steps.home import Home
 from raftcoord.storage.known_members import load_members, local_nodes, uses_invitations
 from raftcoord.tls.expiry import find_expiry_warnings
 from raftcoord.tls.keyring import CREDENTIALS_ENV_VAR, load_keyring, node_credentials
@@ -51,7 +52,10 @@ def run_checks(config: Config, on_progress: Callable[[str], None] = lambda _: No
     """Run all checks on the cluster and resources in ``config``, and return the report.
 
     This function blocks, and passes progress messages to ``on_progress`` if the checks are slow.
+
+    Without nodes, it raises ConfigError unless there is one database that can commit by itself.
     """
+    Home(config.resources, has_nodes=config.has_nodes)
     return asyncio.run(_CheckRunner(config, on_progress).run())
 
 
@@ -103,6 +107,9 @@ class _CheckRunner:
     # -- nodes and prepared branches ------------------------------------------------------------------------------
 
     async def _check_nodes(self, database_tasks: list[asyncio.Task[DatabaseReport]]) -> list[Row]:
+        if not self._config.has_nodes:
+            where = "RAFTCOORD_RESOURCES or Django's DATABASES"
+            return [row._replace(fix=row.fix.replace("cluster.yaml", where)) for row in (await database_tasks[0]).rows]
         if self._credentials.error:
             what = f"the nodes and the prepared branches were not checked: {self._credentials.error}"
             fix = f"run this command as the node's user, or set {CREDENTIALS_ENV_VAR} to a valid certificate or token"
@@ -179,7 +186,10 @@ class _CheckRunner:
                     [Row(name, "url", Severity.NOTE, f"not checked on this node: {error}", fix)], None
                 )
         try:
-            work = run_in_thread(lambda: databases.check_database(resource, self._now_ms), DATABASE_TIMEOUT_S)
+            work = run_in_thread(
+                lambda: databases.check_database(resource, self._now_ms, has_nodes=self._config.has_nodes),
+                DATABASE_TIMEOUT_S,
+            )
             return await self._track_progress(name, work)
         except TimeoutError:
             what = f"the database did not respond within {DATABASE_TIMEOUT_S:g} s"

@@ -13,12 +13,12 @@ from raftcoord.databases.postgresql.dialect import (
     RAISE_MAX_PREPARED_ADVICE,
     RESTART_ORDER,
 )
-from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, SqlError, SqlProgram, Statement, to_text
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
 )
-PREPARE_DISABLED: Final = Finding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
+PREPARE_DISABLED: Final = PrepareFinding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
 """A server with this finding still supports reads and one-phase commits."""
 _MAJOR_MIN: Final = 12
 _KNOWN_BUGS: Final = (
@@ -95,7 +95,7 @@ class PostgreSqlChecks(Checks):
             what = (
                 f"max_prepared_transactions is {allowed}, below max_connections ({connections}); {prepared} are in use"
             )
-            found.append(Finding(what, RAISE_MAX_PREPARED_ADVICE.format(connections), False))
+            found.append(PrepareFinding(what, RAISE_MAX_PREPARED_ADVICE.format(connections), False))
         if marks:
             found += yield from _check_privileges(user)
         else:
@@ -191,4 +191,4 @@ def _check_version(number: int) -> Iterator[Finding]:
         yield Finding(what, f"use PostgreSQL {_MAJOR_MIN} or later", True)
     elif bugs:
         what = f"server {major}.{minor} has bugs with prepared transactions: {'; '.join(bugs)}"
-        yield Finding(what, f"update the server to {major}.{max(bugs.values())} or later", False)
+        yield PrepareFinding(what, f"update the server to {major}.{max(bugs.values())} or later", False)

@@ -31,6 +31,7 @@ from raftcoord import limits
 from raftcoord.api.answers import NodeStatus
 from raftcoord.api.operations import OPERATIONS
 from raftcoord.api.overdue import OverdueWork, WorkKind
+from raftcoord.api.overdue_metrics import collect_overdue_work, collect_problems
 from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.errors import AbortCause, InDoubt
 from raftcoord.node.replication import ReplicatedLedger
@@ -357,14 +358,7 @@ class Metrics(Collector):
             ),
             *product(participants, (ProblemKind.UNREACHABLE, ProblemKind.NOT_CONNECTED)),
         ]
-        problems = GaugeMetricFamily(
-            "raftcoord_branch_problem",
-            "1 if the database or participant has this problem (raftcoord status)",
-            labels=["branch", "problem"],
-        )
-        for name, kind in possible_problems:
-            problems.add_metric([name, kind.value], (name, kind) in found)
-        yield problems
+        yield collect_problems({each: each in found for each in possible_problems})
         overdue: dict[tuple[str, str], list[OverdueWork]] = {
             labels: []
             for labels in (
@@ -375,17 +369,7 @@ class Metrics(Collector):
         for each in current:
             if each.work is not None and each.kind is not ProblemKind.NOT_CHECKED:
                 overdue.setdefault((each.branches[0], each.work.kind), []).append(each.work)
-        names = ["branch", "work"]
-        items = GaugeMetricFamily("raftcoord_overdue_items", "Overdue branches, undos, tasks or messages", labels=names)
-        age = GaugeMetricFamily("raftcoord_overdue_oldest_age_seconds", "The age of the oldest of them", labels=names)
-        for labels, works in overdue.items():
-            items.add_metric(labels, sum(work.items for work in works))
-            age.add_metric(labels, max((work.age_ms for work in works), default=0) / 1000)
-        jobs = GaugeMetricFamily("raftcoord_overdue_jobs", "Overdue undos or tasks", labels=[*names, "function"])
-        for (branch, work), works in overdue.items():
-            for function in works if work in (WorkKind.UNDOS, WorkKind.TASKS) else ():
-                jobs.add_metric([branch, work, function.name], function.items)
-        yield from (items, age, jobs)
+        yield from collect_overdue_work(overdue)
 
     def _collect_machine(self) -> Iterator[Metric]:
         ahead = GaugeMetricFamily(

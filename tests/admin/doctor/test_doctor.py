@@ -203,7 +203,7 @@ def test_hanging_driver_and_file_system_are_reported(
     never = threading.Event()
     monkeypatch.setattr(runner, "DATABASE_TIMEOUT_S", 0.2)
     monkeypatch.setattr(runner, "DISK_TIMEOUT_S", 0.2)
-    monkeypatch.setattr(databases, "check_database", lambda *_: never.wait())
+    monkeypatch.setattr(databases, "check_database", lambda *_, **__: never.wait())
     monkeypatch.setattr(disks, "check_local_nodes", lambda *_: never.wait())
     report = runner.run_checks(with_resources(cluster.config, tmp_path, audit="sqlite:///audit.db"))
     never.set()
@@ -224,7 +224,7 @@ def test_unreadable_pid_file_is_warning(cluster: LocalCluster, monkeypatch: pyte
 def test_driver_exception_is_reported_without_password(
     cluster: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def failing(*_: object) -> None:
+    def failing(*_: object, **__: object) -> None:
         raise LookupError("geheim is not right")
 
     monkeypatch.setattr(databases, "check_database", failing)

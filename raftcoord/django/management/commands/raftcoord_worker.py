@@ -8,10 +8,11 @@ from typing import Any
 from django.core.management import BaseCommand, CommandError
 
 from raftcoord import limits
+from raftcoord.config import Address
 from raftcoord.django import conf, runtime
 from raftcoord.errors import RaftcoordError
 from raftcoord.processes import daemon
-from raftcoord.worker import function_names, import_application
+from raftcoord.worker import function_names, import_application, serve_metrics
 
 
 class Command(BaseCommand):  # type: ignore[misc]
@@ -29,21 +30,36 @@ class Command(BaseCommand):  # type: ignore[misc]
             default=limits.WORKER_THREADS_DEFAULT,
             help="Number of threads that run tasks. Undo functions run in a separate pool of the same size.",
         )
+        parser.add_argument(
+            "--once", action="store_true", help="Run the jobs that are due, delete expired rows, and exit."
+        )
+        parser.add_argument(
+            "--metrics",
+            metavar="HOST:PORT",
+            help="Serve metrics for Prometheus at this address, such as 127.0.0.1:9464.",
+        )
 
-    def handle(self, *_: Any, modules: list[str], threads: int, **__: Any) -> None:
+    def handle(self, *_: Any, modules: list[str], threads: int, once: bool, metrics: str | None, **__: Any) -> None:
         if not 1 <= threads <= limits.WORKER_THREADS_MAX:
             raise CommandError(f"--threads must be from 1 to {limits.WORKER_THREADS_MAX}")
+        if once and metrics is not None:
+            raise CommandError("--metrics requires a worker that keeps running; omit --once")
         runtime.mark_as_dedicated_worker(threads)
         try:
             runtime.import_views()
             for name in modules:
                 import_application(name)
             stop = daemon.install_stop_handlers()
-            runtime.start(threads)
+            if once:
+                runtime.run_once(threads, stop)
+                return
+            options, address = conf.load(), None if metrics is None else Address.parse(metrics)
+            with serve_metrics(address, options.resource(options.home)):
+                runtime.start(threads)
+                running = [*function_names(), *["resolver"] * options.resolver]
+                self.stdout.write(f"raftcoord worker ready: {', '.join(running) or 'no steps or tasks'}")
+                self.stdout.flush()
+                stop.wait()
         except RaftcoordError as error:
             raise CommandError(str(error)) from None
-        running = [*function_names(), *["resolver"] * conf.load().resolver]
-        self.stdout.write(f"raftcoord worker ready: {', '.join(running) or 'no steps or tasks'}")
-        self.stdout.flush()
-        stop.wait()
         runtime.client().close()
