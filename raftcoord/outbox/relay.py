@@ -49,6 +49,8 @@ log: Final = logging.getLogger("raftcoord.outbox")
 END_S: Final = 8.0
 """Seconds that a relay waits for in-flight messages at shutdown. `docker stop` kills after 10 s."""
 _POLL_S: Final = 0.1
+_ONCE_PATIENCE_S: Final = 45.0
+"""How long after its start a single run still waits for a target that has asked for a pause."""
 _RETRY_DELAY_S: Final = 1.0
 """Seconds to wait before reconnecting or retrying the topic lock."""
 _HANDOVER_DELAY_S: Final = 0.3
@@ -178,9 +180,10 @@ class OutboxRelay:
             raise
 
     def _send_until_stopped(self, lock: TopicLock, pages: MessagePager, stop: threading.Event) -> None:
+        began = time.monotonic()
         while not stop.is_set():
             lock.check()
-            has_more = self._send_page(lock, pages)
+            read_at, has_more = time.monotonic(), self._send_page(lock, pages)
             if self._waits_for_database:
                 self._waits_for_database = False
                 log.info("outbox topic %s: the database is available again", self.topic)
@@ -188,7 +191,13 @@ class OutboxRelay:
             self._errors.update(lock.session, self._last_error(), now)
             self._log_backlog(lock.session, now)
             self._prune_keys(lock.session, now)
-            if self._is_once and (not self._sending or now < self._sender.throttle.paused_until):
+            paused_until = self._sender.throttle.paused_until
+            if self._is_once and paused_until > max(now, began + _ONCE_PATIENCE_S):
+                log.warning(
+                    "outbox topic %s: the target is busy, so the other messages wait for the next run", self.topic
+                )
+                return
+            if self._is_once and not self._sending and paused_until <= read_at:
                 return
             if not has_more or self._adapter.has_batches:  # a read during a batch would have to leave out all its keys
                 self._wait_for_progress()

@@ -24,8 +24,9 @@ class Ledger:
     database sets ``is_awaited`` to false, because its transactions can commit without the ledger.
     """
 
-    def __init__(self, *, is_awaited: bool = False) -> None:
+    def __init__(self, *, is_awaited: bool = False, has_nodes: bool = True) -> None:
         self.is_awaited = is_awaited
+        self._has_nodes = has_nodes
         self.ask: Callable[[str, float], State] = lambda txid, seconds: State.UNDECIDED
         """The function that fetches a transaction's state. The client replaces this default."""
         self.outstanding: Callable[[str, float], list[str] | None] | None = None
@@ -49,6 +50,9 @@ class Ledger:
 
     def get_wait_reason(self, txid: str) -> str:
         """Return why this committed transaction's tasks must wait, or "". This method blocks."""
+        if not self._has_nodes:  # the task's row proves the commit, and no ledger will ever confirm more
+            self._log.warning("a task of transaction %s runs without a check that its services have committed", txid)
+            return ""
         if self.outstanding is None:
             return "waits for a worker with credentials for the cluster, because its transaction has services"
         if monotonic() >= self._ask_at:

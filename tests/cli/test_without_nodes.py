@@ -394,7 +394,8 @@ def test_once_stops_on_sigterm(shop: Shop, finishes: bool) -> None:
 
 
 @each_database
-def test_once_sends_each_existing_message_at_most_once(shop: Shop) -> None:
+@pytest.mark.parametrize("status", [500, 429])
+def test_once_sends_each_existing_message_at_most_once(shop: Shop, status: int) -> None:
     received = []
 
     class Target(BaseHTTPRequestHandler):
@@ -402,20 +403,20 @@ def test_once_sends_each_existing_message_at_most_once(shop: Shop) -> None:
             received.append(is_bad := b"message-bad" in self.rfile.read(int(self.headers["Content-Length"])))
             if is_bad:
                 shop.order("message-new")
-            self.send_response(500 if is_bad else 204)
+            self.send_response(status if is_bad else 204)
             self.send_header("Content-Length", "0")
             self.end_headers()
 
         def log_message(self, *_: Any) -> None: ...
 
-    shop.order("message-1", "message-2", "message-bad")
+    shop.order("message-bad", *(f"message-{number}" for number in range(40)))
     with ThreadingHTTPServer(("127.0.0.1", 0), Target) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             assert process(*ONCE, "--to", f"orders=http://127.0.0.1:{server.server_port}/").code == 0
         finally:
             server.shutdown()
-    assert sorted(received) == [False, False, True]
+    assert sorted(received) == [*[False] * 40, True]
     assert shop.sql("SELECT message_key FROM {}rc_outbox ORDER BY number") == [("message-bad",), ("message-new",)]
 
 
@@ -480,3 +481,13 @@ def test_worker_serves_metrics_of_alert_rules(shop: Shop, command: tuple[str, ..
         assert 'problem="not_checked"} 0.0' in text
         Path("shop.db").rename("moved.db")
         assert 'problem="not_checked"} 1.0' in scrape()
+
+
+@pytest.mark.nightly
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("table", ["rc_steps", "rc_claims"])
+def test_once_exits_5_if_table_stays_locked(shop: Shop, table: str) -> None:
+    shop.order("ok", "crash")
+    with closing(drivers.connect(shop.url)) as other:
+        execute(other, "BEGIN", f"LOCK TABLE raftcoord.{table}")
+        assert process(*ONCE).code == 5

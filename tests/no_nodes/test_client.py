@@ -25,6 +25,7 @@ from raftcoord.integrations import zope
 from raftcoord.integrations.sqlalchemy import Session, attach
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.tools.database_servers import DatabaseServer
+from tests.databases.banks import new_database
 from tests.no_nodes.shop import Shop, charge, confirm, provider
 from tests.support.paths import program_environment
 from tests.support.until import until
@@ -205,6 +206,16 @@ def test_mariadb_connection_is_refused_under_any_name(client: Client, mariadb: D
     connection = pymysql.connect(host="127.0.0.1", port=mariadb.port, user="root")
     with connection, pytest.raises(ConfigError, match=NEEDS_NODE):
         client.run(lambda tx: tx.enlist(connection, "shop"))
+
+
+@pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
+def test_database_may_appear_after_the_start(shop: Shop, postgresql: DatabaseServer) -> None:
+    late = Shop(postgresql.url(name := new_database()), shop.connections)
+    with Client.from_env(resources={"shop": late.url}, worker=True) as client:
+        postgresql.create_database(name)
+        late.query("CREATE TABLE orders (name text)")
+        client.run(late.order)
+        assert_one_order(late)
 
 
 AUDITED = """

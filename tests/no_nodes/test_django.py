@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow("it starts Django")
 
 PROJECT = """
 import sys, django
+from concurrent.futures import ThreadPoolExecutor
 from django.conf import settings
 from django.core.management import CommandError, call_command
 settings.configure(
@@ -52,6 +53,8 @@ web = Client(raise_request_exception=False)
 for how in "tea", "tea", "sold-out", "lock":
     print(web.post(f"/buy/{{how}}", headers={{"Idempotency-Key": how}}).status_code)
 print("needs a raftcoord node" in web.post("/reserve").content.decode())
+with ThreadPoolExecutor(1) as thread:
+    thread.submit(call_command, "raftcoord_worker", once=True).result()
 client().close()
 print(list(provider.charges), provider.refunds, provider.mails)
 
@@ -84,7 +87,7 @@ def test_project_sells_and_checks_refuse_what_needs_nodes(shop: Shop, tmp_path: 
         *("200", "200", "409", "500", "True"),
         "['charge-1', 'charge-2', 'charge-3'] ['charge-2', 'charge-3'] ['tea']",
         'RAFTCOORD["RESOLVER"] or RAFTCOORD["CREDENTIALS"]',
-        'a second database (RAFTCOORD["DATABASES"] includes default, second)',
+        "a second database (there are default, second)",
         "MySQL or MariaDB",
     ], done.stderr
     assert (shop.orders, list(project.iterdir())) == (["tea"], [])

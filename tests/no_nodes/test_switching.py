@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftcoord import Client, Config, InDoubt
+from raftcoord.steps.states import ALL_BRANCHES
 from raftcoord_cli.main import main
 from tests.no_nodes.shop import Shop, charge, provider
 from tests.support.until import until
@@ -69,3 +70,11 @@ def test_start_names_the_command_that_finishes_prepared_branches(
         until(lambda: CliRunner().invoke(main, shlex.split(found[2]), env=env).exit_code == 0 and shop.orders)
         until(lambda: provider.mails)
     assert (shop.orders, provider.refunds, provider.mails) == (["tea"], [], ["tea"])
+
+
+def test_pending_task_of_joined_transaction_runs(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    with connect("none", monkeypatch) as old:
+        old.run(shop.order)
+    shop.query(f"UPDATE {'' if 'sqlite' in shop.url else 'raftcoord.'}rc_tasks SET branches = '{ALL_BRANCHES}'")
+    with connect("none", monkeypatch, worker=True):
+        assert until(lambda: provider.mails) == ["tea"]

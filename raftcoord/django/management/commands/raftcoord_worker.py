@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from argparse import ArgumentParser
 from typing import Any
 
@@ -44,12 +45,15 @@ class Command(BaseCommand):  # type: ignore[misc]
             raise CommandError(f"--threads must be from 1 to {limits.WORKER_THREADS_MAX}")
         if once and metrics is not None:
             raise CommandError("--metrics requires a worker that keeps running; omit --once")
-        runtime.mark_as_dedicated_worker(threads)
+        if not once:
+            runtime.mark_as_dedicated_worker(threads)
         try:
             runtime.import_views()
             for name in modules:
                 import_application(name)
-            stop = daemon.install_stop_handlers()
+            # A scheduler may reach --once through a view, and only the main thread can handle signals.
+            is_main = threading.current_thread() is threading.main_thread()
+            stop = daemon.install_stop_handlers() if is_main or not once else threading.Event()
             if once:
                 runtime.run_once(threads, stop)
                 return
