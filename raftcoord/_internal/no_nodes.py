@@ -38,6 +38,6 @@ def make_error(what: str) -> ConfigError:
     """Return the error for ``what``, which needs a decision."""
     return ConfigError(
         f"{what} needs a raftcoord node, but the cluster URL is {URL!r}. To get one, run `raftcoord init` and "
-        "`raftcoord up`, and set the URL to the cluster's, such as raftcoord://127.0.0.1:7501. On a single server, "
-        "Client.local, or Django without a URL, starts a node by itself. Keys and pending jobs stay in the database"
+        "`raftcoord up`, and set the URL to raftcoord://HOST:PORT, with a client address from cluster.yaml. On one "
+        "server, Client.local, or Django without a URL, starts a node. Keys and pending jobs stay in the database"
     )

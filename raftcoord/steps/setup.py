@@ -19,7 +19,8 @@ from raftcoord.steps.store import convert_database_error
 STRANDED_ADVICE: Final = (
     "If they remain, start the nodes that you used before, and finish them with: RAFTCOORD_URL=raftcoord://HOST "
     "RAFTCOORD_RESOURCES=NAME=URL raftcoord resolver run --once. List every database that you used before, separated "
-    "by spaces. For a local node, run: raftcoord up -c raftcoord-data"
+    "by spaces. For a local node, run: raftcoord up -c raftcoord-data. If the nodes' data is gone, start a new "
+    "cluster, and run `raftcoord resource finish-lost` with the 16 digits after rc1"
 )
 
 
