@@ -1,7 +1,7 @@
 """The base class for participants that call user-defined functions and manage the branch records for them.
 
 It schedules the requests, calls the functions and checks their results. Subclasses store the branches: database.py in
-a SQL database, and the redis package in Redis.
+a SQL database, and optimistic.py in Redis or MongoDB.
 """
 
 from __future__ import annotations
@@ -337,10 +337,13 @@ class ManagedParticipant(SeveralClusters):
         until = monotonic() + limit_s
         try:
             with statement_timeout(session, limit_s) if session else nullcontext():
-                return call_in_new_loop(getattr(self, name), *arguments, **keywords)
+                return self._invoke(getattr(self, name), *arguments, **keywords)
         finally:
             if monotonic() >= until:
                 self._report_overrun(request, limit_s, is_stopped=can_stop)
+
+    def _invoke(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        return call_in_new_loop(function, *arguments, **keywords)
 
     def _report_overrun(self, request: Request, limit_s: float, *, is_stopped: bool) -> None:
         """Log that a function has timed out, and raise TransactionEnded if its connection was closed."""

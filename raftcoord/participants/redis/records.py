@@ -65,6 +65,9 @@ class RedisRecords:
         self._identity = identity
         self._prefix = f"raftcoord:{name}@{cluster}:" if cluster else f"raftcoord:{name}:"
 
+    def read_identity(self) -> str:
+        return read_identity(self.connection, self._name)
+
     def setdefault(self, field: str, value: str) -> str:
         """Set ``field`` in the participant's state hash unless it exists, and return the stored value."""
         return str(self._run_script("setdefault", field, value).decode())
