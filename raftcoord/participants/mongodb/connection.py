@@ -1,0 +1,157 @@
+"""Blocking access to a MongoDB database through either of PyMongo's APIs, and the checks at the start."""
+
+from __future__ import annotations
+
+import asyncio
+import concurrent.futures
+import inspect
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any, Final
+
+import pymongo
+from bson import DEFAULT_CODEC_OPTIONS
+from pymongo.asynchronous.database import AsyncDatabase
+from pymongo.database import Database
+from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.read_concern import ReadConcern
+
+from raftcoord._internal.user_code import await_result, call_in_new_loop
+from raftcoord.errors import ConfigError, LocalProtocolError, StorageError
+from raftcoord.participants.records import STATEMENT_TIMEOUT_S
+
+DURABLE: Final[dict[str, Any]] = {
+    "write_concern": pymongo.WriteConcern("majority", j=True),
+    "read_preference": pymongo.ReadPreference.PRIMARY,
+}
+"""The options with which a write survives a failover and a power failure. They override the URL."""
+
+_DENIED_CODES: Final = (13, 18, 8000)
+"""Unauthorized, AuthenticationFailed, and the code that Atlas uses for both."""
+_INVALID_OPTIONS: Final = 72
+_LOOP_CHECK_S: Final = 0.5
+
+
+class MongoConnection:
+    """A database and, for an AsyncDatabase, the event loop that its client uses. Raises ConfigError.
+
+    ``db`` is for the user's functions, and ``durable`` for raftcoord's collections.
+    """
+
+    def __init__(self, database: Any, loop: asyncio.AbstractEventLoop | None) -> None:
+        self._loop = loop
+        self._is_own = isinstance(database, str)
+        accepted: Any = str | Database if loop is None else AsyncDatabase
+        if not isinstance(database, accepted):
+            raise LocalProtocolError(
+                "pass a MongoDB URL, a PyMongo Database, or an AsyncDatabase together with its event loop as `loop`; "
+                f"got {type(database).__name__} {'without' if loop is None else 'with'} a loop"
+            )
+        self._given: Any = _connect(database) if self._is_own else database
+        # With a bound session, PyMongo sends the database's write concern, which a transaction rejects.
+        self.db = self._given.with_options(write_concern=pymongo.WriteConcern())
+        self.durable = self._given.with_options(
+            codec_options=DEFAULT_CODEC_OPTIONS, read_concern=ReadConcern("majority"), **DURABLE
+        )
+
+    def call(self, operation: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Run one of raftcoord's own operations with a time limit, and return its result."""
+        with pymongo.timeout(STATEMENT_TIMEOUT_S):
+            return self._run(operation, *arguments, **keywords)
+
+    def call_bound(self, session: Any, function: Callable[[], Any]) -> Any:
+        """Call ``function`` so that every operation of the client uses ``session``."""
+        if self._loop is None:
+            with session.bind(end_session=False):
+                return call_in_new_loop(function)
+
+        async def call() -> Any:
+            async with session.bind(end_session=False):
+                return await await_result(function)
+
+        return self._run(call)
+
+    def _run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        if self._loop is None:
+            return function(*arguments, **keywords)
+        if asyncio._get_running_loop() is self._loop:
+            raise LocalProtocolError(
+                "this call would block the event loop that it needs; create the participant in another thread, as in "
+                "serve_in_thread(lambda: Stock(NAME, database, loop=loop), NAME)"
+            )
+        if self._loop.is_running():
+            running = asyncio.run_coroutine_threadsafe(await_result(function, *arguments, **keywords), self._loop)
+            # There is no time limit, because a function that outlived its transaction would write outside of it.
+            while not concurrent.futures.wait([running], _LOOP_CHECK_S).done and self._loop.is_running():
+                pass
+            if not running.cancel():
+                return running.result()
+        raise StorageError("the event loop of the MongoDB client has stopped")
+
+    def check_functions(self, functions: list[Any]) -> None:
+        """Refuse a mix of PyMongo's two APIs. A session binds only its own, so the other would write outside of it."""
+        if any(inspect.iscoroutinefunction(inspect.unwrap(each)) != (self._loop is not None) for each in functions):
+            raise LocalProtocolError(
+                "reserve, confirm and cancel must be plain functions with a URL or a Database, and `async def` with an "
+                "AsyncDatabase and its loop"
+            )
+
+    def check_server(self) -> None:
+        hello = self.call(self.durable.command, "hello")
+        if "setName" not in hello and hello.get("msg") != "isdbgrid":
+            raise ConfigError(
+                "this MongoDB server is standalone, and has no transactions. Make it a replica set of one, which keeps "
+                "its data: restart it with the same directory and `--replSet rs0` (with authentication, also "
+                "`--keyFile`), and run `rs.initiate()` in mongosh"
+            )
+
+    def check_client(self, session: Any, collection: str) -> None:
+        """Refuse an application's client whose own options fail in the open transaction, as its models would."""
+        probe = self._given[collection]
+        try:
+            if not self._is_own:
+                with pymongo.timeout(STATEMENT_TIMEOUT_S):
+                    self.call_bound(session, lambda: probe.delete_one({"_id": None}))
+        except OperationFailure as error:
+            if error.code != _INVALID_OPTIONS:
+                raise
+            raise ConfigError(
+                f"this client's operations cannot join a transaction ({_describe(error)}). Remove w, journal and "
+                "wtimeoutMS from its URL and options, after checking that the server's default write concern is "
+                "majority. Or pass the URL, and use only `db` in the participant's functions"
+            ) from None
+
+    def close(self) -> None:
+        if self._is_own:
+            self._given.client.close()
+
+
+def _connect(url: str) -> Any:
+    try:
+        return pymongo.MongoClient[Any](url, connect=False).get_default_database()
+    except (PyMongoError, ValueError):  # its message may contain the password
+        raise ConfigError(
+            "the MongoDB URL is invalid or names no database; write mongodb://HOST/DATABASE, with any special "
+            "characters in the password percent-encoded"
+        ) from None
+
+
+def _describe(error: PyMongoError) -> str:
+    details = error.details if isinstance(error, OperationFailure) else None
+    return str((details or {}).get("errmsg") or error)[:300]
+
+
+@contextmanager
+def convert_errors() -> Iterator[None]:
+    """Raise ConfigError if the server denies access, and StorageError for PyMongo's other errors.
+
+    The latter include a commit with an unknown result. It gives no vote, and the next request finds its record.
+    """
+    try:
+        yield
+    except PyMongoError as error:
+        if isinstance(error, OperationFailure) and error.code in _DENIED_CODES:
+            raise ConfigError(
+                f"MongoDB denied access ({_describe(error)}); check the password, and grant the role readWrite"
+            ) from None
+        raise StorageError(f"MongoDB is unavailable: {_describe(error)}") from None

@@ -1,0 +1,100 @@
+"""The MongoDB collections in which participants record their branches, next to the user's data.
+
+    raftcoord_participants    one document per participant: its identity, the ids of its clusters, and the greatest
+                              deleted txid of each
+    raftcoord_branches        one document per branch: its state and, while it is prepared, its payload and result
+    raftcoord_instances       the sessions of the running instances; see sessions.py
+
+Every operation checks the identity, so that a dropped or replaced database is never mistaken for one without branches.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Final, NamedTuple
+
+from raftcoord.core import participant as table
+from raftcoord.core.participant import BranchState
+from raftcoord.errors import ConfigError
+from raftcoord.participants.mongodb.connection import MongoConnection
+from raftcoord.types import TxId
+
+_DELETE_BATCH: Final = 10_000
+_DELETE_BATCHES_MAX: Final = 10
+
+
+class BranchRecord(NamedTuple):
+    state: BranchState
+    text: str
+
+
+class MongoRecords:
+    """The records of participant ``name`` for one cluster. See ``optimistic.Records``."""
+
+    def __init__(self, connection: MongoConnection, name: str, identity: str, cluster: str) -> None:
+        self._call = connection.call
+        self._participants = connection.durable.raftcoord_participants
+        self._branches = connection.durable.raftcoord_branches
+        self._name = name
+        self._identity = identity
+        self._owner = f"{name}@{cluster}" if cluster else name
+
+    def create(self) -> str:
+        """Create the index and the identity unless they exist, and return the identity."""
+        self._call(self._branches.create_index, ["owner", "state", "at_ms"])
+        new = {"$setOnInsert": {"identity": os.urandom(16).hex(), "fields": {}, "forgotten": {}}}
+        self._call(self._participants.update_one, {"_id": self._name}, new, upsert=True)
+        return self.read_identity()
+
+    def read_identity(self) -> str:
+        return str((self._call(self._participants.find_one, self._name) or {}).get("identity", ""))
+
+    def _read_participant(self, session: Any = None) -> Any:
+        found = self._call(self._participants.find_one, self._name, session=session) or {"identity": ""}
+        if found["identity"] != self._identity:
+            raise ConfigError(
+                f"the MongoDB database was dropped or replaced: the identity is {found['identity'][:8] or 'missing'}, "
+                f"but was {self._identity[:8]}. Restore the data, with the raftcoord_ collections. If it is lost, "
+                f"restart the participant and run `raftcoord participant replace {self._name}`"
+            )
+        return found
+
+    def read_fields(self) -> dict[str, str]:
+        return dict(self._read_participant()["fields"])
+
+    def setdefault(self, field: str, value: str) -> str:
+        unset = {"_id": self._name, "identity": self._identity, f"fields.{field}": None}
+        self._call(self._participants.update_one, unset, {"$set": {f"fields.{field}": value}})
+        return self.read_fields()[field]
+
+    def _list_txids(self, condition: dict[str, Any], limit: int = 0) -> list[str]:
+        found = self._branches.find({"owner": self._owner, **condition}, {"txid": 1}, limit=limit)
+        return [each["txid"] for each in self._call(found.to_list)]
+
+    def list_prepared(self) -> set[TxId]:
+        txids = self._list_txids({"state": BranchState.PREPARED.value})
+        self._read_participant()  # afterwards, so that it also covers a drop during the listing
+        return set(map(TxId.parse, txids))
+
+    def prune_finished(self, before_ms: int) -> None:
+        finished = {"$in": [BranchState.COMMITTED.value, BranchState.ABORTED.value]}
+        for _ in range(_DELETE_BATCHES_MAX):
+            if not (txids := self._list_txids({"state": finished, "at_ms": {"$lt": before_ms}}, _DELETE_BATCH)):
+                return
+            # In this order, a late prepare finds either the record or a greater deleted txid.
+            greatest = {"$max": {f"forgotten.{self._owner}": max(txids)}}
+            self._call(self._participants.update_one, {"_id": self._name}, greatest)
+            self._call(self._branches.delete_many, {"_id": {"$in": [f"{self._owner}:{each}" for each in txids]}})
+
+    def find(self, txid: TxId, now_ms: int, retention_ms: int, session: Any = None) -> BranchRecord:
+        own = {"_id": f"{self._owner}:{txid}", "identity": self._identity}
+        if found := self._call(self._branches.find_one, own, session=session):
+            return BranchRecord(BranchState(found["state"]), found["text"])
+        forgotten = self._read_participant(session)["forgotten"].get(self._owner, "")
+        return BranchRecord(table.state_without_record(txid, bytes.fromhex(forgotten), now_ms, retention_ms), "")
+
+    def write(self, session: Any, txid: TxId, branch: BranchRecord, now_ms: int) -> None:
+        """Store the branch in the open transaction of ``session``."""
+        record = {"owner": self._owner, "txid": str(txid), "identity": self._identity, "at_ms": max(now_ms, txid.ms)}
+        record |= {"state": branch.state.value, "text": branch.text}
+        self._call(self._branches.replace_one, {"_id": f"{self._owner}:{txid}"}, record, upsert=True, session=session)
