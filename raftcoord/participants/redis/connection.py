@@ -32,6 +32,8 @@ class RedisConnection:
         self._connection = pool.connection_class(**pool.connection_kwargs)
         self._failure: BaseException | None = None
         self.encoder = pool.get_encoder()
+        self.cached_scripts: set[str] = set()
+        """The digests of the scripts that this connection has run, and may run again with EVALSHA."""
 
     def pipeline(self, *commands: Sequence[Any]) -> list[Any]:
         """Send the commands in one round trip, and return their raw responses."""

@@ -1,5 +1,6 @@
 -- The atomic operations on a participant's records. records.py describes the keys, and prepends the script's flags.
 -- ARGV: the operation, the expected identity, and the operation's arguments as a MessagePack array.
+-- Returns the stored identity. If that is as expected, also returns whether EVALSHA is allowed, and the result.
 
 local state, prepared, committed, aborted, forgotten, scratch = unpack(KEYS)
 local operations = {}
@@ -122,4 +123,6 @@ end
 
 local identity = redis.call('HGET', state, 'identity') or ''
 if identity ~= ARGV[2] then return {identity} end
-return {identity, operations[ARGV[1]](unpack(cmsgpack.unpack(ARGV[3])))}
+-- An ACL can allow EVAL without EVALSHA. Checking it here keeps denied commands out of the server's ACL log.
+local exists, is_allowed = pcall(redis.acl_check_cmd, 'EVALSHA', '', #KEYS, unpack(KEYS))
+return {identity, exists and is_allowed and 1 or 0, operations[ARGV[1]](unpack(cmsgpack.unpack(ARGV[3])))}

@@ -12,12 +12,14 @@ identity, so that a flushed or replaced server is never mistaken for one without
 
 from __future__ import annotations
 
+import hashlib
 import os
 from collections.abc import Sequence
 from importlib.resources import files
 from typing import Any, Final, NamedTuple
 
 import msgpack
+from redis.exceptions import NoScriptError
 
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState, ParticipantFailed
@@ -26,9 +28,19 @@ from raftcoord.participants.redis.commands import Write
 from raftcoord.participants.redis.connection import RedisConnection
 from raftcoord.types import TxId
 
-_SCRIPT: Final = files(__package__).joinpath("records.lua").read_bytes()
 _DELETE_BATCH: Final = 1_000
 _DELETE_BATCHES_MAX: Final = 100
+
+
+class _Script:
+    def __init__(self, first_line: bytes) -> None:
+        self.text = first_line + files(__package__).joinpath("records.lua").read_bytes()
+        self.digest = hashlib.sha1(self.text, usedforsecurity=False).hexdigest()
+
+
+# With this first line, Redis checks its memory limit before the script starts, and not halfway through.
+_SCRIPT: Final = _Script(b"#!lua\n")
+_SCRIPT_ALLOWING_OOM: Final = _Script(b"#!lua flags=allow-oom\n")
 
 
 class WriteRejected(ParticipantFailed):
@@ -78,7 +90,8 @@ class RedisRecords:
         return dict(zip(words[::2], words[1::2], strict=True))
 
     def list_prepared(self) -> set[TxId]:
-        return {TxId.parse(each.decode()) for each in self._run_script("prepared")}
+        # The listing must fail on a full server, because the worker takes its success as the end of the outage.
+        return {TxId.parse(each.decode()) for each in self._run_script("prepared", script=_SCRIPT)}
 
     def prune_finished(self, before_ms: int) -> None:
         """Delete branches that were created and finished before ``before_ms``."""
@@ -103,12 +116,18 @@ class RedisRecords:
         return self.apply(branch, [*writes, self._build_write("HDEL", "prepared", branch.txid), finish])
 
     def apply(self, branch: BranchRecord, writes: Sequence[Write] = ()) -> bool:
-        """Apply all writes or none. Return False if the branch or a watched key has changed. Raises WriteRejected."""
-        script = self._build_eval_command("apply", str(branch.txid), branch.version, writes)
-        responses = self.connection.pipeline(["MULTI"], script, ["EXEC"])[-1]
+        """Apply all writes or none. Raises WriteRejected.
+
+        Returns False if the branch or a watched key has changed, or if Redis has dropped the script from its cache.
+        """
+        command = self._build_eval_command(_SCRIPT, "apply", str(branch.txid), branch.version, writes)
+        responses = self.connection.pipeline(["MULTI"], command, ["EXEC"])[-1]
         if responses is None:
             return False
-        status, *detail = self._unwrap_response(responses[0])
+        if isinstance(responses[0], NoScriptError):  # EXEC has ended the WATCH, so the function must read again
+            self.connection.cached_scripts.clear()
+            return False
+        status, *detail = self._unwrap_response(_SCRIPT, responses[0])
         if status == b"rejected":
             raise WriteRejected(f"Redis rejected {detail[0].decode(errors='replace')}. Nothing was written")
         return bool(status == b"applied")
@@ -116,19 +135,23 @@ class RedisRecords:
     def _build_write(self, command: str, key: str, *arguments: object) -> Write:
         return Write([str(each).encode() for each in (command, self._prefix + key, *arguments)], [1], [])
 
-    def _run_script(self, operation: str, *arguments: object) -> Any:
-        return self._unwrap_response(self.connection.pipeline(self._build_eval_command(operation, *arguments))[0])
+    def _run_script(self, operation: str, *arguments: object, script: _Script = _SCRIPT_ALLOWING_OOM) -> Any:
+        try:
+            (response,) = self.connection.pipeline(self._build_eval_command(script, operation, *arguments))
+        except NoScriptError:
+            self.connection.cached_scripts.clear()
+            (response,) = self.connection.pipeline(self._build_eval_command(script, operation, *arguments))
+        return self._unwrap_response(script, response)
 
-    def _build_eval_command(self, operation: str, *arguments: object) -> list[Any]:
-        # With this first line, Redis checks its memory limit before the script starts, and not halfway through.
-        # The listing must fail on a full server too, because the worker takes its success as the end of the outage.
-        flags = b"#!lua\n" if operation in ("apply", "prepared") else b"#!lua flags=allow-oom\n"
+    def _build_eval_command(self, script: _Script, operation: str, *arguments: object) -> list[Any]:
+        # EVAL also fills the server's cache, so the user needs no right to SCRIPT LOAD.
+        start = ["EVALSHA", script.digest] if script.digest in self.connection.cached_scripts else ["EVAL", script.text]
         own = [self._prefix + each for each in ("prepared", "committed", "aborted", "forgotten", "scratch:")]
         keys = [f"raftcoord:{self._name}:state", *own]
         packed = msgpack.packb(arguments, use_bin_type=False)  # Lua's decoder has no binary type
-        return ["EVAL", flags + _SCRIPT, len(keys), *keys, operation, self._identity, packed]
+        return [*start, len(keys), *keys, operation, self._identity, packed]
 
-    def _unwrap_response(self, response: Any) -> Any:
+    def _unwrap_response(self, script: _Script, response: Any) -> Any:
         if isinstance(response, Exception):
             raise response
         if (found := response[0].decode()) != self._identity:
@@ -137,4 +160,7 @@ class RedisRecords:
                 f"{self._identity[:8]}. Restore the data (with appendonly yes, Redis ignores dump.rdb). If it is lost, "
                 f"restart the participant and run `raftcoord participant replace {self._name}`"
             )
-        return response[1]
+        _, allows_evalsha, result = response
+        if allows_evalsha:
+            self.connection.cached_scripts.add(script.digest)
+        return result

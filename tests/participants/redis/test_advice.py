@@ -183,6 +183,7 @@ def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None
     server.restart()
     url = server.url.replace("//", "//stock:PASSWORD@")
     sell(url, "a1")
+    assert server.db.info("commandstats")["cmdstat_evalsha"]["calls"]
     with closing(Seats("seats", url, retention_ms=1)) as seats:
         seats.join("00000000000000aa")
         txid = TxId.new()
