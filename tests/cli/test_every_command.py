@@ -11,7 +11,6 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
 import click
 import pytest
@@ -22,6 +21,7 @@ from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import list_child_pids
 from raftcoord_cli.main import main
 from raftcoord_cli.options import CommandGroup, command_summary
+from tests.cli.commands import ALL_COMMANDS, GROUPS, LEAVES, CommandPath, required_arguments, walk
 from tests.support.shell import PROGRAM, Ended, process
 from tests.support.until import until
 
@@ -47,29 +47,6 @@ CORE_COMMANDS = {
 }
 
 
-class CommandPath(NamedTuple):
-    """A command and its path in the command tree."""
-
-    path: tuple[str, ...]
-    command: click.Command
-
-    def __str__(self) -> str:
-        return " ".join(self.path) or "raftcoord"
-
-
-def walk(command: click.Command = main, path: tuple[str, ...] = ()) -> Iterator[CommandPath]:
-    yield CommandPath(path, command)
-    if isinstance(command, click.Group):
-        context = click.Context(command)
-        for name in command.list_commands(context):
-            below = command.get_command(context, name)
-            assert below is not None, name
-            yield from walk(below, (*path, name))
-
-
-ALL_COMMANDS = list(walk())
-GROUPS = [found for found in ALL_COMMANDS if isinstance(found.command, click.Group)]
-LEAVES = [found for found in ALL_COMMANDS if not isinstance(found.command, click.Group)]
 every = pytest.mark.parametrize("found", ALL_COMMANDS, ids=str)
 every_group = pytest.mark.parametrize("found", GROUPS, ids=str)
 every_leaf = pytest.mark.parametrize("found", LEAVES, ids=str)
@@ -205,12 +182,6 @@ def test_too_many_and_too_few_arguments_are_refused(found: CommandPath) -> None:
         given = [placeholder_for(each) for each in found.command.params if isinstance(each, click.Argument)]
         options = [word for each in found.command.params for word in required_arguments(each)]
         assert "unexpected extra argument" in usage_error(*found.path, *options, *given, "one-too-many")
-
-
-def required_arguments(parameter: click.Parameter) -> list[str]:
-    """Return placeholder arguments if ``parameter`` is a required option."""
-    required = isinstance(parameter, click.Option) and parameter.required
-    return [parameter.opts[0], "x"] if required else []
 
 
 INVALID_VALUES = {

@@ -25,7 +25,7 @@ from raftcoord.processes.ports import find_free_ports
 from raftcoord.steps import journal
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
-from tests.cli.test_every_command import LEAVES, required_arguments
+from tests.cli.commands import LEAVES, required_arguments
 from tests.support.paths import program_environment
 from tests.support.shell import PROGRAM, process, raftcoord
 from tests.support.until import until
