@@ -1,16 +1,17 @@
-"""The code in the MongoDB guide runs as written, against a real server and cluster."""
+"""The MongoDB guide's code runs as written, and the advice for a lost database works."""
 
 import os
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
 import pytest
 
 from raftcoord import Client, testing
-from tests.participants.mongodb.support import Server
+from raftcoord.participants.serve import serve_in_thread
+from tests.participants.mongodb.support import Seats, Server
 from tests.support.pages import block
 from tests.support.until import until
 
@@ -161,3 +162,27 @@ def test_models_commit_and_roll_back(
         assert client.submit({"stock": "tea"}, wait="completed")
         assert client.submit({"stock": "tea"}).cause == "voted-no"  # the unique index exists
     assert [each["name"] for each in server.db[f"guide_{library}"].find()] == ["tea"]
+
+
+@pytest.mark.parametrize("remedy", ["restore", "replace"])
+def test_participant_sells_again_after_its_records_are_lost(server: Server, client: Client, remedy: str) -> None:
+    records = [server.db.raftcoord_participants, server.db.raftcoord_branches]
+    with ExitStack() as stack:
+        stop = stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats"))
+        until(lambda: client.submit({"seats": "a1"}, wait="completed").committed)
+        stop()
+        backup = [list(each.find()) for each in records]
+        for each in records:
+            each.delete_many({})
+        stop = stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats"))
+        until(lambda: client.admin.participants()[0].refused)
+        if remedy == "restore":
+            stop()
+            for each, documents in zip(records, backup, strict=True):
+                each.delete_many({})
+                each.insert_many(documents)
+            stack.callback(serve_in_thread(lambda: Seats("seats", server.url), "seats"))
+        else:
+            client.admin.replace_participant("seats", "ann")
+        until(lambda: client.submit({"seats": "a2"}, wait="completed").committed)
+    assert sorted(each["seat"] for each in server.db.sales.find()) == ["a1", "a2"]
