@@ -13,7 +13,7 @@ import pymongo
 from bson import DEFAULT_CODEC_OPTIONS
 from pymongo.asynchronous.database import AsyncDatabase
 from pymongo.database import Database
-from pymongo.errors import OperationFailure, PyMongoError
+from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
 from raftcoord._internal.user_code import await_result, call_in_new_loop
@@ -28,8 +28,8 @@ DURABLE: Final[dict[str, Any]] = {
 
 _DENIED_CODES: Final = (13, 18, 8000)
 """Unauthorized, AuthenticationFailed, and the code that Atlas uses for both."""
-_INVALID_OPTIONS: Final = 72
 _LOOP_CHECK_S: Final = 0.5
+_CLOSE_TIMEOUT_S: Final = 0.5
 
 
 class MongoConnection:
@@ -47,12 +47,17 @@ class MongoConnection:
                 "pass a MongoDB URL, a PyMongo Database, or an AsyncDatabase together with its event loop as `loop`; "
                 f"got {type(database).__name__} {'without' if loop is None else 'with'} a loop"
             )
-        self._given: Any = _connect(database) if self._is_own else database
-        # With a bound session, PyMongo sends the database's write concern, which a transaction rejects.
-        self.db = self._given.with_options(write_concern=pymongo.WriteConcern())
-        self.durable = self._given.with_options(
-            codec_options=DEFAULT_CODEC_OPTIONS, read_concern=ReadConcern("majority"), **DURABLE
-        )
+        given: Any = _connect(database) if self._is_own else database
+        # With a bound session, PyMongo sends the write concern with each write, which a transaction rejects. It omits
+        # wtimeout under a time limit.
+        if not self._is_own and given.write_concern.document.keys() - {"wtimeout"}:
+            raise ConfigError(
+                f"this client's writes cannot join a transaction, because it has {given.write_concern}. Remove w and "
+                "journal from its URL and options, after checking that the server's default write concern is "
+                "majority. Or pass the URL, and use only `db` in the participant's functions"
+            )
+        self.db = given.with_options(write_concern=pymongo.WriteConcern())
+        self.durable = given.with_options(DEFAULT_CODEC_OPTIONS, read_concern=ReadConcern("majority"), **DURABLE)
 
     def call(self, operation: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run one of raftcoord's own operations with a time limit, and return its result."""
@@ -105,25 +110,10 @@ class MongoConnection:
                 "`--keyFile`), and run `rs.initiate()` in mongosh"
             )
 
-    def check_client(self, session: Any, collection: str) -> None:
-        """Refuse an application's client whose own options fail in the open transaction, as its models would."""
-        probe = self._given[collection]
-        try:
-            if not self._is_own:
-                with pymongo.timeout(STATEMENT_TIMEOUT_S):
-                    self.call_bound(session, lambda: probe.delete_one({"_id": None}))
-        except OperationFailure as error:
-            if error.code != _INVALID_OPTIONS:
-                raise
-            raise ConfigError(
-                f"this client's operations cannot join a transaction ({_describe(error)}). Remove w, journal and "
-                "wtimeoutMS from its URL and options, after checking that the server's default write concern is "
-                "majority. Or pass the URL, and use only `db` in the participant's functions"
-            ) from None
-
     def close(self) -> None:
         if self._is_own:
-            self._given.client.close()
+            with pymongo.timeout(_CLOSE_TIMEOUT_S):  # PyMongo would wait 30 s for a server that is down
+                self.db.client.close()
 
 
 def _connect(url: str) -> Any:
@@ -136,11 +126,6 @@ def _connect(url: str) -> Any:
         ) from None
 
 
-def _describe(error: PyMongoError) -> str:
-    details = error.details if isinstance(error, OperationFailure) else None
-    return str((details or {}).get("errmsg") or error)[:300]
-
-
 @contextmanager
 def convert_errors() -> Iterator[None]:
     """Raise ConfigError if the server denies access, and StorageError for PyMongo's other errors.
@@ -150,8 +135,9 @@ def convert_errors() -> Iterator[None]:
     try:
         yield
     except PyMongoError as error:
-        if isinstance(error, OperationFailure) and error.code in _DENIED_CODES:
+        why = str(error).partition(", full error")[0][:300]
+        if getattr(error, "code", None) in _DENIED_CODES:
             raise ConfigError(
-                f"MongoDB denied access ({_describe(error)}); check the password, and grant the role readWrite"
+                f"MongoDB denied access ({why}); check the password, and grant the role readWrite"
             ) from None
-        raise StorageError(f"MongoDB is unavailable: {_describe(error)}") from None
+        raise StorageError(f"MongoDB is unavailable: {why}") from None

@@ -11,16 +11,16 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final, TypeVar
 
 import pymongo
-from pymongo.errors import BulkWriteError, ConnectionFailure, DuplicateKeyError, PyMongoError
+from pymongo.errors import ConnectionFailure, PyMongoError
 
 from raftcoord import limits
 from raftcoord.core.participant import Action, BranchState
 from raftcoord.participants import votes
-from raftcoord.participants.interface import Abort, Commit, ParticipantFailed, Prepare, Request
+from raftcoord.participants.interface import Abort, Commit, NotPrepared, ParticipantFailed, Prepare, Request
 from raftcoord.participants.managed import clock_ms, outcome_transition, vote_from_record
 from raftcoord.participants.mongodb.connection import MongoConnection, convert_errors
 from raftcoord.participants.mongodb.records import BranchRecord, MongoRecords
-from raftcoord.participants.mongodb.sessions import COLLECTION, Sessions
+from raftcoord.participants.mongodb.sessions import Sessions
 from raftcoord.participants.optimistic import OptimisticParticipant
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
@@ -77,8 +77,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             with convert_errors():
                 mongo.check_server()
                 self._identity = self._run_with_records(MongoRecords.create)
-                with self._sessions.transaction() as session:
-                    mongo.check_client(session, COLLECTION)
+            self._get_sessions()  # a dead instance's transaction must end even if no request arrives
         except BaseException:
             MongoParticipant.close(self)  # a subclass's method may need attributes that are not set yet
             raise
@@ -120,15 +119,13 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             sessions.close()
         self._mongo.close()
 
-    @property
-    def _sessions(self) -> Sessions:
-        """This process's sessions. A forked child has no heartbeat for its parent's, and must not share them."""
-        if (pid := os.getpid()) not in self._sessions_by_pid:
-            with self._sessions_lock:
-                if pid not in self._sessions_by_pid:
-                    self._sessions_by_pid[pid] = Sessions(self._mongo, self._name)
-                    weakref.finalize(self, self._sessions_by_pid[pid].close)
-        return self._sessions_by_pid[pid]
+    def _get_sessions(self) -> Sessions:
+        """Return this process's sessions. A forked child must not share those of its parent."""
+        with self._sessions_lock:
+            if (pid := os.getpid()) not in self._sessions_by_pid:
+                self._sessions_by_pid[pid] = Sessions(self._mongo, self._name)
+                weakref.finalize(self, self._sessions_by_pid[pid].stopping.set)
+            return self._sessions_by_pid[pid]
 
     def _run_with_records(self, work: Callable[[MongoRecords], _T]) -> _T:
         with convert_errors():
@@ -141,8 +138,8 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
                 return True, reply
             if isinstance(error, ConnectionFailure):
                 raise error
-            if isinstance(request, Prepare) and _is_duplicate_key(error) and not isinstance(reply, VoteNo):
-                return True, VoteNo(str(reply).partition(", full error")[0])
+            if isinstance(request, Prepare) and not isinstance(reply, VoteNo) and (why := _describe_duplicate(error)):
+                return True, VoteNo(why)
             if not error.has_error_label(_TRANSIENT):
                 return True, reply
             if getattr(error, "code", None) != _NO_SUCH_TRANSACTION:
@@ -157,7 +154,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         """Return the reply, or an error that prevented the commit. Raise an error that leaves the result unknown."""
         reply: Vote | Exception | None
         try:
-            with self._sessions.transaction() as session:
+            with self._get_sessions().transaction() as session:
                 branch = records.find(request.txid, clock_ms(), self._retention_ms, session)
                 if isinstance(request, Prepare):
                     reply = self._try_prepare(records, session, request, branch)
@@ -191,7 +188,11 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
     def _try_outcome(
         self, records: MongoRecords, session: Any, request: Commit | Abort, branch: BranchRecord
     ) -> Exception | None:
-        action, state = outcome_transition(request, branch.state)
+        try:
+            action, state = outcome_transition(request, branch.state)
+        except NotPrepared:  # a deposed primary lacks its successor's branches, but cannot commit
+            self._mongo.call(session.commit_transaction)
+            raise
         if action is not Action.DONE:  # first, so that a second instance conflicts before it calls the function
             records.write(session, request.txid, BranchRecord(state, ""), clock_ms())
         try:
@@ -217,7 +218,8 @@ def _find_driver_error(error: BaseException) -> PyMongoError | None:
     return found if isinstance(found, PyMongoError) else None
 
 
-def _is_duplicate_key(error: PyMongoError) -> bool:
-    if isinstance(error, BulkWriteError):
-        return any(each["code"] == _DUPLICATE_KEY for each in error.details["writeErrors"])
-    return isinstance(error, DuplicateKeyError)
+def _describe_duplicate(error: PyMongoError) -> str:
+    """Return the server's message if a single or bulk write failed with a duplicate key, or else ""."""
+    details = getattr(error, "details", None) or {}
+    failures = details.get("writeErrors", [details])
+    return next((each["errmsg"] for each in failures if each.get("code") == _DUPLICATE_KEY), "")

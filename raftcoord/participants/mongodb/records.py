@@ -5,7 +5,7 @@
     raftcoord_branches        one document per branch: its state and, while it is prepared, its payload and result
     raftcoord_instances       the sessions of the running instances; see sessions.py
 
-Every operation checks the identity, so that a dropped or replaced database is never mistaken for one without branches.
+If a branch is missing, the identity is checked, so that a dropped or replaced database is detected.
 """
 
 from __future__ import annotations
@@ -87,14 +87,13 @@ class MongoRecords:
             self._call(self._branches.delete_many, {"_id": {"$in": [f"{self._owner}:{each}" for each in txids]}})
 
     def find(self, txid: TxId, now_ms: int, retention_ms: int, session: Any = None) -> BranchRecord:
-        own = {"_id": f"{self._owner}:{txid}", "identity": self._identity}
-        if found := self._call(self._branches.find_one, own, session=session):
+        if found := self._call(self._branches.find_one, f"{self._owner}:{txid}", session=session):
             return BranchRecord(BranchState(found["state"]), found["text"])
         forgotten = self._read_participant(session)["forgotten"].get(self._owner, "")
         return BranchRecord(table.state_without_record(txid, bytes.fromhex(forgotten), now_ms, retention_ms), "")
 
     def write(self, session: Any, txid: TxId, branch: BranchRecord, now_ms: int) -> None:
         """Store the branch in the open transaction of ``session``."""
-        record = {"owner": self._owner, "txid": str(txid), "identity": self._identity, "at_ms": max(now_ms, txid.ms)}
+        record = {"owner": self._owner, "txid": str(txid), "at_ms": max(now_ms, txid.ms)}
         record |= {"state": branch.state.value, "text": branch.text}
         self._call(self._branches.replace_one, {"_id": f"{self._owner}:{txid}"}, record, upsert=True, session=session)

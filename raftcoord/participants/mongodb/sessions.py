@@ -20,10 +20,7 @@ import pymongo
 from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
-from raftcoord.errors import StorageError
 from raftcoord.participants.mongodb.connection import DURABLE, MongoConnection
-
-COLLECTION: Final = "raftcoord_instances"
 
 _HEARTBEAT_S: Final = 1.0
 _MISSED_HEARTBEATS_MAX: Final = 3
@@ -40,14 +37,14 @@ class Sessions:
     def __init__(self, connection: MongoConnection, name: str) -> None:
         self._call, self._client = connection.call, connection.db.client
         # A failover ends all transactions, so these writes need no majority.
-        self._instances = connection.durable[COLLECTION].with_options(
+        self._instances = connection.durable.raftcoord_instances.with_options(
             write_concern=pymongo.WriteConcern(1), read_concern=ReadConcern("local")
         )
         self._group = {"participant": name, "database": connection.db.name}  # a copy has another database name
         self._id = os.urandom(16).hex()
         self._ids: list[Any] = []
         self._idle: deque[Any] = deque()
-        self._stopping = threading.Event()
+        self.stopping = threading.Event()
         self._thread = threading.Thread(target=self._run, name=f"raftcoord {name} heartbeat", daemon=True)
         self._thread.start()
 
@@ -72,7 +69,8 @@ class Sessions:
             self._idle.append(session)
 
     def close(self) -> None:
-        self._stopping.set()
+        self.stopping.set()
+        self._thread.join(_HEARTBEAT_S)  # it may be waiting for the server, or for the caller's event loop
 
     def _send_heartbeat(self) -> None:
         change = {"$inc": {"beats": 1}, "$set": self._group, "$addToSet": {"sessions": {"$each": list(self._ids)}}}
@@ -80,7 +78,7 @@ class Sessions:
 
     def _run(self) -> None:
         missed: dict[tuple[str, int], int] = {}
-        while not self._stopping.wait(_HEARTBEAT_S):
+        while not self.stopping.wait(_HEARTBEAT_S):
             try:
                 self._send_heartbeat()
                 found = self._call(self._instances.find(self._group).to_list)
@@ -88,7 +86,7 @@ class Sessions:
                 for each in found:
                     if missed[each["_id"], each["beats"]] >= _MISSED_HEARTBEATS_MAX:
                         self._remove_instance(each)
-            except (PyMongoError, StorageError) as error:  # the others may not reach the server either
+            except Exception as error:  # the others may not reach the server either
                 missed = {}
                 _log.debug("the heartbeat of participant %s failed: %s", self._group["participant"], error)
 

@@ -16,6 +16,7 @@ def shared_server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 @pytest.fixture
 def server(shared_server: Server) -> Server:
+    shared_server.admin.command("killAllSessions", [])
     for name in shared_server.db.list_collection_names():  # faster than a drop, which also deletes files
         shared_server.db[name].delete_many({})
     return shared_server

@@ -6,7 +6,8 @@ import os
 import shutil
 import signal
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -14,6 +15,7 @@ from zlib import crc32
 import pymongo
 import pytest
 
+from raftcoord.errors import AbortCause
 from raftcoord.participants.mongodb import MongoParticipant, VoteNo
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.types import TxId, Vote
@@ -39,8 +41,15 @@ class Server(Broker):
         super().__init__(directory, "")
         (self.port,) = find_free_ports(1)
         self.host, self.arguments = f"127.0.0.1:{self.port}", arguments
+        self._connect()
+
+    def _connect(self) -> None:
         self.db: Any = pymongo.MongoClient(self.host, directConnection=True).shop
         self.admin = self.db.client.admin
+
+    def disconnect(self) -> None:
+        with pymongo.timeout(0.1):  # PyMongo would wait for a server that is down
+            self.db.client.close()
 
     @property
     def url(self) -> str:
@@ -57,6 +66,8 @@ class Server(Broker):
         members = [{"_id": at, "host": each.host} for at, each in enumerate((self, *others))]
         self.admin.command("replSetInitiate", {"_id": "rs0", "members": members})
         self.wait_until_primary()
+        self.disconnect()  # a connection from before the initiation supports no sessions
+        self._connect()
 
     def wait_until_primary(self) -> None:
         until(lambda: self.admin.command("hello")["isWritablePrimary"], "a primary", seconds=90)
@@ -66,6 +77,12 @@ class Server(Broker):
         self.kill()
         self.start()
         self.wait_until_primary()
+
+    def stop(self) -> None:
+        assert self._process is not None
+        self._process.terminate()
+        self._process.wait()
+        self._process = None
 
     def resume(self) -> None:
         assert self._process is not None
@@ -88,13 +105,13 @@ def started(directory: Path, *arguments: str) -> Iterator[Server]:
     if not shutil.which("mongod"):
         pytest.skip("NOT TESTED: mongod is missing. RAFTCOORD_INSTALL_SERVERS=1 scripts/test installs it")
     server = Server(directory, *arguments)
-    with closing(server.db.client):
-        try:
-            server.start()
-            yield server
-        finally:
-            server.kill()
-            shutil.rmtree(directory / "journal", ignore_errors=True)  # 200 MB or more
+    try:
+        server.start()
+        yield server
+    finally:
+        server.disconnect()
+        server.kill()
+        shutil.rmtree(directory / "journal", ignore_errors=True)  # 200 MB or more
 
 
 @contextmanager
@@ -128,6 +145,16 @@ def counter(db: Any) -> int:
     return int((db.counters.find_one("calls") or {"value": 0})["value"])
 
 
+def in_thread(function: Callable[..., Any], *arguments: Any) -> Any:
+    """Call ``function`` outside the bound session."""
+    with ThreadPoolExecutor(1) as thread:
+        return thread.submit(function, *arguments).result()
+
+
+def refuse(db: Any) -> None:
+    raise VoteNo("refused")
+
+
 class Seats(MongoParticipant):
     def reserve(self, db: Any, seat: Any) -> dict[str, int]:
         if not isinstance(seat, str):
@@ -145,3 +172,33 @@ class Seats(MongoParticipant):
 
 def seats_in(directory: Path) -> Seats:
     return Seats(f"seats{crc32(bytes(directory))}", os.environ[URL])
+
+
+class ModelShop(Scripted):
+    """A subclass's ``reserve`` decrements the product's ``left``, and inserts an order with a unique ``number``."""
+
+    after_read: Callable[[], Any] = staticmethod(lambda: None)
+    after_write: Callable[[], Any] = staticmethod(lambda: None)
+
+
+def check_models(shop: ModelShop, db: Any, orders: str) -> None:
+    """Check a commit, a cancel, a duplicate key, a write conflict and a no vote. ``db`` is a synchronous database."""
+
+    def books() -> tuple[int, list[int]]:
+        return db.products.find_one()["left"], db[orders].distinct("number")
+
+    db.products.insert_one({"left": 10})
+    first, second = TxId.new(), TxId.new()
+    assert shop.prepare(first, 1) == shop.prepare(second, 2) == Vote.yes()
+    shop.commit(first)
+    shop.abort(second)
+    assert books() == (9, [1])
+
+    duplicate = shop.prepare(TxId.new(), 1)
+    assert (duplicate.cause, "duplicate key" in duplicate.reason, books()) == (AbortCause.VOTED_NO, True, (9, [1]))
+
+    shop.after_read = lambda: in_thread(db.products.update_one, {"left": 9}, {"$set": {"left": 100}})
+    assert (shop.prepare(TxId.new(), 3), books()) == (Vote.yes(), (99, [1, 3]))
+
+    shop.after_write = lambda: refuse(db)
+    assert (shop.prepare(TxId.new(), 4).reason, books()) == ("refused", (99, [1, 3]))
