@@ -1,8 +1,8 @@
 """The ``redis`` argument of a participant's functions, which watches reads and queues writes.
 
 Before records.lua applies the writes, it does a dry run on small scratch keys. A command is supported only if the dry
-run can detect all its errors. It detects errors caused by the arguments, the key's type, or the value of a string or
-named hash field. LSET, SMOVE and RENAME, for example, can fail for other reasons.
+run can detect all its errors. It detects errors caused by the arguments, the key's type, the value of a string or
+named hash field, or a stream's last id. LSET, SMOVE and RENAME, for example, can fail for other reasons.
 
 Commands that report failure as None or False (LPOP, SETNX) are also unsupported. A queued write returns a placeholder,
 so a test such as ``result is None`` would silently give the wrong answer.
@@ -66,6 +66,7 @@ WRITES: Final = {
     "ZREM": _CommandSpec("sorted set", fields=_ALL_FIELDS),
     **_define_commands("ZREMRANGEBYRANK ZREMRANGEBYSCORE", _CommandSpec("sorted set")),
     **_define_commands("LPUSH RPUSH LINSERT LREM LTRIM", _CommandSpec("list")),
+    "XADD": _CommandSpec("stream"),
 }
 _ALTERNATIVES: Final = {
     **dict.fromkeys(("LPOP", "RPOP"), "use lindex and ltrim"),
@@ -76,11 +77,12 @@ _ALTERNATIVES: Final = {
 
 
 class Write(NamedTuple):
-    """A queued command, the zero-based positions of its keys, and the hash fields that it changes."""
+    """A queued command, the zero-based positions of its keys, the hash fields that it changes, and its keys' type."""
 
     words: list[bytes]
     key_positions: list[int]
     hash_fields: list[bytes]
+    type: str = ""
 
 
 class QueuedWriteResult:
@@ -142,7 +144,7 @@ class WatchedCommands(CoreCommands):
         if name not in WRITES:
             advice = _ALTERNATIVES.get(name, "use plain commands on strings, hashes, sets, sorted sets or lists")
             raise LocalProtocolError(f"{name} is not supported in a participant's function; {advice}")
-        self._queue_write(name, words)
+        self._queue_write(name, [name.encode(), *words[1:]])
         return QueuedWriteResult(name)
 
     def _watch_and_read(self, name: str, words: list[bytes], options: dict[str, Any]) -> Any:
@@ -173,7 +175,8 @@ class WatchedCommands(CoreCommands):
                     f"{self._types[key]}; delete it first, or use another key"
                 )
             self._written.setdefault(key, set()).update(fields or [None])
-        self._writes.append(Write(words, list(range(len(words))[syntax.keys]), fields if syntax.type == "hash" else []))
+        key_positions = list(range(len(words))[syntax.keys])
+        self._writes.append(Write(words, key_positions, fields if syntax.type == "hash" else [], syntax.type))
 
 
 def _check_arguments(name: str, words: list[bytes]) -> None:
@@ -192,6 +195,18 @@ def _check_arguments(name: str, words: list[bytes]) -> None:
         raise LocalProtocolError("ZADD with incr=True is not supported; use zincrby")
     if name == "ZINCRBY" and not math.isfinite(float(words[2])):
         raise LocalProtocolError("ZINCRBY requires a finite amount; use zadd to set an infinite score")
+    # Whether Redis accepts an explicit id can depend on the clock, and on the order in which transactions finish.
+    if name == "XADD" and _skip_trim_options(words[2:])[:1] != [b"*"]:
+        raise LocalProtocolError(
+            "XADD supports only maxlen, minid, approximate and limit, and lets Redis choose the id. Put your own id in "
+            "a field, and call exists instead of passing nomkstream"
+        )
+
+
+def _skip_trim_options(words: list[bytes]) -> list[bytes]:
+    while len(words) > 1 and words[0].upper() in (b"MAXLEN", b"MINID", b"LIMIT"):
+        words = words[3 if words[1] in (b"~", b"=") else 2 :]
+    return words
 
 
 def _format_key(key: bytes) -> str:

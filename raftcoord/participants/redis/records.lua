@@ -46,36 +46,68 @@ function operations.forget(before_ms, limit)
   return count
 end
 
+-- Redis parses at most 5 KB as a number. For an increment, a longer value therefore equals any other text.
+local NUMBER_LENGTH_MAX, NOT_A_NUMBER = 8192, 'x'
+
+-- Return a string's value, or a short text if the writes would treat that in the same way.
+local function string_for(key, appended)
+  local length = redis.pcall('STRLEN', key)
+  if type(length) == 'number' and length > NUMBER_LENGTH_MAX then
+    -- GETBIT fails beyond the same limit as APPEND (proto-max-bulk-len), and allocates nothing.
+    if not appended or type(redis.pcall('GETBIT', key, (length + appended - 1) * 8)) == 'number' then
+      return NOT_A_NUMBER
+    end
+  end
+  return redis.call('GET', key)
+end
+
+-- The same for a hash field. Return false if it does not exist.
+local function field_for(key, field)
+  local length = redis.pcall('HSTRLEN', key, field)
+  if type(length) == 'number' and length > NUMBER_LENGTH_MAX then return NOT_A_NUMBER end
+  return redis.call('HGET', key, field)
+end
+
+local function last_stream_id(key)
+  local info = redis.call('XINFO', 'STREAM', key)
+  for at = 1, #info, 2 do
+    if info[at] == 'last-generated-id' then return info[at + 1] == '0-0' and '0-1' or info[at + 1] end
+  end
+end
+
 -- Append to `commands` those that create a stand-in for `key`, with its type and the values that can fail a write.
-local function plan_stand_in(commands, key, stand_in, fields)
+-- `use` has the hash fields that the writes name, the number of bytes that they append, and the first type they need.
+local function plan_stand_in(commands, key, stand_in, use)
   local function add(name, ...) commands[#commands + 1] = {name, stand_in, ...} end
   local kind = redis.call('TYPE', key).ok
   if kind == 'none' then return
-  elseif kind == 'string' then add('SET', redis.call('GET', key))
+  elseif kind == 'string' then add('SET', string_for(key, use.appended))
   elseif kind == 'set' then add('SADD', '')
   elseif kind == 'zset' then add('ZADD', 0, '')
   elseif kind == 'list' then add('RPUSH', '')
   elseif kind == 'hash' then
     local others, unused = redis.call('HLEN', key), ''
-    for field in pairs(fields) do
-      local value = redis.call('HGET', key, field)
+    for field in pairs(use.fields) do
+      local value = field_for(key, field)
       if value then
         add('HSET', field, value)
         others = others - 1
       end
     end
-    while fields[unused] do unused = unused .. '-' end
+    while use.fields[unused] do unused = unused .. '-' end
     if others > 0 then add('HSET', unused, '') end
-  else add('XADD', '1-1', '', '') -- a type that every typed write rejects
+  elseif use.type ~= 'stream' then add('XADD', '1-1', '', '') -- any type that the write rejects
+  elseif kind == 'stream' then add('XADD', last_stream_id(key), '', '')
+  else add('SADD', '') -- any type that XADD rejects
   end
   if redis.call('PTTL', key) >= 0 then add('EXPIRE', 3600) end
 end
 
 -- Redis does not roll back a script. So try the writes on stand-ins first, and return the first error, if any.
 local function try(writes)
-  local stand_ins, fields, count, commands, origins = {}, {}, 0, {}, {}
+  local stand_ins, uses, count, commands, origins = {}, {}, 0, {}, {}
   for _, write in ipairs(writes) do
-    local words, key_positions, hash_fields = unpack(write)
+    local words, key_positions, hash_fields, kind = unpack(write)
     local is_valid, is_allowed = pcall(redis.acl_check_cmd, unpack(words))
     if not (is_valid and is_allowed) then
       return words[1] .. ' ' .. (words[2] or '') .. (is_valid and ': denied by the ACL' or ': invalid command')
@@ -84,12 +116,15 @@ local function try(writes)
       local key = words[at + 1]
       if not stand_ins[key] then
         count = count + 1
-        stand_ins[key], fields[key] = scratch .. count, {}
+        stand_ins[key], uses[key] = scratch .. count, {fields = {}}
       end
-      for _, field in ipairs(hash_fields) do fields[key][field] = true end
+      local use = uses[key]
+      for _, field in ipairs(hash_fields) do use.fields[field] = true end
+      if words[1] == 'APPEND' then use.appended = (use.appended or 0) + #(words[3] or '') end
+      if kind ~= '' then use.type = use.type or kind end
     end
   end
-  for key, stand_in in pairs(stand_ins) do plan_stand_in(commands, key, stand_in, fields[key]) end
+  for key, stand_in in pairs(stand_ins) do plan_stand_in(commands, key, stand_in, uses[key]) end
   for _, write in ipairs(writes) do
     local words = {unpack(write[1])}
     for _, at in ipairs(write[2]) do words[at + 1] = stand_ins[words[at + 1]] end

@@ -46,6 +46,16 @@ def running(directory: Path, *arguments: str, program: str = "redis-server") -> 
             server.kill()
 
 
+@contextmanager
+def configured(server: Server, name: str, value: str) -> Iterator[None]:
+    before = server.db.config_get(name)[name]
+    server.db.config_set(name, value)
+    try:
+        yield
+    finally:
+        server.db.config_set(name, before)
+
+
 class Scripted(RedisParticipant):
     """Calls ``function`` with ``redis`` in every phase."""
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
 from decimal import Decimal
 from functools import partial
@@ -21,23 +20,13 @@ from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.redis.connection import RedisConnection
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.processes.ports import find_free_ports
-from tests.participants.redis.support import Scripted, Server, running
+from tests.participants.redis.support import Scripted, Server, configured, running
 from tests.support.until import until
 
 
 @dataclass
 class Price:
     amount: Decimal
-
-
-@contextmanager
-def configured(server: Server, name: str, value: str) -> Iterator[None]:
-    before = server.db.config_get(name)[name]
-    server.db.config_set(name, value)
-    try:
-        yield
-    finally:
-        server.db.config_set(name, before)
 
 
 def test_typed_payload_and_result_reach_confirm(server: Server) -> None:

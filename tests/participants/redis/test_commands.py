@@ -6,6 +6,8 @@ import random
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import partial
+from itertools import permutations
 from typing import Any
 
 import pytest
@@ -15,7 +17,7 @@ from raftcoord import AbortCause, LocalProtocolError, TxId, Vote, VoteKind
 from raftcoord.participants.interface import ParticipantFailed, Prepare
 from raftcoord.participants.redis import VoteNo
 from raftcoord.participants.redis.commands import ARGUMENTS_MAX, READS, WRITES
-from tests.participants.redis.support import Scripted, Server
+from tests.participants.redis.support import Scripted, Server, configured
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -23,7 +25,7 @@ KEYS = ("a", "b", "c")
 CHOICES = {
     "k": KEYS,
     "f": ("", "-", "x"),
-    "v": (1, "text", b"\xff\0", 2**63 - 1, 1.5),
+    "v": (1, "text", b"\xff\0", 2**63 - 1, 1.5, "0" * 5_000, "0" * 9_000),
     "n": (1, -1, 0, 2, 2**63 - 1, "1.5"),
     "s": (1, 2, "inf", "-inf", "nan"),
     "t": (0, -1, 10**7, 10**13, 2**63 - 1),
@@ -44,6 +46,7 @@ TEMPLATES = [
     "SETEX k t v",
     "PSETEX k t v",
     "APPEND k v",
+    "APPEND k",
     "INCRBY k n",
     "DECRBY k n",
     "INCRBYFLOAT k s",
@@ -67,6 +70,10 @@ TEMPLATES = [
     "LINSERT k BEFORE f f",
     "LREM k n f",
     "LTRIM k n n",
+    "XADD k * f v",
+    "XADD k MAXLEN n * f v",
+    "XADD k MINID ~ n LIMIT n * f v",
+    "XADD k * f",
 ]
 READERS = {b"string": "GET", b"hash": "HGETALL", b"set": "SMEMBERS", b"none": "EXISTS"}
 
@@ -75,6 +82,8 @@ def contents(db: Any) -> dict[str, object]:
     def value(key: str) -> object:
         if (kind := db.type(key)) in READERS:
             return db.execute_command(READERS[kind], key)
+        if kind == b"stream":
+            return [fields for _, fields in db.xrange(key)]
         return db.lrange(key, 0, -1) if kind == b"list" else db.zrange(key, 0, -1, withscores=True)
 
     return {key: (value(key), db.ttl(key) > 0) for key in KEYS}
@@ -132,6 +141,71 @@ def test_command_count_is_independent_of_collection_size(server: Server, scripte
     assert not {"dump", "copy", "hgetall", "hkeys", "hscan"} & large.keys()
 
 
+def test_large_values_are_not_copied(server: Server, scripted: Scripted) -> None:
+    server.db.pipeline().set("s", large := bytes(100_000)).hset("h", "f", large).execute()
+    with redis.from_url(server.url) as watcher, watcher.monitor() as monitor:
+        assert scripted.vote(lambda db: (db.expire("s", 60), db.append("s", "x"), db.hset("h", "f", 1))) == Vote.yes()
+        assert "not an integer" in scripted.vote(lambda db: db.incr("s")).reason
+        server.db.echo("end")
+        assert max(map(len, iter(lambda: monitor.next_command()["command"], "ECHO end"))) < len(large)
+
+
+@pytest.mark.parametrize("length", [5_119, 5_120, 8_192, 8_193])
+def test_long_number_is_incremented_if_redis_accepts_it(length: int, server: Server, scripted: Scripted) -> None:
+    number = "1.".ljust(length, "0")
+    server.db.pipeline().mset({"a": number, "b": number}).hset("h", mapping={"a": number, "b": number}).execute()
+    for increment in lambda db, name: db.incrbyfloat(name), lambda db, name: db.hincrbyfloat("h", name):
+        (plain,) = increment(server.db.pipeline(), "a").execute(raise_on_error=False)
+        vote = scripted.vote(lambda db, increment=increment: increment(db, "b"))
+        assert vote == Vote.yes() if plain == 2 else str(plain) in vote.reason
+
+
+def test_append_is_checked_against_length_limit(server: Server, scripted: Scripted) -> None:
+    server.db.set("s", bytes((limit := 2**20) - 2))
+    with configured(server, "proto-max-bulk-len", str(limit)):
+        vote = scripted.vote(lambda db: (db.incr("n"), db.append("s", "x"), db.append("s", "yz")))
+        assert "Redis rejected APPEND s" in vote.reason
+        assert (server.db.get("n"), server.db.strlen("s")) == (None, limit - 2)
+        assert scripted.vote(lambda db: (db.append("s", "x"), db.append("s", "y"))) == Vote.yes()
+        assert scripted.vote(lambda db: (db.set("s", "x"), db.append("s", "yz"))) == Vote.yes()
+    assert server.db.get("s") == b"xyz"
+
+
+def test_confirm_adds_one_stream_entry_that_survives_restart(server: Server, scripted: Scripted) -> None:
+    for number in range(3):
+        scripted.prepare(txid := TxId.new(), None)
+        scripted.function = partial(lambda n, db: db.xadd("sales", {"order": n}, maxlen=2, approximate=False), number)
+        scripted.commit(txid)
+        scripted.commit(txid)
+    entries = server.db.xrange("sales")
+    assert [fields for _, fields in entries] == [{b"order": b"1"}, {b"order": b"2"}]
+    server.kill()
+    server.start()
+    assert server.db.xrange("sales") == entries
+
+
+def test_xadd_is_rejected_when_stream_has_no_ids_left(server: Server, scripted: Scripted) -> None:
+    server.db.xgroup_create("sales", "readers", mkstream=True)  # its last id is 0-0, which no entry can have
+    assert scripted.vote(lambda db: db.xadd("sales", {"n": 1})) == Vote.yes()
+    server.db.execute_command("XSETID", "sales", f"{2**64 - 1}-{2**64 - 2}")
+    assert "Redis rejected XADD" in scripted.vote(lambda db: [db.xadd("sales", {"n": n}) for n in (2, 3)]).reason
+    assert server.db.xlen("sales") == 1
+    assert scripted.vote(lambda db: db.xadd("sales", {"n": 2})) == Vote.yes()
+
+
+@pytest.mark.parametrize("create", ["SET k 1", "SADD k 1", "XADD k * a 1", "VADD k VALUES 1 1 a"])
+def test_first_typed_write_must_match_type_of_key(create: str, server: Server, scripted: Scripted) -> None:
+    if create.startswith("VADD") and "vectorset" not in str(server.db.module_list()):
+        create = "RPUSH k 1"  # this server has no type that comes from a module
+    for first, second in permutations(["XADD k * a 1", "SADD k 1"]):
+        server.db.delete("k", "n")
+        server.db.execute_command(*create.split())
+        writes = ["INCRBY n 1", "PERSIST k", first, "DEL k", second]
+        vote = scripted.vote(lambda db, writes=writes: [db.execute_command(*each.split()) for each in writes])
+        assert vote == Vote.yes() if first == create else "WRONGTYPE" in vote.reason
+        assert server.db.exists("n") == (first == create)
+
+
 @pytest.mark.parametrize(
     ("misuse", "message"),
     [
@@ -149,6 +223,9 @@ def test_command_count_is_independent_of_collection_size(server: Server, scripte
         (lambda db: db.set("k", 1, keepttl=True, xx=True), "only expiry options"),
         (lambda db: db.zadd("z", {"a": 1}, incr=True), "use zincrby"),
         (lambda db: db.zincrby("z", float("inf"), "a"), "finite amount"),
+        (lambda db: db.xadd("x", {"a": "*"}, id="5-1", maxlen=9), "lets Redis choose the id"),
+        (lambda db: db.xadd("x", {"a": 1}, id="5-*"), "lets Redis choose the id"),
+        (lambda db: db.xadd("x", {"a": 1}, nomkstream=True), "call exists"),
         (lambda db: db.setnx("k", 1) is False, "use exists and set"),
         (lambda db: db.lpop("l"), "use lindex and ltrim"),
         (lambda db: db.keys(), "KEYS is not supported"),

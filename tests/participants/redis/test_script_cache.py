@@ -85,12 +85,17 @@ def test_reads_are_watched_again_after_script_is_lost(server: Server, scripted: 
 
 
 def test_user_without_evalsha_is_never_denied(server: Server) -> None:
-    server.db.execute_command("ACL", "SETUSER", "released", "on", ">secret", "~n", *RELEASED_ACL.split())
+    server.db.execute_command("ACL", "SETUSER", "released", "on", ">secret", "~n", "~x:*", *RELEASED_ACL.split())
     server.db.acl_log_reset()
     with closing(Scripted("stock", server.url.replace("//", "//released:secret@"))) as participant:
         order(participant)
         server.db.script_flush()
         order(participant)
+        for _ in range(2):  # the second dry run inspects existing keys
+            vote = participant.vote(
+                lambda db: (db.xadd("x:1", {1: 1}), db.append("x:2", bytes(9_000)), db.hset("x:3", 1, 1))
+            )
+            assert vote == Vote.yes()
     assert (server.db.get("n"), server.db.execute_command("ACL", "LOG")) == (b"4", [])
 
 
