@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import re
 from collections.abc import Sequence
 from importlib.resources import files
 from typing import Any, Final, NamedTuple
@@ -34,7 +35,9 @@ _DELETE_BATCHES_MAX: Final = 100
 
 class _Script:
     def __init__(self, first_line: bytes) -> None:
-        self.text = first_line + files(__package__).joinpath("records.lua").read_bytes()
+        source = files(__package__).joinpath("records.lua").read_bytes()
+        # Without the right to EVALSHA, every call sends the text. So omit its indentation and comments.
+        self.text = first_line + re.sub(rb"(?m)^ +| *-- .*", b"", source)
         self.digest = hashlib.sha1(self.text, usedforsecurity=False).hexdigest()
 
 
