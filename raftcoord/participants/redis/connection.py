@@ -145,9 +145,13 @@ class RedisConnections:
         info = connection.call(["INFO"])
         if info.get("cluster_enabled"):
             raise ConfigError(f"{self.name} is part of a Redis Cluster, which is not supported; use a single primary")
-        if info.get("role") != "master":
-            kind = "replica" if "role" in info else "sentinel"
-            raise ConfigError(f"{self.name} is a {kind}; use the address of the primary")
+        if "role" not in info:
+            raise ConfigError(
+                f"{self.name} is a sentinel. raftcoord does not follow its failovers, which can lose a vote; use the "
+                "address of a primary that Sentinel does not manage"
+            )
+        if info["role"] != "master":
+            raise ConfigError(f"{self.name} is a replica; use the address of the primary")
         if int(str(info["redis_version"]).partition(".")[0]) < _VERSION_MIN:
             raise ConfigError(
                 f"{self.name} has version {info['redis_version']}; upgrade it to {_VERSION_MIN} or later. To keep its "

@@ -6,16 +6,19 @@ import re
 import shlex
 import shutil
 import subprocess
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 import redis
 
 from raftcoord import ConfigError, StorageError, TxId, VoteKind, limits, testing
 from raftcoord.outbox.adapters import broker_for
-from raftcoord.participants.redis import connection
+from raftcoord.participants.interface import NotPrepared
+from raftcoord.participants.redis import RedisParticipant, VoteNo, connection
 from raftcoord.participants.serve import serve_in_thread
 from tests.outbox.targets import message
 from tests.participants.redis.support import Seats, Server
@@ -178,7 +181,7 @@ def test_full_cache_stays_writable_without_eviction(
 
 def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None:
     server = start(DURABLE)
-    for line in block("", "ACL SETUSER").replace("~stock:*", "~seats:*").splitlines():
+    for line in section("Access control").split("```")[1].strip().replace("~stock:*", "~seats:*").splitlines():
         server.db.execute_command(*line.split())
     server.restart()
     url = server.url.replace("//", "//stock:PASSWORD@")
@@ -197,6 +200,68 @@ def test_documented_acl_runs_participant_and_refuses_flush(start: Start) -> None
     assert (server.has_data(), sold(server)) == (True, ["a1"])
     assert server.db.acl_whoami() == "default"
     assert server.db.config_rewrite(), "the existing user keeps its rights"
+
+
+@pytest.mark.parametrize("expires", ["never", "before cancel", "during cancel"])
+def test_cancel_leaves_expired_key_and_next_period_unchanged(expires: str, server: Server) -> None:
+    names: dict[str, Any] = {"RedisParticipant": RedisParticipant, "VoteNo": VoteNo}
+    exec(block("python", "class Quota(RedisParticipant)"), names)
+
+    def expire() -> None:
+        until(lambda: not server.db.exists("used:ann:1"))
+
+    class Quota(names["Quota"]):
+        def cancel(self, redis: Any, call: Any) -> None:
+            super().cancel(redis, call)
+            if expires == "during cancel":
+                expire()
+
+    with closing(Quota("quota", server.url)) as quota:
+        for txid, day in (first := TxId.new(), 1), (TxId.new(), 2):
+            assert quota.prepare(txid, {"user": "ann", "day": day, "amount": 30}).kind is VoteKind.YES
+        if expires != "never":
+            server.db.pexpire("used:ann:1", 200)
+        if expires == "before cancel":
+            expire()
+        quota.abort(first)
+    assert server.db.mget("used:ann:1", "used:ann:2") == [b"0" if expires == "never" else None, b"30"]
+    assert -1 not in (server.db.ttl("used:ann:1"), server.db.ttl("used:ann:2"))
+
+
+def test_shorter_retention_frees_full_server(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    server, advice = start(DURABLE), section("Stored keys")
+    with closing(Seats("seats", server.url)) as seats:
+        for txid, seat in (finished := TxId.new(), "a1"), (pending := TxId.new(), "a2"):
+            assert seats.prepare(txid, seat).kind is VoteKind.YES
+        seats.commit(finished)
+        before = server.db.info()["used_memory"]
+        for _ in range(30):
+            server.db.zadd("raftcoord:seats:committed", {str(TxId.new()): finished.ms for _ in range(1_000)})
+        growth = server.db.info()["used_memory"] - before
+        assert "to 150 bytes" in advice
+        assert growth / 30_000 < 150
+        server.db.config_set("maxmemory", before + growth // 2)
+        with pytest.raises(StorageError, match="maxmemory"):
+            seats.commit(pending)
+    assert f"at least {limits.RETENTION_MS_MIN // 60_000} minutes" in advice
+    assert f"can run for {limits.TIMEOUT_MS_MAX // 60_000} minutes" in advice
+    monkeypatch.setattr(time, "time", (time.time() + 3_600).__float__)
+    with closing(Seats("seats", server.url, retention_ms=limits.RETENTION_MS_MIN)) as seats:
+        assert seats.prepared() == {pending}
+        seats.commit(pending)
+        assert seats.prepare(finished, "a3").kind is VoteKind.NO
+        with pytest.raises(NotPrepared):
+            seats.commit(finished)
+    assert (server.has_data(), sold(server)) == (True, ["a1", "a2"])
+
+
+def test_sentinel_is_refused_with_alternative(tmp_path: Path, server: Server) -> None:
+    (tmp_path / "redis.conf").touch()
+    sentinel = UserServer(tmp_path, server.program, "--sentinel")
+    with closing(sentinel.db), ExitStack() as stack:
+        stack.callback(sentinel.kill)
+        sentinel.start()
+        assert "a primary that Sentinel does not manage" in refusal(sentinel)
 
 
 def test_planned_failover_keeps_branches_through_restarts(start: Start) -> None:
