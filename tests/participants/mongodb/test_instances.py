@@ -126,9 +126,10 @@ def test_forked_process_has_its_own_sessions(server: Server) -> None:
     assert len(server.db.raftcoord_instances.distinct("sessions", STOCK)) == 2
 
 
-def test_close_leaves_no_thread(server: Server) -> None:
+@pytest.mark.parametrize("given", ["db", "url"])
+def test_close_leaves_no_thread(given: str, server: Server) -> None:
     before = set(threading.enumerate())
-    with closing(Scripted("stock", server.url)) as participant:
+    with closing(Scripted("stock", getattr(server, given))) as participant:
         assert participant.prepare(TxId.new(), None)
     assert not [each for each in set(threading.enumerate()) - before if "pymongo" not in each.name]
     until(lambda: set(threading.enumerate()) <= before, "PyMongo's threads to end")

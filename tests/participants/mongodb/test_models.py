@@ -116,7 +116,9 @@ def test_beanie(server: Server) -> None:
     asyncio.run(application())
 
 
-@pytest.mark.parametrize("stops", ["in a thread", "in the loop", "after the loop"])
+@pytest.mark.parametrize(
+    "stops", ["in a thread", pytest.param("in the loop", marks=pytest.mark.nightly), "after the loop"]
+)
 def test_beanie_is_served_from_the_application_loop(
     stops: str, server: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
