@@ -66,15 +66,24 @@ class MongoConnection:
 
     def call_bound(self, session: Any, function: Callable[[], Any]) -> Any:
         """Call ``function`` so that every operation of the client uses ``session``."""
-        if self._loop is None:
-            with session.bind(end_session=False):
-                return call_in_new_loop(function)
+        # A task that the function starts inherits the binding, and may outlive the transaction. The next
+        # transaction could then roll back its writes. So another session is bound, which shares the state of
+        # ``session`` only during the call. The two are never used at the same time.
+        bound = session.client.start_session()
+        own_state = dict(vars(bound))
+        vars(bound).update(vars(session))
 
         async def call() -> Any:
-            async with session.bind(end_session=False):
+            async with bound.bind(end_session=False):
                 return await await_result(function)
 
-        return self._run(call)
+        try:
+            if self._loop is not None:
+                return self._run(call)
+            with bound.bind(end_session=False):
+                return call_in_new_loop(function)
+        finally:
+            vars(bound).update(own_state)
 
     def _run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         if self._loop is None:

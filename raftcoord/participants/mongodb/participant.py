@@ -147,7 +147,8 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         return True, ParticipantFailed(
             f"MongoDB aborted the transaction of {self._functions[type(request)]} of participant {self._name} "
             f"{_ABORTS_MAX} times. Any failed write aborts it, so do not continue after an error such as "
-            "DuplicateKeyError. The function may also have exceeded the server's transactionLifetimeLimitSeconds"
+            "DuplicateKeyError. The function may also have blocked its event loop for seconds, or exceeded the "
+            "server's transactionLifetimeLimitSeconds"
         )
 
     def _run_transaction(self, records: MongoRecords, request: Request) -> Vote | Exception | None:

@@ -15,7 +15,7 @@ import pytest
 
 from raftcoord import LocalProtocolError, StorageError, TxId, testing
 from raftcoord._internal.user_code import start_in_thread
-from raftcoord.participants.mongodb import sessions
+from raftcoord.participants.mongodb import VoteNo, sessions
 from raftcoord.participants.serve import serve_in_thread
 from tests.participants.mongodb.support import ModelShop, Scripted, Server, check_models
 from tests.support.until import async_until, until
@@ -156,7 +156,7 @@ def test_loop_that_ends_during_reserve_gives_no_vote(server: Server) -> None:
 
         shop = await asyncio.to_thread(Shop, "shop", mongo.shop, loop=loop)
         vote = start_in_thread(lambda: shop.prepare(TxId.new(), 1))
-        await entered.wait()
+        await asyncio.wait_for(entered.wait(), 60)
         return shop, vote
 
     mongo = pymongo.AsyncMongoClient[Any](server.url)
@@ -165,3 +165,29 @@ def test_loop_that_ends_during_reserve_gives_no_vote(server: Server) -> None:
         with closing(shop), pytest.raises(StorageError, match="event loop of the MongoDB client has stopped"):
             vote.result(30)
         runner.run(mongo.close())
+
+
+def test_task_that_outlives_reserve_does_not_join_the_next_transaction(server: Server) -> None:
+    async def application() -> None:
+        may_write, tasks = asyncio.Event(), list[asyncio.Task[None]]()
+
+        async def write_later(db: Any) -> None:
+            await may_write.wait()
+            await db.audit.insert_one({})
+
+        class Shop(AsyncShop):
+            async def reserve(self, db: Any, number: int) -> None:  # type: ignore[override]
+                if number == 1:
+                    tasks.append(asyncio.create_task(write_later(db)))
+                    return
+                may_write.set()
+                await tasks[0]
+                raise VoteNo("sold out")
+
+        async with pymongo.AsyncMongoClient[Any](server.url) as mongo:
+            with closing(await asyncio.to_thread(Shop, "shop", mongo.shop, loop=asyncio.get_running_loop())) as shop:
+                assert await asyncio.to_thread(shop.prepare, TxId.new(), 1)
+                assert (await asyncio.to_thread(shop.prepare, TxId.new(), 2)).reason == "sold out"
+
+    asyncio.run(application())
+    assert server.db.audit.count_documents({}) == 1
