@@ -7,7 +7,7 @@ import concurrent.futures
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import pymongo
 from bson import DEFAULT_CODEC_OPTIONS
@@ -40,6 +40,7 @@ class MongoConnection:
 
     def __init__(self, database: Any, loop: asyncio.AbstractEventLoop | None) -> None:
         self._loop = loop
+        self.is_async = loop is not None
         self._is_own = isinstance(database, str)
         accepted: Any = str | Database if loop is None else AsyncDatabase
         if not isinstance(database, accepted):
@@ -58,6 +59,7 @@ class MongoConnection:
             )
         self.db = given.with_options(write_concern=pymongo.WriteConcern())
         self.durable = given.with_options(DEFAULT_CODEC_OPTIONS, read_concern=ReadConcern("majority"), **DURABLE)
+        self._ended_session = given.client.start_session()
 
     def call(self, operation: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         """Run one of raftcoord's own operations with a time limit, and return its result."""
@@ -66,24 +68,35 @@ class MongoConnection:
 
     def call_bound(self, session: Any, function: Callable[[], Any]) -> Any:
         """Call ``function`` so that every operation of the client uses ``session``."""
-        # A task that the function starts inherits the binding, and may outlive the transaction. The next
-        # transaction could then roll back its writes. So another session is bound, which shares the state of
-        # ``session`` only during the call. The two are never used at the same time.
-        bound = session.client.start_session()
-        own_state = dict(vars(bound))
-        vars(bound).update(vars(session))
+        if self._loop is None:
+            with self._lend(session) as lent, lent.bind(end_session=False):
+                return call_in_new_loop(function)
 
         async def call() -> Any:
-            async with bound.bind(end_session=False):
-                return await await_result(function)
+            with self._lend(session) as lent:
+                async with lent.bind(end_session=False):
+                    try:
+                        return await await_result(function)
+                    except asyncio.CancelledError as error:
+                        if cast("asyncio.Task[Any]", asyncio.current_task()).cancelling():
+                            raise
+                        raise RuntimeError("one of the function's own tasks was cancelled") from error
 
+        return self._run(call)
+
+    @contextmanager
+    def _lend(self, session: Any) -> Iterator[Any]:
+        """Yield a session that shares the state of ``session`` inside the block, and has ended afterwards.
+
+        A task that the function starts inherits the binding. It may outlive the function, as the others do when one
+        task of ``asyncio.gather`` fails. It must then write neither outside of the transaction nor in the next one.
+        """
+        lent = session.client.start_session()
+        vars(lent).update(vars(session))
         try:
-            if self._loop is not None:
-                return self._run(call)
-            with bound.bind(end_session=False):
-                return call_in_new_loop(function)
+            yield lent
         finally:
-            vars(bound).update(own_state)
+            vars(lent).update(vars(self._ended_session))
 
     def _run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         if self._loop is None:
@@ -104,13 +117,15 @@ class MongoConnection:
 
     def check_functions(self, functions: list[Any]) -> None:
         """Refuse a mix of PyMongo's two APIs. A session binds only its own, so the other would write outside of it."""
-        if any(inspect.iscoroutinefunction(inspect.unwrap(each)) != (self._loop is not None) for each in functions):
+        if any(inspect.iscoroutinefunction(inspect.unwrap(each)) != self.is_async for each in functions):
             raise LocalProtocolError(
                 "reserve, confirm and cancel must be plain functions with a URL or a Database, and `async def` with an "
                 "AsyncDatabase and its loop"
             )
 
-    def check_server(self) -> None:
+    def start(self) -> None:
+        """Finish the set-up, and refuse a server without transactions."""
+        self.call(self._ended_session.end_session)
         hello = self.call(self.durable.command, "hello")
         if "setName" not in hello and hello.get("msg") != "isdbgrid":
             raise ConfigError(

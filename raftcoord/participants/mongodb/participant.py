@@ -11,9 +11,10 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final, TypeVar
 
 import pymongo
-from pymongo.errors import ConnectionFailure, PyMongoError
+from pymongo.errors import ClientBulkWriteException, ConnectionFailure, PyMongoError
 
 from raftcoord import limits
+from raftcoord._internal.env import monotonic
 from raftcoord.core.participant import Action, BranchState
 from raftcoord.participants import votes
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, ParticipantFailed, Prepare, Request
@@ -34,6 +35,8 @@ _NO_SUCH_TRANSACTION: Final = 251
 _DUPLICATE_KEY: Final = 11000
 _ABORTS_MAX: Final = 3
 """How often a request is tried if the server has already aborted its transaction. A failover does that once."""
+_ASYNC_ABORTS_S: Final = 1.0
+"""How long an asynchronous function is tried even then. If one of its tasks has a conflict, another may fail first."""
 
 
 class MongoParticipant(OptimisticParticipant[MongoRecords]):
@@ -75,7 +78,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         try:
             mongo.check_functions([getattr(self, each) for each in self._functions.values()])
             with convert_errors():
-                mongo.check_server()
+                mongo.start()
                 self._identity = self._run_with_records(MongoRecords.create)
             self._get_sessions()  # a dead instance's transaction must end even if no request arrives
         except BaseException:
@@ -132,7 +135,9 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             return work(MongoRecords(self._mongo, self._name, self._identity, self._current_call.cluster))
 
     def _try_request(self, records: MongoRecords, request: Request) -> tuple[bool, Vote | Exception | None]:
-        for _ in range(_ABORTS_MAX):
+        tries, until = 0, monotonic() + _ASYNC_ABORTS_S * self._mongo.is_async
+        while tries < _ABORTS_MAX or monotonic() < until:
+            tries += 1
             reply = self._run_transaction(records, request)
             if not isinstance(reply, Exception) or (error := _find_driver_error(reply)) is None:
                 return True, reply
@@ -146,7 +151,7 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
                 return False, None
         return True, ParticipantFailed(
             f"MongoDB aborted the transaction of {self._functions[type(request)]} of participant {self._name} "
-            f"{_ABORTS_MAX} times. Any failed write aborts it, so do not continue after an error such as "
+            f"{tries} times. Any failed write aborts it, so do not continue after an error such as "
             "DuplicateKeyError. The function may also have blocked its event loop for seconds, or exceeded the "
             "server's transactionLifetimeLimitSeconds"
         )
@@ -216,6 +221,8 @@ def _find_driver_error(error: BaseException) -> PyMongoError | None:
     while found is not None and not isinstance(found, PyMongoError) and found not in seen:
         seen.append(found)
         found = found.__cause__ or found.__context__
+    if isinstance(found, ClientBulkWriteException) and isinstance(found.error, PyMongoError):
+        return found.error
     return found if isinstance(found, PyMongoError) else None
 
 

@@ -4,7 +4,7 @@ import asyncio
 import subprocess
 import sys
 import threading
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
 from typing import Annotated, Any
 
@@ -17,6 +17,7 @@ from raftcoord import LocalProtocolError, StorageError, TxId, testing
 from raftcoord._internal.user_code import start_in_thread
 from raftcoord.participants.mongodb import VoteNo, sessions
 from raftcoord.participants.serve import serve_in_thread
+from raftcoord.types import Vote
 from tests.participants.mongodb.support import ModelShop, Scripted, Server, check_models
 from tests.support.until import async_until, until
 
@@ -167,27 +168,59 @@ def test_loop_that_ends_during_reserve_gives_no_vote(server: Server) -> None:
         runner.run(mongo.close())
 
 
-def test_task_that_outlives_reserve_does_not_join_the_next_transaction(server: Server) -> None:
-    async def application() -> None:
-        may_write, tasks = asyncio.Event(), list[asyncio.Task[None]]()
+def vote_on(server: Server, reserve: Callable[[Any], Awaitable[None]], *, times: int = 1) -> list[Vote]:
+    class Shop(AsyncShop):
+        async def reserve(self, db: Any, number: int) -> None:  # type: ignore[override]
+            await reserve(db)
 
-        async def write_later(db: Any) -> None:
-            await may_write.wait()
-            await db.audit.insert_one({})
-
-        class Shop(AsyncShop):
-            async def reserve(self, db: Any, number: int) -> None:  # type: ignore[override]
-                if number == 1:
-                    tasks.append(asyncio.create_task(write_later(db)))
-                    return
-                may_write.set()
-                await tasks[0]
-                raise VoteNo("sold out")
-
+    async def application() -> list[Vote]:
         async with pymongo.AsyncMongoClient[Any](server.url) as mongo:
             with closing(await asyncio.to_thread(Shop, "shop", mongo.shop, loop=asyncio.get_running_loop())) as shop:
-                assert await asyncio.to_thread(shop.prepare, TxId.new(), 1)
-                assert (await asyncio.to_thread(shop.prepare, TxId.new(), 2)).reason == "sold out"
+                return [await asyncio.to_thread(shop.prepare, TxId.new(), 1) for _ in range(times)]
 
-    asyncio.run(application())
+    return asyncio.run(application())
+
+
+def test_task_that_outlives_reserve_cannot_write(server: Server) -> None:
+    may_write, tasks = asyncio.Event(), list[asyncio.Task[None]]()
+
+    async def write_later(db: Any) -> None:
+        await may_write.wait()
+        await db.audit.insert_one({})
+
+    async def reserve(db: Any) -> None:
+        if not tasks:  # asyncio.gather leaves such a task if another one fails
+            tasks.append(asyncio.create_task(write_later(db)))
+            raise VoteNo("sold out")
+        may_write.set()
+        await asyncio.wait(tasks)
+
+    assert list(map(bool, vote_on(server, reserve, times=2))) == [False, True]
+    assert isinstance(tasks[0].exception(), pymongo.errors.InvalidOperation)
+    assert server.db.audit.count_documents({}) == 0
+
+
+def test_conflict_that_another_task_hides_is_retried(server: Server) -> None:
+    async def reserve(db: Any) -> None:
+        await db.audit.insert_one({})
+
+    with server.failing("insert", mode={"times": 5}, errorCode=251):  # what the task after the conflict receives
+        assert all(vote_on(server, reserve))
     assert server.db.audit.count_documents({}) == 1
+
+
+def test_conflict_in_bulk_write_of_client_is_retried(server: Server) -> None:
+    async def reserve(db: Any) -> None:
+        await db.client.bulk_write([pymongo.InsertOne({}, namespace="shop.audit")])
+
+    with server.failing("bulkWrite", mode={"times": 1}, errorCode=112):
+        assert all(vote_on(server, reserve))
+    assert server.db.audit.count_documents({}) == 1
+
+
+def test_cancelled_task_is_a_failure_of_the_function(server: Server) -> None:
+    async def reserve(db: Any) -> None:
+        (task := asyncio.create_task(asyncio.sleep(60))).cancel()
+        await task
+
+    assert "own tasks was cancelled" in vote_on(server, reserve)[0].reason
