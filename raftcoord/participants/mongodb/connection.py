@@ -131,7 +131,7 @@ class MongoConnection:
             raise ConfigError(
                 "this MongoDB server is standalone, and has no transactions. Make it a replica set of one, which keeps "
                 "its data: restart it with the same directory and `--replSet rs0` (with authentication, also "
-                "`--keyFile`), and run `rs.initiate()` in mongosh"
+                "`--keyFile`), run `rs.initiate()` in mongosh, and restart this service"
             )
 
     def close(self) -> None:

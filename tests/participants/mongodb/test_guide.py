@@ -131,6 +131,8 @@ def test_service_sells_refuses_and_cancels(
     server.db.stock.insert_one({"_id": "tea", "left": 5})
     with service(tmp_path, block("python", "# stock.py: a service on MongoDB")) as process:
         until(lambda: client.submit({"stock": {"item": "coffee", "amount": 1}}).reason == "sold out")
+        assert not client.submit({"stock": {"item": "tea", "amount": -100}})
+        assert not client.submit({"stock": {"item": {"$ne": ""}, "amount": 1}})
         with pytest.raises(ZeroDivisionError), client.transaction() as tx:  # noqa: PT012
             tx.call("stock", {"item": "tea", "amount": 5})
             assert server.db.stock.find_one("tea")["left"] == 0
