@@ -400,8 +400,9 @@ def test_once_sends_each_existing_message_at_most_once(shop: Shop, status: int) 
 
     class Target(BaseHTTPRequestHandler):
         def do_POST(self) -> None:
-            received.append(is_bad := b"message-bad" in self.rfile.read(int(self.headers["Content-Length"])))
-            if is_bad:
+            body = self.rfile.read(int(self.headers["Content-Length"]))
+            received.append(is_bad := b"message-bad" in body)
+            if b"message-bad-last" in body:
                 shop.order("message-new")
             self.send_response(status if is_bad else 204)
             self.send_header("Content-Length", "0")
@@ -409,15 +410,17 @@ def test_once_sends_each_existing_message_at_most_once(shop: Shop, status: int) 
 
         def log_message(self, *_: Any) -> None: ...
 
-    shop.order("message-bad", *(f"message-{number}" for number in range(40)))
+    # One bad message is the newest, so that SQLite does not give a deleted message's number to the new one.
+    shop.order("message-bad", *(f"message-{number}" for number in range(40)), "message-bad-last")
     with ThreadingHTTPServer(("127.0.0.1", 0), Target) as server:
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             assert process(*ONCE, "--to", f"orders=http://127.0.0.1:{server.server_port}/").code == 0
         finally:
             server.shutdown()
-    assert sorted(received) == [*[False] * 40, True]
-    assert shop.sql("SELECT message_key FROM {}rc_outbox ORDER BY number") == [("message-bad",), ("message-new",)]
+    assert sorted(received) == [*[False] * 40, True, True]
+    left = {key for (key,) in shop.sql("SELECT message_key FROM {}rc_outbox")}
+    assert left == {"message-bad", "message-bad-last", "message-new"}
 
 
 @pytest.mark.nightly
