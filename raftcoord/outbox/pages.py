@@ -61,6 +61,8 @@ class MessagePager:
         self._exhausted: frozenset[str] = frozenset()
         """The keys that the last read left out, if it reached the end of the table."""
         self._repeat_at = 0.0
+        self.has_skipped_read = False
+        """Whether the last page was empty for another reason than a lack of messages."""
 
     def exclude_new_messages(self) -> None:
         """Limit the pages to the messages that exist now."""
@@ -82,6 +84,7 @@ class MessagePager:
         first message. ``now`` is the monotonic time in seconds.
         """
         self._move_floor(held, now)
+        self.has_skipped_read = True
         if self._exhausted and now < self._repeat_at and self._exhausted.issubset(without):
             return []
         began = time.monotonic()
@@ -90,6 +93,7 @@ class MessagePager:
         if not self._has_floor_row():
             self._floor = None
             return []
+        self.has_skipped_read = False
         self._exhausted = frozenset(without if len(page) < self.rows else ())
         return page
 

@@ -197,7 +197,9 @@ class OutboxRelay:
                     "outbox topic %s: the target is busy, so the other messages wait for the next run", self.topic
                 )
                 return
-            if self._is_once and not self._sending and paused_until <= read_at:
+            is_full = len(self._held) >= self._bounds.held_keys_max
+            has_read = paused_until <= read_at and not pages.has_skipped_read
+            if self._is_once and not self._sending and (has_read or is_full):
                 return
             if not has_more or self._adapter.has_batches:  # a read during a batch would have to leave out all its keys
                 self._wait_for_progress()

@@ -413,12 +413,13 @@ def test_once_sends_each_existing_message_at_most_once(shop: Shop, status: int) 
     # One bad message is the newest, so that SQLite does not give a deleted message's number to the new one.
     shop.order("message-bad", *(f"message-{number}" for number in range(40)), "message-bad-last")
     with ThreadingHTTPServer(("127.0.0.1", 0), Target) as server:
+        server.socket.listen(128)  # a connection that overflows the default backlog may be reset
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
-            assert process(*ONCE, "--to", f"orders=http://127.0.0.1:{server.server_port}/").code == 0
+            done = process(*ONCE, "--to", f"orders=http://127.0.0.1:{server.server_port}/")
         finally:
             server.shutdown()
-    assert sorted(received) == [*[False] * 40, True, True]
+    assert (done.code, sorted(received)) == (0, [*[False] * 40, True, True]), done
     left = {key for (key,) in shop.sql("SELECT message_key FROM {}rc_outbox")}
     assert left == {"message-bad", "message-bad-last", "message-new"}
 
