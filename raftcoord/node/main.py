@@ -384,7 +384,7 @@ def open_http_port(node: Node, config: Config, trust: Authenticator | None = Non
         ) from None
     # The client needs its own keyring. It reloads changed files by itself. With a shared keyring, the node would not
     # notice which certificates were revoked.
-    keyring = None if trust is None else Keyring(trust.keyring.path)
+    keyring = None if trust is None else Keyring(trust.keyring.path, lists=trust.keyring.lists)
     return HttpPort(node.config.listens_at(address), node, load_cluster_nodes(config, keyring), trust)
 
 

@@ -6,7 +6,6 @@ With TLS, every caller must prove its identity. The table of operations defines 
 from __future__ import annotations
 
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -27,7 +26,7 @@ class Authenticator:
     """
 
     def __init__(self, directory: Path, config: Config, name: str) -> None:
-        self.keyring: Final = Keyring(require_credentials_file(directory, Principal(Role.NODE, name)))
+        self.keyring: Final = Keyring(require_credentials_file(directory, Principal(Role.NODE, name)), lists=directory)
         held = self.keyring.held
         if held.cluster != config.cluster:
             raise ConfigError(f"{self.keyring.path} is for cluster {held.cluster!r}, but this is {config.cluster!r}")
@@ -46,11 +45,8 @@ class Authenticator:
         return before == self._polled != self._loaded
 
     def _stat_files(self) -> list[object]:
-        found: list[object] = []
-        for path in (self.keyring.path, self._directory / issued.REVOKED, self._directory / issued.TOKENS):
-            with suppress(ConfigError):
-                found.append(file_stamp(path))
-        return found
+        lists = (self._directory / issued.REVOKED, self._directory / issued.TOKENS)
+        return [file_stamp(path) for path in (*self.keyring.files, *lists)]
 
     def revoke(self, lines: Iterable[str]) -> None:
         """Add ``lines`` to the ``revoked`` file, and reload the credentials.

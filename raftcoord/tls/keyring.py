@@ -4,6 +4,9 @@ They are in one file, which is always replaced as a whole: the private key, the 
 or a token and the authorities. Only the owner of the file may read it. The file ``revoked`` next to it lists
 certificates that are refused although they have not expired.
 
+They can also be in a directory with the files of a Kubernetes TLS Secret: tls.crt, tls.key and ca.crt. ``revoked`` is
+then in that directory.
+
 New credentials are tested before they are used: if other processes would refuse them, they are refused here, with the
 reason. If ``reload`` raises an error, the earlier credentials stay in use. Open connections end when ``check`` refuses
 their certificate.
@@ -39,6 +42,9 @@ log: Final = logging.getLogger("raftcoord.tls")
 
 CREDENTIALS_ENV_VAR: Final = "RAFTCOORD_CREDENTIALS"
 """The environment variable with the path of a client's or participant's credentials file."""
+
+SECRET_FILES: Final = ("tls.crt", "tls.key", "ca.crt")
+"""The files of a TLS Secret: the certificate with its intermediates, the key, and the trusted authorities."""
 
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
 _PROGRAM_ROLES: Final = (Role.OPERATOR, Role.CLIENT, Role.OBSERVER)
@@ -79,16 +85,18 @@ class Credentials:
 
 
 class Keyring:
-    """Loads and reloads the credentials file at ``path``. Raises ConfigError if it is unusable.
+    """Loads and reloads the credentials file or directory at ``path``. Raises ConfigError if it is unusable.
 
-    With ``warns``, a warning is logged if the credentials expire soon.
+    With ``warns``, a warning is logged if the credentials expire soon. ``lists`` is the directory with ``revoked``, if
+    that file is not with the credentials.
     """
 
-    def __init__(self, path: Path, *, warns: bool = True) -> None:
+    def __init__(self, path: Path, *, warns: bool = True, lists: Path | None = None) -> None:
         self.path: Final = path
-        self._seen = self._file_stamps()
-        self.held = _load_credentials(path)
-        self.revoked = self._read_revoked()
+        is_secret = os.path.isdir(path)  # noqa: PTH112 - Path.is_dir can raise PermissionError
+        self.files: Final = [path / name for name in SECRET_FILES] if is_secret else [path]
+        self.lists: Final = lists or self.files[0].parent
+        self.held, self.revoked, self._seen = self._load()
         if self.held.serial in self.revoked:
             raise ConfigError(f"{path} cannot be used: it was revoked; {_RENEW_HINT} {self.held.principal}")
         self._last_error = ""
@@ -120,10 +128,9 @@ class Keyring:
 
     def reload(self) -> None:
         """Reload the credentials and revocation list if either has changed. On ConfigError, keep the old ones."""
-        seen = self._file_stamps()
-        if seen == self._seen:
+        if self._file_stamps() == self._seen:
             return
-        revoked, made = self._read_revoked(), _load_credentials(self.path)
+        made, revoked, seen = self._load()
         if (made.principal, made.cluster) != (self.held.principal, self.held.cluster):
             raise ConfigError(
                 f"{self.path} is for {made.principal} in cluster {made.cluster} now, and was for {self.held.principal} "
@@ -142,13 +149,22 @@ class Keyring:
         if proof.expires_s * 1000 <= wall_ms():
             raise NotTrusted(f"its certificate has expired; {_RENEW_HINT} {proof.principal}")
 
-    def _file_stamps(self) -> tuple[object, object]:
-        """Return the ``file_stamp`` of the credentials file and of the revocation list (None if it is missing)."""
-        revoked = self.path.with_name(issued.REVOKED)
-        return file_stamp(self.path), file_stamp(revoked) if revoked.exists() else None
+    def _file_stamps(self) -> list[object]:
+        return [file_stamp(path) for path in (*self.files, self.lists / issued.REVOKED)]
 
-    def _read_revoked(self) -> dict[str, issued.IssuedCredential]:
-        return {each.id: each for each in issued.read(self.path.parent, issued.REVOKED)}
+    def _load(self) -> tuple[Credentials, dict[str, issued.IssuedCredential], list[object]]:
+        """Return the credentials, the revocation list and their stamps. Start again if a file changes in between."""
+        while True:
+            seen = self._file_stamps()
+            try:
+                made = _load_credentials(self.path) if self.files == [self.path] else _load_secret(self.path)
+                revoked = {each.id: each for each in issued.read(self.lists, issued.REVOKED)}
+            except ConfigError:
+                if seen == self._file_stamps():
+                    raise
+            else:
+                if seen == self._file_stamps():
+                    return made, revoked, seen
 
     def refresh(self) -> None:
         """Reload, but log each new error instead of raising it. Used by processes that receive no reload signal."""
@@ -217,9 +233,8 @@ class Keyring:
 
 def _parse_identity(principal: Principal, certificate: Mapping[str, Any]) -> VerifiedIdentity:
     expires_s = float(ssl.cert_time_to_seconds(certificate["notAfter"]))
-    return VerifiedIdentity(
-        principal, _common_name(certificate["issuer"]), expires_s, issued.serial_id(certificate["serialNumber"])
-    )
+    authority = _common_name(certificate.get("authority", certificate["issuer"]))
+    return VerifiedIdentity(principal, authority, expires_s, issued.serial_id(certificate["serialNumber"]))
 
 
 def _require_server_context(context: ssl.SSLContext | None) -> ssl.SSLContext:
@@ -266,17 +281,37 @@ def _warn_if_node_expiring(node: Principal, expires_s: float) -> None:
 # -- reading ------------------------------------------------------------------------------------------------------
 
 
-def file_stamp(path: Path) -> tuple[int, int, int]:
-    """Return the file's inode, modification time and size, for detecting changes. Raises ConfigError."""
+def file_stamp(path: Path) -> tuple[int, ...] | None:
+    """Return a value that changes with the file's content or mode, or None if the file is not accessible."""
     try:
         status = path.stat()
-    except OSError as error:
-        raise _unreadable_error(path, error) from None
-    return status.st_ino, status.st_mtime_ns, status.st_size
+    except OSError:
+        return None
+    return status.st_ino, status.st_mtime_ns, status.st_size, status.st_mode
 
 
 def _unreadable_error(path: Path, error: OSError) -> ConfigError:
     return ConfigError(f"the credentials {path} cannot be read: {error.strerror}; {_RENEW_HINT}")
+
+
+def _find_certificates(text: str) -> list[str]:
+    return [found[0] for found in _PEM_BLOCK.finditer(text) if found[1] == "CERTIFICATE"]
+
+
+def _load_secret(directory: Path) -> Credentials:
+    """Load the files of a TLS Secret."""
+    chain, key, trusted = (directory / name for name in SECRET_FILES)
+    try:
+        chain.stat()  # OpenSSL's error would not name the file
+        if mode := permissions.get_insecure_secret_mode(key):
+            raise ConfigError(
+                f"{key} contains a secret, and other users than its owner can access it ({mode}): "
+                f"{permissions.chmod_command(key)}"
+            )
+        authorities = _find_certificates(normalize_lines(trusted.read_bytes(), trusted))
+        return _load_certificate_credentials(authorities, chain, key)
+    except (OSError, NotTrusted) as error:
+        raise ConfigError(f"{directory} cannot be used: {error}") from None
 
 
 def _load_credentials(path: Path) -> Credentials:
@@ -294,12 +329,13 @@ def _load_credentials(path: Path) -> Credentials:
     text = normalize_lines(raw, path) if len(raw) <= CREDENTIALS_BYTES_MAX else ""
     if not text:
         raise ConfigError(f"{path} contains no credentials; {_RENEW_HINT}")
-    blocks = [(found[1], found[0]) for found in _PEM_BLOCK.finditer(text)]
-    certificates = [block for kind, block in blocks if kind == "CERTIFICATE"]
+    certificates = _find_certificates(text)
     token = "" if text.startswith("-----") else text.partition("\n")[0]
     try:
         return (
-            _load_token_credentials(token, certificates) if token else _load_certificate_credentials(path, certificates)
+            _load_token_credentials(token, certificates)
+            if token
+            else _load_certificate_credentials(certificates[1:], path, path)
         )
     except ssl.SSLError as error:
         if not token and _has_unsupported_formatting(raw):
@@ -343,13 +379,12 @@ def _load_token_credentials(token: str, authorities: list[str]) -> Credentials:
     return Credentials(principal, cluster, 0.0, _authority_names(dialing), dialing, token=token)
 
 
-def _load_certificate_credentials(path: Path, certificates: list[str]) -> Credentials:
-    authorities = certificates[1:]
-    dialing = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, authorities, path)
-    nodes = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, path)
-    clients = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, path)
+def _load_certificate_credentials(authorities: list[str], chain: Path, key: Path) -> Credentials:
+    dialing = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, authorities, (chain, key))
+    nodes = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, (chain, key))
+    clients = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, (chain, key))
     clients.verify_mode = ssl.CERT_OPTIONAL
-    own = _test_certificate(path, nodes)
+    own = _test_certificate((chain, key), nodes)
     principal, cluster = extract_principal(own)
     proof = _parse_identity(principal, own)
     return Credentials(
@@ -365,7 +400,7 @@ def _load_certificate_credentials(path: Path, certificates: list[str]) -> Creden
     )
 
 
-def _create_ssl_context(protocol: int, authorities: list[str], own: Path | None = None) -> ssl.SSLContext:
+def _create_ssl_context(protocol: int, authorities: list[str], own: tuple[Path, Path] | None = None) -> ssl.SSLContext:
     if not authorities:
         raise NotTrusted(f"it names no trusted authority below the certificate or the token; {_RENEW_HINT}")
     made = ssl.SSLContext(protocol)
@@ -376,7 +411,7 @@ def _create_ssl_context(protocol: int, authorities: list[str], own: Path | None 
         made.num_tickets = 0  # a resumed session would not send a certificate
     made.load_verify_locations(cadata="\n".join(authorities))
     if own is not None:
-        made.load_cert_chain(own, password="")  # without a password, OpenSSL would ask for one at the terminal
+        made.load_cert_chain(*own, password="")  # without a password, OpenSSL would ask for one at the terminal
     return made
 
 
@@ -394,8 +429,8 @@ def _common_name(parts: Any) -> str:
     return str(dict(pair for part in parts for pair in part).get("commonName", "?"))
 
 
-def _test_certificate(path: Path, accepting: ssl.SSLContext) -> dict[str, Any]:
-    """Test the certificate at ``path`` by presenting it as a client in an in-memory TLS handshake.
+def _test_certificate(own: tuple[Path, Path], accepting: ssl.SSLContext) -> dict[str, Any]:
+    """Test a certificate and its key by presenting them as a client in an in-memory TLS handshake.
 
     Return the certificate's fields, as parsed by the server side. If the handshake fails, raise NotTrusted with the
     reason why a peer would refuse the certificate.
@@ -403,7 +438,7 @@ def _test_certificate(path: Path, accepting: ssl.SSLContext) -> dict[str, Any]:
     client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     client_context.check_hostname = False
     client_context.verify_mode = ssl.CERT_NONE
-    client_context.load_cert_chain(path, password="")
+    client_context.load_cert_chain(*own, password="")
     seen: list[Mapping[str, Any] | None] = []
     ends = (
         TlsSession(client_context, lambda _: None, accepts=False),
@@ -424,7 +459,7 @@ def _test_certificate(path: Path, accepting: ssl.SSLContext) -> dict[str, Any]:
 def require_credentials_file(directory: Path, principal: Principal) -> Path:
     """Return the file with the credentials of ``principal`` in ``directory``. Raises ConfigError if it is missing."""
     stem = f"{principal.role.value}.{principal.name}"
-    for path in (directory / f"{stem}.pem", directory / f"{stem}.token"):
+    for path in (directory / f"{stem}.pem", directory / f"{stem}.token", directory / stem):
         if path.exists():
             return path
     raise ConfigError(f"there is no certificate {directory / stem}.pem; issue it: raftcoord certs issue {principal}")
@@ -467,7 +502,8 @@ def node_credentials(directory: Path | None) -> Path | None:
 
 
 def _files_for_role(directory: Path, role: Role) -> list[Path]:
-    return sorted(path for path in directory.glob(f"{role.value}.*") if path.suffix in (".pem", ".token"))
+    paths = [path for path in directory.glob(f"{role.value}.*") if path.suffix in (".pem", ".token")]
+    return sorted(paths) or sorted(path.parent for path in directory.glob(f"{role.value}.*/{SECRET_FILES[0]}"))
 
 
 def resolve_credentials_file(directory: Path | None, principal: Principal | None = None) -> Path | None:

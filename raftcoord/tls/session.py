@@ -176,13 +176,21 @@ class TlsSession:
         except ssl.SSLError as error:
             raise NotTrusted(_describe_error(error)) from None
         try:
-            self._proven = self._prove(self._tls.getpeercert())
+            self._proven = self._prove(self._peer_certificate())
         except NotTrusted as error:
             if not self._accepts:
                 raise
             self._proven = error
         self.is_open = True
         return True
+
+    def _peer_certificate(self) -> dict[str, Any] | None:
+        """Return the fields of the peer's certificate. "authority" is the subject at the trusted end of its chain."""
+        if not (fields := self._tls.getpeercert()):
+            return None
+        # The public get_verified_chain needs Python 3.13, and does not parse the certificates.
+        chain = self._tls._sslobj.get_verified_chain()  # type: ignore[attr-defined]
+        return {**fields, "authority": chain[-1].get_info()["subject"]}
 
     def _receive(self, data: bytes) -> bytes:
         self._incoming.write(data)
