@@ -130,6 +130,12 @@ def parse_abort_cause(value: object) -> AbortCause:
     return _CAUSES_BY_VALUE.get(value, AbortCause.OTHER) if isinstance(value, str) else AbortCause.OTHER
 
 
+NO_LEDGER_ADVICE: Final = (
+    "this node has no ledger, and does not create one (--no-founding). If other nodes have the ledger, add or replace "
+    "this node. If all nodes have lost their data, run `raftcoord restore`. Only for a new installation, run "
+    "`raftcoord found`"
+)
+
 CODE_LENGTH_MAX: Final = 40
 CODE_PATTERN: Final = f"[A-Za-z0-9][A-Za-z0-9._-]{{0,{CODE_LENGTH_MAX - 1}}}"
 _CODE_REGEX: Final = re.compile(CODE_PATTERN)

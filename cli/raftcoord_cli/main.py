@@ -34,6 +34,7 @@ _SECTIONS: Final = {
         "doctor": "doctor",
         "node": "node",
         "certs": "certs",
+        "found": "node",
         "backup": "backup",
         "restore": "backup",
         "recover": "backup",

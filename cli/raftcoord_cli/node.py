@@ -14,6 +14,7 @@ import click
 from raftcoord_cli.joining import invite, join
 from raftcoord_cli.options import (
     CommandGroup,
+    FiniteFloatRange,
     Output,
     complete_node_name,
     confirm,
@@ -131,8 +132,13 @@ def logs(name: str, lines: int, follow: bool, config: Config, output: Output) ->
 
 @node.command()
 @click.argument("name", default="", shell_complete=complete_node_name)
+@click.option(
+    "--no-founding",
+    is_flag=True,
+    help="Do not create a new ledger until `raftcoord found` is run. An empty node can still be added or replaced.",
+)
 @with_cluster
-def run(name: str, config: Config, output: Output) -> None:
+def run(name: str, no_founding: bool, config: Config, output: Output) -> None:
     """Run node NAME in the foreground until Ctrl-C or SIGTERM.
 
     Use this command under a service manager or in a container. The node logs to stderr, and prints one line on stdout
@@ -149,7 +155,7 @@ def run(name: str, config: Config, output: Output) -> None:
         raise click.UsageError(f"missing argument 'NAME'; the nodes are {', '.join(names)}")
     name = name or names[0]
     _check_node_is_local(config, name)
-    run(config, name, lambda ready: output.print_line({"node": name, "ready": True}, ready))
+    run(config, name, lambda ready: output.print_line({"node": name, "ready": True}, ready), no_founding=no_founding)
 
 
 node.add_command(invite)
@@ -226,6 +232,31 @@ def replace(name: str, yes: bool, why: str, config: Config, output: Output) -> N
     confirm(f"replace node {name} and abandon its old data permanently?", yes)
     with connect(config, "replace") as client:
         _wait_until_voter(client, name, client.replace_node(name, why=why, timeout=_TIMEOUT_S), output)
+
+
+@click.command()
+@click.option(
+    "--timeout",
+    type=FiniteFloatRange(0, 86_400),
+    default=300.0,
+    help="How long to wait for the nodes and for a leader, in seconds. [default: 300]",
+)
+@with_cluster
+def found(timeout: float, config: Config, output: Output) -> None:
+    """Create an empty ledger on nodes that run with --no-founding.
+
+    Run this command once, for a new installation. It waits until all nodes in cluster.yaml respond, and changes nothing
+    if one of them has a ledger. If the nodes have lost their data, use `raftcoord restore` instead, because an empty
+    ledger cannot finish the earlier transactions.
+    """
+    from raftcoord.admin.founding import found_ledger
+
+    with connect(config, "found") as client:
+        cluster, is_new = found_ledger(client, timeout, output.print_progress)
+    output.print_result(
+        {"cluster": cluster, "created": is_new},
+        f"created the ledger of cluster {cluster}" if is_new else f"cluster {cluster} exists; nothing was changed",
+    )
 
 
 @click.command()

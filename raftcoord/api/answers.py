@@ -142,6 +142,7 @@ class NodeStatus(TypedDict, total=False):
         resources: The databases in the node's cluster.yaml.
         reports: The latest reports from resolvers and participants; see problems.py.
         absent: Known participants that are not connected to this node. A long list may be truncated.
+        awaits_founding: Whether the node has no data, and creates a ledger only after `raftcoord found`.
     """
 
     node: str
@@ -170,6 +171,7 @@ class NodeStatus(TypedDict, total=False):
     durations: list[int]
     peers: dict[str, PeerStatus]
     epoch: int
+    awaits_founding: bool
     former_members: list[str]
     members: list[dict[str, Any]]
     wall_ms: int

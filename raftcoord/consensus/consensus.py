@@ -34,6 +34,7 @@ from raftcoord.core.tables.decisions import Decide, DecideResult
 from raftcoord.core.tables.members import ClusterMembers, Member, Members, format_members
 from raftcoord.core.tables.table import Command, TableChange
 from raftcoord.errors import (
+    NO_LEDGER_ADVICE,
     ConfigError,
     Halt,
     RaftcoordError,
@@ -79,7 +80,8 @@ class Consensus:
     holds the node's certificates, or is None without TLS.
 
     ``known`` lists the members of an existing cluster. If it is given, a node without data dials these members instead
-    of the nodes in cluster.yaml, and does not create a new cluster.
+    of the nodes in cluster.yaml, and does not create a new cluster. With ``no_founding``, a node without data creates
+    one only after ``allow_founding``.
     """
 
     def __init__(
@@ -94,6 +96,7 @@ class Consensus:
         bounds: NodeBounds = NodeBounds(),
         keyring: Keyring | None = None,
         known: Sequence[NodeConfig] = (),
+        no_founding: bool = False,
     ) -> None:
         self._loop = asyncio.get_running_loop()
         self._name = name
@@ -124,6 +127,7 @@ class Consensus:
             on_change=self._on_identities_changed,
             now=self._loop.time,
             may_found=not known,
+            is_held=no_founding and not self.ledger.cluster,  # the ledger of an early release has no members yet
         )
         self._news = asyncio.Event()
         self._peers = Peers(config, name, env, boot, self, lambda: self.ledger, self._identities, keyring)
@@ -190,7 +194,9 @@ class Consensus:
         """
         if self._legacy_data_error:
             raise ConfigError(self._legacy_data_error)
-        if awaited := self._identities.waiting_for:
+        if self.awaits_founding:
+            log.warning("%s: %s", self._name, NO_LEDGER_ADVICE)
+        elif awaited := self._identities.waiting_for:
             log.info("%s: does not take part before it has connected to each of %s", self._name, ", ".join(awaited))
         await self._peers.start()
         try:
@@ -218,6 +224,17 @@ class Consensus:
             raise ConfigError(self._identities.config_conflict)
         if self.is_config_outdated:
             log.info("%s: the members have changed, so cluster.yaml only supplies addresses", self._name)
+
+    @property
+    def awaits_founding(self) -> bool:
+        """Whether this node has no data, and takes part in a founding only after ``allow_founding``."""
+        return self._identities.is_held
+
+    def allow_founding(self) -> None:
+        """Let this node take part in creating a new ledger. Does nothing if it has one."""
+        if self.awaits_founding:
+            log.info("%s: was told to create a new ledger", self._name)
+            self._identities.allow_founding()
 
     @property
     def is_config_outdated(self) -> bool:

@@ -23,6 +23,10 @@ rejected by all others, because they have its former identity on disk. Until the
 takes part only when it has met all others itself, and a later membership is created only when the confirmed one is
 committed.
 
+Why ``--no-founding`` prevents a second ledger. A node that is held stores no identity, so no node can meet it, and a
+founding needs all nodes. A stored identity therefore shows that the node was released, and it is not held again after a
+restart: the others may have founded the cluster with it. Joining does not use stored identities.
+
 Why joining is safe. A set that another node reports may not be committed. So the new node answers vote requests and
 accepts entries, but does not start an election before its own log contains the members. It begins as a learner, so it
 counts for no majority before a leader has seen that it has all entries.
@@ -156,6 +160,7 @@ class Identities:
         joined: The membership that the node joined with, regardless of later log entries.
         on_change: Called when there is data to store, or a new peer was met.
         may_found: False if the cluster is known to exist, so that wiped nodes do not found a second one.
+        is_held: True if the node must not take part in a founding before ``allow_founding`` is called.
     """
 
     def __init__(
@@ -170,7 +175,9 @@ class Identities:
         on_change: Callable[[], None],
         now: Callable[[], float] = lambda: 0.0,
         may_found: bool = True,
+        is_held: bool = False,
     ) -> None:
+        self._is_held = is_held and not known
         self._may_found: Final = may_found
         self.own: Final = own
         self.name: Final = name
@@ -200,9 +207,19 @@ class Identities:
         return [] if self.members is not None else sorted(self._others - self._met)
 
     @property
+    def is_held(self) -> bool:
+        """Whether this node has no data, and takes part in a founding only after ``allow_founding``."""
+        return self._is_held and self.members is None and self.reported is None
+
+    def allow_founding(self) -> None:
+        """Let this node take part in a founding."""
+        self._is_held = False
+        self._on_change()
+
+    @property
     def founding_members(self) -> Members | None:
         """The initial membership, if this node may create it now. Raises ConfigError if there are too many nodes."""
-        if self.members is not None or self._met < self._others or self._unsaved:
+        if self.members is not None or self._is_held or self._met < self._others or self._unsaved:
             return None
         all_known = {**self._known, self.name: self.own}
         return make_initial_members(
@@ -217,7 +234,8 @@ class Identities:
     @property
     def has_pending_changes(self) -> bool:
         """Whether there is data to store, or this node can now found the cluster."""
-        return bool(self._unsaved) or self.invitation is not None or (self.members is None and not self.waiting_for)
+        can_found = self.members is None and not self._is_held and not self.waiting_for
+        return bool(self._unsaved) or self.invitation is not None or can_found
 
     @property
     def config_conflict(self) -> str:
@@ -383,6 +401,8 @@ class Identities:
                 return
         if not self._may_found:
             raise ConfigError(f"neither node {name} nor node {self.name} has the data of the cluster")
+        if self._is_held:
+            raise ConfigError(f"node {self.name} has no ledger, and waits for `raftcoord restore` or `raftcoord found`")
         if set(intro.names) != set(self._file) or name not in self._others:
             raise ConfigError(
                 f"node {name} was started for the nodes {', '.join(intro.names)}, and node {self.name} for "

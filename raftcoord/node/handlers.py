@@ -381,6 +381,10 @@ class RequestHandlers:
 
         change_members(self._replica, self._node, request.step, request.node, deadline, on_changed)
 
+    def found(self, request: operations.EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
+        self._replica.allow_founding()
+        answer(None)
+
     def record_invitation(self, request: operations.RecordInvitationRequest, caller: Caller, answer: OnAnswer) -> None:
         """Write an invitation to the audit log. Unlike other audited actions, this fails unless the entry commits."""
         what = format_invitation_entry(request, self._replica.ledger)
@@ -456,6 +460,7 @@ class RequestHandlers:
             "durations": list(self._transactions.durations.counts),
             "peers": replica.peers_status(),
             **_build_members_status(replica, replica.members),
+            "awaits_founding": replica.awaits_founding,
             "wall_ms": self._env.wall_ms(),
             **self._about(),
         }

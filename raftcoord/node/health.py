@@ -27,6 +27,7 @@ def check_node(arguments: Sequence[str]) -> None:
     parser.add_argument("name", nargs="?")
     parser.add_argument("-c", "--config", default=os.environ.get("RAFTCOORD_CONFIG") or "cluster.yaml")
     parser.add_argument("-o", "--output")
+    parser.add_argument("--no-founding", action="store_true")
     given = parser.parse_args(arguments)
     config = Config.load(given.config)
     node = config.node(given.name) if given.name else local_nodes(config)[0]

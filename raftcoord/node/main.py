@@ -170,11 +170,18 @@ def main(argv: list[str], overrides: Overrides = NO_OVERRIDES) -> int:
     return 0
 
 
-def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: Overrides = NO_OVERRIDES) -> None:
+def run(
+    config: Config,
+    name: str,
+    on_ready: Callable[[str], None],
+    overrides: Overrides = NO_OVERRIDES,
+    *,
+    no_founding: bool = False,
+) -> None:
     """Run node ``name`` in this process, blocking until SIGTERM or SIGINT.
 
     ``on_ready`` receives the readiness message, and logs go to stderr. Raises RaftcoordError if the node cannot run. A
-    halt ends the process.
+    halt ends the process. With ``no_founding``, an empty node creates a ledger only after `raftcoord found`.
     """
     node = config.node(name)
     check_machine(config, node)
@@ -208,7 +215,7 @@ def run(config: Config, name: str, on_ready: Callable[[str], None], overrides: O
             progress.stop()
             on_ready(line)
 
-        loops.run(_serve(config, node.name, db, ready, overrides, manager))
+        loops.run(_serve(config, node.name, db, ready, overrides, manager, no_founding))
 
 
 def _refresh_members(config: Config, name: str) -> None:
@@ -290,6 +297,7 @@ async def _serve(
     on_ready: Callable[[str], None],
     overrides: Overrides,
     manager: SystemdNotifier,
+    no_founding: bool,
 ) -> None:
     loop = asyncio.get_running_loop()
     stop_requested = asyncio.Event()
@@ -308,7 +316,15 @@ async def _serve(
     keyring = None if trust is None else trust.keyring
     known = known_members.load_members(config) if known_members.uses_invitations(config) else ()
     consensus = Consensus(
-        config, config.node(name).name, db, env, on_halt=halt, bounds=overrides.bounds, keyring=keyring, known=known
+        config,
+        config.node(name).name,
+        db,
+        env,
+        on_halt=halt,
+        bounds=overrides.bounds,
+        keyring=keyring,
+        known=known,
+        no_founding=no_founding,
     )
     if known:
         _check_ledger_identity(config, name, consensus)

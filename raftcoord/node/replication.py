@@ -93,6 +93,13 @@ class ReplicatedLedger(Protocol):
         """The latest cluster membership that this node has, or None before the cluster is founded."""
 
     @property
+    def awaits_founding(self) -> bool:
+        """Whether this node has no data, and takes part in a founding only after ``allow_founding``."""
+
+    def allow_founding(self) -> None:
+        """Let this node take part in creating a new ledger. Does nothing if it has one."""
+
+    @property
     def on_members_change(self) -> list[Callable[[], None]]:
         """Callbacks for an applied membership change or a member's new addresses."""
 

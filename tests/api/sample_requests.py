@@ -57,6 +57,7 @@ GIVEN: dict[str, tuple[tuple[Any, ...], list[Any]]] = {
     ),
     "revocations": ((), []),
     "revoke": (([],), [[]]),
+    "found": ((), []),
     "record_invitation": (("n4", "invited"), ["n4", "invited"]),
     "change_members": (("add", "n4"), ["add", "n4"]),
     "lower_horizon": (("ann", 0), ["ann", 0]),

@@ -77,6 +77,7 @@ class Cluster:
     def __init__(self, config: Config, bounds: NodeBounds = NodeBounds()) -> None:
         self.config = config
         self.bounds = bounds
+        self.no_founding = False
         self.nodes: dict[str, Consensus] = {}
         self.dbs: dict[str, NodeDb] = {}
         self.halted: list[tuple[str, Exception]] = []
@@ -96,7 +97,16 @@ class Cluster:
             def on_halt(error: Exception, name: str = name) -> None:
                 self.halted.append((name, error))
 
-            node = Consensus(config, NodeName(name), db, env, on_halt=on_halt, runner=runner, bounds=self.bounds)
+            node = Consensus(
+                config,
+                NodeName(name),
+                db,
+                env,
+                on_halt=on_halt,
+                runner=runner,
+                bounds=self.bounds,
+                no_founding=self.no_founding,
+            )
             self.nodes[name], self.dbs[name] = node, db
             await node.start()
 

@@ -133,6 +133,11 @@ class LocalConsensus:
         term, command = self.log.entries[index - 1]
         return term, () if command is None else (command,)
 
+    awaits_founding = False
+
+    def allow_founding(self) -> None:
+        pass
+
     def peers_status(self) -> dict[NodeName, dict[str, Any]]:
         others = [node.name for node in self.log.nodes if node is not self]
         return {name: {"up": True, "match": None, "refused": ""} | self.links.get(name, {}) for name in others}

@@ -219,7 +219,7 @@ async def test_bad_input_gets_short_error_and_changes_nothing(
         answer = await world.http.post(f"/v1/{operation}", content=body, headers=JSON)
         assert answer.status_code == status
         assert said in answer.json()["message"]
-        assert len(answer.json()["message"]) < 600
+        assert len(answer.json()["message"]) < 700
         assert world.served.consensus.proposed == []
 
 

@@ -17,7 +17,7 @@ from raftcoord.api.operations import NODE
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.core.tables.version import NEWEST, OLDEST
-from raftcoord.errors import ConfigError
+from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.destination import get_destination
@@ -326,6 +326,8 @@ def explain_missing_cluster_id(status: dict[str, Any]) -> str:
     for link in links.values():
         if link.get("expelled") is True:
             return sanitize(link.get("why"))
+    if status.get("awaits_founding"):
+        return NO_LEDGER_ADVICE
     if awaited := ", ".join(name for name, link in links.items() if link.get("awaited")):
         return (
             f"the cluster has not formed yet: this node is waiting for {awaited}, because all nodes must connect to "
