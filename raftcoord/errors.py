@@ -131,9 +131,9 @@ def parse_abort_cause(value: object) -> AbortCause:
 
 
 NO_LEDGER_ADVICE: Final = (
-    "this node has no ledger, and does not create one (--no-founding). If other nodes have the ledger, add or replace "
-    "this node. If all nodes have lost their data, run `raftcoord restore`. Only for a new installation, run "
-    "`raftcoord found`"
+    "has no ledger, and does not create one (--no-founding). If other nodes have the ledger, add or replace "
+    "this node. If all nodes have lost their data, stop them and run `raftcoord restore`. Only for a new "
+    "installation, run `raftcoord found`"
 )
 
 CODE_LENGTH_MAX: Final = 40

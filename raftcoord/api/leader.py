@@ -14,6 +14,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
+from raftcoord.errors import NO_LEDGER_ADVICE
+
 LEADER: Final = "leader"
 
 LEADER_HINT_KEY: Final = "leading"
@@ -100,6 +102,8 @@ def find_waiting_nodes(statuses: Mapping[str, Any]) -> dict[str, str]:
         links = status["peers"] if isinstance(status, dict) else {}
         awaited = [peer for peer, link in links.items() if link.get("awaited")]
         whys = [why for link in links.values() if "raftcoord node" in (why := link.get("why", ""))]
-        if awaited:
+        if isinstance(status, dict) and status.get("awaits_founding"):
+            found[name] = whys[0] if whys else NO_LEDGER_ADVICE
+        elif awaited:
             found[name] = whys[0] if whys else f"takes no part before it has met {', '.join(awaited)}"
     return found

@@ -327,7 +327,7 @@ def explain_missing_cluster_id(status: dict[str, Any]) -> str:
         if link.get("expelled") is True:
             return sanitize(link.get("why"))
     if status.get("awaits_founding"):
-        return NO_LEDGER_ADVICE
+        return f"this node {NO_LEDGER_ADVICE}"
     if awaited := ", ".join(name for name, link in links.items() if link.get("awaited")):
         return (
             f"the cluster has not formed yet: this node is waiting for {awaited}, because all nodes must connect to "
