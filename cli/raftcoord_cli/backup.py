@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from raftcoord_cli.options import FILE, FiniteFloatRange, Output, confirm, format_time, with_cluster, with_yes
+from raftcoord_cli.options import FiniteFloatRange, Output, confirm, format_time, with_cluster, with_yes
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
@@ -21,17 +21,28 @@ if TYPE_CHECKING:
 
 
 @click.command()
-@click.argument("file", type=FILE)
+@click.argument("file", type=click.Path(path_type=Path, readable=False))
 @click.option("--node", help="The node to back up. [default: the local node with the most recent ledger]")
+@click.option(
+    "--keep-days",
+    type=click.IntRange(0, 36_500),
+    help="If FILE is a directory, delete its backups of the same cluster id that are older than this many days.",
+)
 @with_cluster
-def backup(file: Path, node: str | None, config: Config, output: Output) -> None:
+def backup(file: Path, node: str | None, keep_days: int | None, config: Config, output: Output) -> None:
     """Back up the ledger to FILE while the cluster runs.
 
     Run this command on a node's machine, as the user who runs that node. FILE contains every decision up to a given log
     entry, with checksums. `raftcoord restore` creates a cluster from it.
-    """
-    from raftcoord.admin.backup import archive
 
+    If FILE is an existing directory, the backup is written into it as ledger-TIMESTAMP.
+    """
+    from raftcoord.admin.backup import archive, series
+
+    if file.is_dir():
+        file /= series.format_name(_now_ms())
+    elif keep_days is not None:
+        raise click.UsageError(f"--keep-days needs an existing directory, and {file} is not one")
     source = _choose_backup_source(node, config)
     made, newest_decision_ms = archive.write(source.directory, file)
     if not source.runs:
@@ -40,10 +51,12 @@ def backup(file: Path, node: str | None, config: Config, output: Output) -> None
             err=True,
         )
     entry, size_mb = f"up to entry {made.index} of term {made.term}", file.stat().st_size / 1e6
+    deleted = [] if keep_days is None else [str(each) for each in series.delete_expired(file.parent, made, keep_days)]
+    details = {"file": str(file), "newest_decision_ms": newest_decision_ms, "node_runs": source.runs}
     output.print_outcome(
-        {**made._asdict(), "file": str(file), "newest_decision_ms": newest_decision_ms, "node_runs": source.runs},
+        {**made._asdict(), **details, "deleted": deleted},
         f"{file}: cluster {made.cluster_name} {entry}, from node {made.node} ({size_mb:,.1f} MB); "
-        f"{_describe_newest_decision(newest_decision_ms)}",
+        f"{_describe_newest_decision(newest_decision_ms)}" + "".join(f"\ndeleted {each}" for each in deleted),
     )
 
 
@@ -119,7 +132,7 @@ _with_trust_clock = click.option(
 
 
 @click.command()
-@click.argument("file", type=FILE)
+@click.argument("file", type=click.Path(path_type=Path))
 @click.option(
     "--node", help="The node that receives the data. [default: this directory's node, or the first one in cluster.yaml]"
 )
@@ -142,12 +155,17 @@ def restore(
 
     Use this if the data of all nodes is lost. If one node still has its data, use `raftcoord recover`.
 
+    If FILE is a directory, its newest backup is used. The command refuses a directory with several cluster ids.
+
     The backup is restored to one node; you then add the others. Decisions made after the backup are lost. The affected
     transactions have no outcome until an operator records one (raftcoord txn record).
     """
-    from raftcoord.admin.backup import archive, guard, recovery
+    from raftcoord.admin.backup import archive, guard, recovery, series
     from raftcoord.storage.snapshot import check_snapshot
 
+    if file.is_dir():
+        file = series.find_newest(file)
+        output.print_progress(f"the newest backup is {file}")
     with archive.open_backup(file) as (manifest, copy):
         entry = f"up to entry {manifest.index} of term {manifest.term}"
         newest_decision_ms = recovery.newest_decision_ms(copy, _now_ms())

@@ -13,7 +13,9 @@ from http.client import HTTPConnection, HTTPSConnection
 from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
+from zipfile import ZipFile
 
+from raftcoord.admin.backup.series import format_name
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.tools.database_servers import DatabaseServer
@@ -88,10 +90,17 @@ class Application:
 
     def check_backup(self, volume: Path, run_job: Callable[[], object]) -> None:
         """Check that the backup job deletes an expired backup and writes a restorable one."""
-        (volume / "ledger-old").touch()
-        os.utime(volume / "ledger-old", (0, 0))
+        run_job()
+        (first,) = volume.iterdir()
+        expired = volume / format_name(0)
+        with ZipFile(first) as source, ZipFile(expired, "w") as copy:
+            copy.writestr("backup.json", json.dumps({**json.loads(source.read("backup.json")), "made_at_ms": 0}))
+            copy.writestr("ledger.db", source.read("ledger.db"))
+        os.utime(expired, (0, 0))
+        first.unlink()
         run_job()
         (backup,) = volume.iterdir()
+        assert backup != expired
         config = write_local_config(self._site.volume("restored"), 1, "shop")
         output_of(["raftcoord", "restore", backup, "--yes", "-c", str(config.path)])
 

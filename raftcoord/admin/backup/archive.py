@@ -37,6 +37,7 @@ FORMAT: Final = 1
 _MANIFEST_FILE: Final = "backup.json"
 _LEDGER_FILE: Final = "ledger.db"
 _MANIFEST_BYTES_MAX: Final = 64 << 10
+_ARCHIVE_ERRORS: Final = (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError)
 
 
 class Manifest(NamedTuple):
@@ -151,7 +152,7 @@ def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
                     shutil.copyfileobj(packed, file, 1 << 20)
         except FileNotFoundError:
             raise ConfigError(f"the file {path} does not exist") from None
-        except (zipfile.BadZipFile, zlib.error, EOFError, KeyError, RuntimeError, ValueError) as error:
+        except _ARCHIVE_ERRORS as error:
             what = str(error).strip("'\"") or "the file is truncated"
             raise CorruptionError(
                 f"{path} is not a backup, or it is damaged ({what}); nothing was changed. Specify a file created by "
@@ -162,6 +163,15 @@ def open_backup(path: Path) -> Iterator[tuple[Manifest, Path]]:
             raise StorageError(f"{path} cannot be unpacked: {error.strerror}{where}; nothing was changed") from None
         check_snapshot(copy, manifest.snapshot_info, cluster_name=manifest.cluster_name, cluster=manifest.cluster)
         yield manifest, copy
+
+
+def peek_manifest(path: Path, *, is_thorough: bool = False) -> Manifest | None:
+    """Return the manifest of a backup, or None if it cannot be read. ``is_thorough`` also verifies the checksums."""
+    try:
+        with zipfile.ZipFile(path) as archive:
+            return None if is_thorough and archive.testzip() else _read_manifest(archive, path)
+    except (*_ARCHIVE_ERRORS, OSError, ConfigError):
+        return None
 
 
 def _read_manifest(archive: zipfile.ZipFile, path: Path) -> Manifest:
