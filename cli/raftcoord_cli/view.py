@@ -140,6 +140,7 @@ class ClusterView:
         from raftcoord.api.answers import describe_pending_upgrade
         from raftcoord.client.overdue import LATE_THRESHOLD_MS
         from raftcoord.tls.keyring import expiry_text, is_renewal_due, node_renewal_advice
+        from raftcoord.tls.session import EXTERNAL_ADVICE
 
         statuses = dict(self._reachable_nodes())
         if damages := max((status["damages"] for status in statuses.values()), default=0):
@@ -161,16 +162,15 @@ class ClusterView:
         if ahead:
             what = f"the horizon is ahead of the clocks of {', '.join(ahead)}"
             yield Text(f"{what}, so new txids are refused; run `raftcoord doctor` for details", "red")
-        expiring = {
-            name: status["certificate"]["expires_s"] for name, status in statuses.items() if "certificate" in status
-        }
+        held = {name: status["certificate"] for name, status in statuses.items() if "certificate" in status}
         yield from (Text(f"{each.what}; {each.fix}", "yellow") for each in self.expiring)
-        late = [name for name, expires_s in expiring.items() if is_renewal_due(expires_s)]
-        if self.is_grown:
+        late = [name for name, each in held.items() if is_renewal_due(each["expires_s"], each.get("overdue_s", 0.0))]
+        if self.is_grown or any("overdue_s" in held[name] for name in late):
             for name in late:
                 if not any(each.who in (f"node:{name}", "authority") for each in self.expiring):
-                    what = f"the certificate of node:{name} {expiry_text(expiring[name])}"
-                    yield Text(f"{what}; {node_renewal_advice(name)}", "yellow")
+                    what = f"the certificate of node:{name} {expiry_text(held[name]['expires_s'])}"
+                    fix = EXTERNAL_ADVICE if "overdue_s" in held[name] else node_renewal_advice(name)
+                    yield Text(f"{what}; {fix}", "yellow")
         elif late:
             which = " ".join(f"node:{name}" for name in late)
             what = f"certificates expire within 30 days: {', '.join(late)}"

@@ -80,11 +80,11 @@ groups:
           summary: "The clock of {{ $labels.peer }} is {{ $value | humanizeDuration }} off"
           description: "The limit is 1 second for 5 minutes. Run `raftcoord doctor`: it names the machine. Correct its time synchronization (NTP). A node rejects the transactions of a program whose clock is 5 minutes ahead of the node's."
       - alert: RaftcoordCertificate
-        expr: raftcoord_certificate_expiry_timestamp_seconds - time() < 30 * 86400
+        expr: raftcoord_certificate_expiry_timestamp_seconds - time() < 30 * 86400 unless raftcoord_certificate_overdue_timestamp_seconds > time()
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}"
-          description: "The limit is 30 days. After that nothing can connect to the node. Run `raftcoord certs renew` in the directory of the authority."
+          description: "The limit is 30 days. After that nothing can connect to the node. Run `raftcoord certs renew` in the directory of the authority. If cert-manager issues the certificate, its renewal is overdue: run `kubectl describe certificate`."
       - alert: RaftcoordPreparedTooLong
         expr: max by (job, branch) (raftcoord_prepared_oldest_age_seconds) > 60
         for: 1m

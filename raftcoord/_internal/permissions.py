@@ -93,14 +93,27 @@ def get_insecure_secret_mode(path: Path) -> str:
     """Return the mode of the secret file ``path`` if other users can access it, otherwise "".
 
     Containers often provide secrets as group-readable files owned by root. These are accepted unless this process runs
-    as root. On Windows, the result is always "".
+    as root. Kubernetes volumes may always be group-readable, because ``fsGroup`` enforces that. On Windows, the result
+    is always "".
     """
     status = path.stat()
     if not portable.IS_UNIX:  # the mode does not show who has access
         return ""
-    is_provided_by_root = status.st_uid == 0 and os.getuid() != 0
+    is_provided_by_root = (status.st_uid == 0 and os.getuid() != 0) or _is_in_kubernetes_volume(path)
     mode = stat.S_IMODE(status.st_mode)
     return f"{mode:04o}" if mode & (_NON_OWNER_BITS & ~stat.S_IRGRP if is_provided_by_root else _NON_OWNER_BITS) else ""
+
+
+def _is_in_kubernetes_volume(path: Path) -> bool:
+    """Return whether the kubelet wrote ``path``. It links each file to a directory such as ``..2026_01_31_12_00``."""
+    return any(part.startswith("..") for part in path.resolve().parts)
+
+
+def secret_mode_advice(path: Path) -> str:
+    """Return instructions for making the secret file ``path`` private."""
+    if _is_in_kubernetes_volume(path):
+        return "set `defaultMode: 0440` in its volume, and `fsGroup` in the pod's securityContext"
+    return chmod_command(path)
 
 
 def check_access(directory: Path) -> None:

@@ -7,7 +7,7 @@ as an outcome.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Generic, NamedTuple, TypedDict, TypeVar
+from typing import Any, Final, Generic, NamedTuple, NotRequired, TypedDict, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal.abort_reasons import LOST_CODE, LOST_REASON, infer_cause
@@ -124,11 +124,15 @@ class PeerStatus(TypedDict, total=False):
 
 
 class CertificateStatus(TypedDict):
-    """A node's certificate: its expiry (Unix time, s), its issuer, and the authorities that the node trusts."""
+    """A node's certificate: its expiry (Unix time, s), its issuer, and the authorities that the node trusts.
+
+    Only a certificate from an external authority has ``overdue_s``, the time by which it should have been renewed.
+    """
 
     expires_s: float
     issuer: str
     authorities: list[str]
+    overdue_s: NotRequired[float]
 
 
 class NodeStatus(TypedDict, total=False):

@@ -339,7 +339,7 @@ async def _serve(
     def check_periodically() -> None:
         assert trust is not None
         if trust.has_new_files():
-            reload()
+            _reload_credentials(trust, recheck_credentials, logged=trust.keyring.last_error)
         trust.keyring.warn_if_expiring()
         recheck_credentials()
         loop.call_later(_CREDENTIALS_CHECK_S, check_periodically)
@@ -369,12 +369,17 @@ async def _serve(
     db.close()
 
 
-def _reload_credentials(trust: Authenticator, recheck_credentials: Callable[[], None]) -> None:
-    """Reload certificates and tokens, and close connections whose credentials were revoked."""
+def _reload_credentials(trust: Authenticator, recheck_credentials: Callable[[], None], logged: str = "") -> None:
+    """Reload certificates and tokens, and close connections whose credentials were revoked.
+
+    The error ``logged`` is not logged again.
+    """
     try:
         trust.reload()
     except ConfigError as error:
-        log.error("certificates and tokens stay as they were: %s", error)
+        if str(error) != logged:
+            log.error("certificates and tokens stay as they were: %s", error)
+        trust.keyring.last_error = str(error)
         return
     log.info("the certificate of this node and the tokens were read again")
     recheck_credentials()
@@ -400,7 +405,7 @@ def open_http_port(node: Node, config: Config, trust: Authenticator | None = Non
         ) from None
     # The client needs its own keyring. It reloads changed files by itself. With a shared keyring, the node would not
     # notice which certificates were revoked.
-    keyring = None if trust is None else Keyring(trust.keyring.path, lists=trust.keyring.lists)
+    keyring = None if trust is None else Keyring(trust.keyring.path, warns=False, lists=trust.keyring.lists)
     return HttpPort(node.config.listens_at(address), node, load_cluster_nodes(config, keyring), trust)
 
 

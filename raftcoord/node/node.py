@@ -235,4 +235,6 @@ class Node:
                 "issuer": held.issuer,
                 "authorities": list(held.authorities),
             }
+            if held.overdue_s:
+                about["certificate"]["overdue_s"] = held.overdue_s
         return about

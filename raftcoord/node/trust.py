@@ -39,7 +39,7 @@ class Authenticator:
         """Return whether the credential files have changed and are ready to be reloaded.
 
         Files are ready once they are unchanged between two calls. This avoids reading a file that is still being
-        copied.
+        copied. Refused files stay ready, because a new certificate may become valid a moment later by this clock.
         """
         before, self._polled = self._polled, self._stat_files()
         return before == self._polled != self._loaded
@@ -61,10 +61,9 @@ class Authenticator:
 
     def reload(self) -> None:
         """Reload certificates and tokens. If one is invalid, raises ConfigError and continues to use the old ones."""
-        self._loaded = self._stat_files()
-        tokens = self._load_tokens()
+        stamps, tokens = self._stat_files(), self._load_tokens()
         self.keyring.reload()
-        self._tokens = tokens
+        self._loaded, self._tokens, self.keyring.last_error = stamps, tokens, ""
 
     def check(self, proof: VerifiedIdentity | None, token: str) -> None:
         """Raise NotTrusted if a caller's credentials are no longer valid.

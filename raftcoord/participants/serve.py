@@ -153,8 +153,9 @@ def serve_in_thread(
         name: The participant's name in transactions.
         config: The configuration of one cluster, or a list of configurations. The default is the cluster in
             RAFTCOORD_URL or RAFTCOORD_CONFIG.
-        credentials: The file with the participant's certificate or token. The default is RAFTCOORD_CREDENTIALS. Pass it
-            if the process also has a client, which needs different credentials.
+        credentials: The file with the participant's certificate or token, or a directory with tls.crt, tls.key and
+            ca.crt. The default is RAFTCOORD_CREDENTIALS. Pass it if the process also has a client, which needs
+            different credentials.
 
     Returns:
         A function that stops the participant early.

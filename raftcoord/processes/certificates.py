@@ -61,7 +61,7 @@ def load_authority(config: Config, *, may_found: bool = False) -> Authority:
 def is_authority_elsewhere(config: Config) -> bool:
     """Return whether the cluster has a certificate authority whose key is not in the local TLS directory."""
     directory = _tls_directory(config)
-    has_one = uses_invitations(config) or any(directory.glob(f"{Role.NODE.value}.*.pem"))
+    has_one = uses_invitations(config) or any(directory.glob("node.*.pem")) or any(directory.glob("node.*/tls.crt"))
     return has_one and not (directory / issued.AUTHORITY).exists()
 
 

@@ -11,13 +11,12 @@ from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.keyring import (
     CREDENTIALS_ENV_VAR,
-    ROTATE_ADVICE,
     Keyring,
     expiry_text,
     is_renewal_due,
     renewal_advice,
 )
-from raftcoord.tls.listing import certificate_files
+from raftcoord.tls.listing import certificate_files, owner_of
 from raftcoord.tls.session import is_expiry_error
 
 
@@ -53,21 +52,20 @@ def find_expiry_warnings(directory: Path | None) -> list[ExpiryWarning]:
 
 def _get_expiry_warning(path: Path) -> ExpiryWarning | None:
     try:
-        held = Keyring(path, warns=False).held
+        keyring = Keyring(path, warns=False)
     except ConfigError as error:
-        who = path.stem.replace(".", ":", 1)
+        who = owner_of(path)
         if not is_expiry_error(error) or _is_revoked(path.parent, who):
             return None
         return ExpiryWarning(
             who, f"the certificate of {who} has expired", f"{renewal_advice(path)}; if it is unused, delete {path}"
         )
-    if is_renewal_due(held.authority_expires_s):  # a renewal would not help
-        return ExpiryWarning(
-            "authority", f"the certificate authority {expiry_text(held.authority_expires_s)}", ROTATE_ADVICE
-        )
-    if held.expires_s and is_renewal_due(held.expires_s):
+    held = keyring.held
+    if warning := held.authority_warning:  # a renewal would not help
+        return ExpiryWarning("authority", *warning)
+    if held.is_renewal_due:
         who = str(held.principal)
-        return ExpiryWarning(who, f"the certificate of {who} {expiry_text(held.expires_s)}", renewal_advice(path))
+        return ExpiryWarning(who, f"the certificate of {who} {expiry_text(held.expires_s)}", keyring.renewal_advice)
     return None
 
 

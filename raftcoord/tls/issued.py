@@ -76,7 +76,9 @@ def read(directory: Path, name: str) -> list[IssuedCredential]:
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror}") from None
     if mode:
-        raise ConfigError(f"other users than its owner can access {path} ({mode}): {permissions.chmod_command(path)}")
+        raise ConfigError(
+            f"other users than its owner can access {path} ({mode}): {permissions.secret_mode_advice(path)}"
+        )
     lines = text.splitlines()
     if len(lines) > limits.ISSUED_MAX:
         raise ConfigError(

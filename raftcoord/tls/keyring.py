@@ -15,7 +15,6 @@ their certificate.
 from __future__ import annotations
 
 import logging
-import math
 import os
 import re
 import ssl
@@ -32,7 +31,7 @@ from raftcoord._internal.text_files import normalize_lines
 from raftcoord.errors import ConfigError, NotTrusted
 from raftcoord.tls import issued
 from raftcoord.tls.principals import Principal, Role, VerifiedIdentity, current_user_name, extract_principal
-from raftcoord.tls.session import TlsSession, is_expiry_error
+from raftcoord.tls.session import EXTERNAL_ADVICE, TlsSession, is_expiry_error
 
 CREDENTIALS_BYTES_MAX: Final = 64 << 10
 """The maximum size of a credentials file. A typical file is about 3 KiB."""
@@ -47,6 +46,10 @@ SECRET_FILES: Final = ("tls.crt", "tls.key", "ca.crt")
 """The files of a TLS Secret: the certificate with its intermediates, the key, and the trusted authorities."""
 
 _PEM_BLOCK: Final = re.compile(r"-----BEGIN ([A-Z ]+)-----\n.*?\n-----END \1-----", re.DOTALL)
+_OWN_AUTHORITY: Final = re.compile(r"raftcoord \S+ \d{4}-\d\d-\d\d [0-9a-f]{6}")
+"""The names that authority.py gives to authorities. Any other authority is external."""
+_OVERDUE_SHARE: Final = 0.1
+"""The remaining share of its lifetime at which an external certificate is overdue. cert-manager renews at a third."""
 _PROGRAM_ROLES: Final = (Role.OPERATOR, Role.CLIENT, Role.OBSERVER)
 _RENEW_HINT: Final = "issue a new one: raftcoord certs issue"
 _DAY_MS: Final = 86_400_000
@@ -64,7 +67,8 @@ class Credentials:
 
     ``authorities`` names the trusted authorities, and ``issuer`` names the one that signed the certificate.
     ``expires_s`` is a Unix time. The SSL contexts are for outgoing connections (``dialing``), node-only ports
-    (``nodes``) and all other ports (``clients``). Token credentials have no server contexts, issuer or serial.
+    (``nodes``) and all other ports (``clients``). Token credentials have no server contexts, issuer or serial. For
+    ``overdue_s``, see VerifiedIdentity.
     """
 
     principal: Principal
@@ -76,19 +80,31 @@ class Credentials:
     clients: ssl.SSLContext | None = None
     issuer: str = ""
     serial: str = ""
+    overdue_s: float = 0.0
     token: str = field(default="", repr=False)
 
     @property
-    def authority_expires_s(self) -> float:
-        """When the last of the trusted authorities expires (Unix time)."""
-        return _latest_authority_expiry_s(self.dialing)
+    def is_renewal_due(self) -> bool:
+        """Whether the certificate expires soon."""
+        return bool(self.expires_s) and is_renewal_due(self.expires_s, self.overdue_s)
+
+    @property
+    def authority_warning(self) -> tuple[str, str] | None:
+        """The problem and its fix, if even the last of the trusted authorities expires soon."""
+        last = max(self.dialing.get_ca_certs(), key=_expiry_s, default=None)
+        if last is None:
+            return None
+        overdue_s = _overdue_s(last, _common_name(last["subject"]))
+        what = f"the certificate authority {expiry_text(_expiry_s(last))}"
+        fix = EXTERNAL_ADVICE if overdue_s else ROTATE_ADVICE
+        return (what, fix) if is_renewal_due(_expiry_s(last), overdue_s) else None
 
 
 class Keyring:
     """Loads and reloads the credentials file or directory at ``path``. Raises ConfigError if it is unusable.
 
-    With ``warns``, a warning is logged if the credentials expire soon. ``lists`` is the directory with ``revoked``, if
-    that file is not with the credentials.
+    With ``warns``, warnings are logged about expiry and unusable new files. ``lists`` is the directory with
+    ``revoked``, if that file is not with the credentials.
     """
 
     def __init__(self, path: Path, *, warns: bool = True, lists: Path | None = None) -> None:
@@ -98,28 +114,35 @@ class Keyring:
         self.lists: Final = lists or self.files[0].parent
         self.held, self.revoked, self._seen = self._load()
         if self.held.serial in self.revoked:
-            raise ConfigError(f"{path} cannot be used: it was revoked; {_RENEW_HINT} {self.held.principal}")
-        self._last_error = ""
-        self._nodes: dict[Principal, float] = {}  # the expiry of the certificate that each node presented last
-        self._warn_at_ms = 0
-        if warns:
-            self.warn_if_expiring()
+            advice = EXTERNAL_ADVICE if self.held.overdue_s else f"{_RENEW_HINT} {self.held.principal}"
+            raise ConfigError(f"{path} cannot be used: it was revoked; {advice}")
+        self.last_error = ""  # the reload error that was logged last
+        self._nodes: dict[Principal, VerifiedIdentity] = {}  # the certificate that each node presented last
+        self._warns = warns
+        self._warn_at_ms = 0.0
+        self.warn_if_expiring()
 
     def warn_if_expiring(self) -> None:
-        """Warn about certificates that expire soon, at most once a day."""
-        if wall_ms() < self._warn_at_ms:
+        """Warn about certificates that expire soon, once a day, or more often if this one is short-lived."""
+        if wall_ms() < self._warn_at_ms or not self._warns:
             return
-        self._warn_at_ms = wall_ms() + _DAY_MS
         self.refresh()
         held = self.held
-        if is_renewal_due(held.authority_expires_s):
-            log.warning("the certificate authority %s; %s", expiry_text(held.authority_expires_s), ROTATE_ADVICE)
-        if held.expires_s and is_renewal_due(held.expires_s):
+        self._warn_at_ms = wall_ms() + min(_DAY_MS, (held.expires_s - held.overdue_s) * 1000 / 2 or _DAY_MS)
+        if warning := held.authority_warning:
+            log.warning("%s; %s", *warning)
+        if held.is_renewal_due:
             log.warning(
-                "the certificate of %s %s; %s", held.principal, expiry_text(held.expires_s), renewal_advice(self.path)
+                "the certificate of %s %s; %s", held.principal, expiry_text(held.expires_s), self.renewal_advice
             )
-        for node, expires_s in self._nodes.copy().items():
-            _warn_if_node_expiring(node, expires_s)
+        for proof in self._nodes.copy().values():
+            if not proof.overdue_s:  # the node has probably received a new certificate since the handshake
+                _warn_if_node_expiring(proof)
+
+    @property
+    def renewal_advice(self) -> str:
+        """Instructions for renewing this certificate."""
+        return EXTERNAL_ADVICE if self.held.overdue_s else renewal_advice(self.path)
 
     @property
     def hello_fields(self) -> dict[str, str]:
@@ -136,18 +159,21 @@ class Keyring:
                 f"{self.path} is for {made.principal} in cluster {made.cluster} now, and was for {self.held.principal} "
                 f"in {self.held.cluster}: put the earlier file back"
             )
-        self.held, self.revoked, self._seen = made, revoked, seen
+        self.held, self.revoked, self._seen, self.last_error = made, revoked, seen, ""
 
     def check(self, proof: VerifiedIdentity) -> None:
-        """Raise NotTrusted if a peer's certificate is revoked, has expired, or has an issuer that is not trusted."""
+        """Raise NotTrusted if a peer's certificate is revoked, has expired, or has an issuer that is not trusted.
+
+        An external certificate's expiry is checked only by the handshake. Such certificates may last only hours, and a
+        connection cannot present the renewed one.
+        """
+        advice = EXTERNAL_ADVICE if proof.overdue_s else f"{_RENEW_HINT} {proof.principal}"
         if proof.issuer not in self.held.authorities:
-            raise NotTrusted(
-                f"its certificate was issued by {proof.issuer!r}, which is not trusted any more; {_RENEW_HINT}"
-            )
+            raise NotTrusted(f"its certificate was issued by {proof.issuer!r}, which is not trusted any more; {advice}")
         if proof.serial in self.revoked:
-            raise NotTrusted(f"its certificate was revoked; {_RENEW_HINT} {proof.principal}")
-        if proof.expires_s * 1000 <= wall_ms():
-            raise NotTrusted(f"its certificate has expired; {_RENEW_HINT} {proof.principal}")
+            raise NotTrusted(f"its certificate was revoked; {advice}")
+        if proof.expires_s * 1000 <= wall_ms() and not proof.overdue_s:
+            raise NotTrusted(f"its certificate has expired; {advice}")
 
     def _file_stamps(self) -> list[object]:
         return [file_stamp(path) for path in (*self.files, self.lists / issued.REVOKED)]
@@ -171,9 +197,9 @@ class Keyring:
         try:
             self.reload()
         except ConfigError as error:
-            if str(error) != self._last_error:
+            if self._warns and str(error) != self.last_error:
                 log.warning("the earlier credentials stay in use: %s", error)
-            self._last_error = str(error)
+            self.last_error = str(error)
 
     def dialer(self, node: str = "") -> Callable[[], TlsSession]:
         """Return a function that refreshes the credentials and then creates a client session, as ``dial`` does."""
@@ -199,20 +225,27 @@ class Keyring:
                     f"its certificate is for {principal}, and not for {wanted}; check the addresses in cluster.yaml"
                 )
             proof = self._verify_identity(principal, certificate)
-            if self._nodes.get(principal) != proof.expires_s:
-                self._nodes[principal] = proof.expires_s
-                _warn_if_node_expiring(principal, proof.expires_s)
+            if self._nodes.get(principal) != proof:
+                self._nodes[principal] = proof
+                _warn_if_node_expiring(proof)
             return proof
 
-        return TlsSession(self.held.dialing, verify_node, accepts=False)
+        return TlsSession(self.held.dialing, verify_node, accepts=False, is_external=bool(self.held.overdue_s))
 
     def accept_node(self) -> TlsSession:
         """Create a server session for a port that accepts only nodes."""
-        return TlsSession(_require_server_context(self.held.nodes), self._verify_client, accepts=True)
+        return self._accept(self.held.nodes)
 
     def accept(self) -> TlsSession:
         """Create a server session for a port on which clients may use a token instead of a certificate."""
-        return TlsSession(_require_server_context(self.held.clients), self._verify_client, accepts=True)
+        return self._accept(self.held.clients)
+
+    def _accept(self, context: ssl.SSLContext | None) -> TlsSession:
+        if context is None:
+            raise ConfigError(
+                "a port needs a certificate, and this process has only a token; issue one: raftcoord certs issue"
+            )
+        return TlsSession(context, self._verify_client, accepts=True, is_external=bool(self.held.overdue_s))
 
     def _verify_client(self, certificate: Mapping[str, Any] | None) -> VerifiedIdentity | None:
         if certificate is None:
@@ -232,22 +265,26 @@ class Keyring:
 
 
 def _parse_identity(principal: Principal, certificate: Mapping[str, Any]) -> VerifiedIdentity:
-    expires_s = float(ssl.cert_time_to_seconds(certificate["notAfter"]))
     authority = _common_name(certificate.get("authority", certificate["issuer"]))
-    return VerifiedIdentity(principal, authority, expires_s, issued.serial_id(certificate["serialNumber"]))
+    serial = issued.serial_id(certificate["serialNumber"])
+    return VerifiedIdentity(principal, authority, _expiry_s(certificate), serial, _overdue_s(certificate, authority))
 
 
-def _require_server_context(context: ssl.SSLContext | None) -> ssl.SSLContext:
-    if context is None:
-        raise ConfigError(
-            "a port needs a certificate, and this process has only a token; issue one: raftcoord certs issue"
-        )
-    return context
+def _expiry_s(certificate: Mapping[str, Any]) -> float:
+    return float(ssl.cert_time_to_seconds(certificate["notAfter"]))
 
 
-def is_renewal_due(expires_s: float) -> bool:
-    """Return whether credentials that expire at ``expires_s`` (Unix time) are due for renewal."""
-    return expires_s * 1000 - wall_ms() < limits.CERTIFICATE_WARN_MS
+def _overdue_s(certificate: Mapping[str, Any], authority: str) -> float:
+    """Return the Unix time by which an external certificate should have been renewed, or 0 if it is not external."""
+    if _OWN_AUTHORITY.fullmatch(authority):
+        return 0.0
+    expires_s = _expiry_s(certificate)
+    return expires_s - (expires_s - ssl.cert_time_to_seconds(certificate["notBefore"])) * _OVERDUE_SHARE
+
+
+def is_renewal_due(expires_s: float, overdue_s: float = 0.0) -> bool:
+    """Return whether credentials expire within 30 days, and ``overdue_s`` has passed. Both are Unix times."""
+    return expires_s * 1000 - wall_ms() < limits.CERTIFICATE_WARN_MS and overdue_s * 1000 <= wall_ms()
 
 
 def expiry_text(expires_s: float) -> str:
@@ -262,6 +299,8 @@ def node_renewal_advice(name: str) -> str:
 
 def renewal_advice(path: Path) -> str:
     """Return instructions for renewing the certificate in ``path``."""
+    if os.path.isdir(path):  # noqa: PTH112 - Path.is_dir can raise PermissionError
+        return EXTERNAL_ADVICE
     role, _, name = path.stem.partition(".")
     if os.access(path.with_name(issued.AUTHORITY), os.F_OK):
         return "run `raftcoord certs renew`"
@@ -270,11 +309,12 @@ def renewal_advice(path: Path) -> str:
     return f"run `raftcoord certs renew` in the directory of the authority, and copy the new file to {path}"
 
 
-def _warn_if_node_expiring(node: Principal, expires_s: float) -> None:
-    if is_renewal_due(expires_s) and expires_s * 1000 > wall_ms():  # an expired node has left or cannot connect
+def _warn_if_node_expiring(node: VerifiedIdentity) -> None:
+    is_valid = node.expires_s * 1000 > wall_ms()  # an expired node has left or cannot connect
+    if is_valid and is_renewal_due(node.expires_s, node.overdue_s):
         log.warning(
             "%s connected with a certificate that %s; `raftcoord status` shows whether it still needs a renewal",
-            *(node, expiry_text(expires_s)),
+            *(node.principal, expiry_text(node.expires_s)),
         )
 
 
@@ -290,42 +330,49 @@ def file_stamp(path: Path) -> tuple[int, ...] | None:
     return status.st_ino, status.st_mtime_ns, status.st_size, status.st_mode
 
 
-def _unreadable_error(path: Path, error: OSError) -> ConfigError:
-    return ConfigError(f"the credentials {path} cannot be read: {error.strerror}; {_RENEW_HINT}")
-
-
 def _find_certificates(text: str) -> list[str]:
     return [found[0] for found in _PEM_BLOCK.finditer(text) if found[1] == "CERTIFICATE"]
+
+
+def _read_secret_file(path: Path) -> bytes:
+    """Return the start of a file that only its owner may read. Raises OSError and ConfigError."""
+    if mode := permissions.get_insecure_secret_mode(path):
+        raise ConfigError(
+            f"{path} contains a secret, and other users than its owner can access it ({mode}): "
+            f"{permissions.secret_mode_advice(path)}"
+        )
+    with path.open("rb") as file:
+        return file.read(CREDENTIALS_BYTES_MAX + 1)
 
 
 def _load_secret(directory: Path) -> Credentials:
     """Load the files of a TLS Secret."""
     chain, key, trusted = (directory / name for name in SECRET_FILES)
     try:
-        chain.stat()  # OpenSSL's error would not name the file
-        if mode := permissions.get_insecure_secret_mode(key):
-            raise ConfigError(
-                f"{key} contains a secret, and other users than its owner can access it ({mode}): "
-                f"{permissions.chmod_command(key)}"
-            )
-        authorities = _find_certificates(normalize_lines(trusted.read_bytes(), trusted))
-        return _load_certificate_credentials(authorities, chain, key)
-    except (OSError, NotTrusted) as error:
+        chain.read_bytes()  # OpenSSL reads these two files again, but its errors do not name the file
+        _read_secret_file(key)
+        if not (authorities := _find_certificates(normalize_lines(trusted.read_bytes(), trusted))):
+            raise ConfigError(f"{trusted} contains no certificate; put the authority's certificate there, as PEM")
+        return _load_certificate_credentials(authorities, chain, key, is_external=True)
+    except ssl.SSLError as error:
+        raise ConfigError(
+            f"{directory} cannot be used ({error.reason or error}): tls.crt and ca.crt must contain certificates, and "
+            "tls.key the key of tls.crt, as PEM without a password"
+        ) from None
+    except OSError as error:
+        raise ConfigError(
+            f"{error.filename or directory} cannot be read: {error.strerror}; this user must be able to read tls.crt, "
+            "tls.key and ca.crt. On Kubernetes, check the Secret's keys, and `fsGroup` in the pod's securityContext"
+        ) from None
+    except NotTrusted as error:
         raise ConfigError(f"{directory} cannot be used: {error}") from None
 
 
 def _load_credentials(path: Path) -> Credentials:
     try:
-        mode = permissions.get_insecure_secret_mode(path)
-        with path.open("rb") as file:
-            raw = file.read(CREDENTIALS_BYTES_MAX + 1)
+        raw = _read_secret_file(path)
     except OSError as error:
-        raise _unreadable_error(path, error) from None
-    if mode:
-        raise ConfigError(
-            f"{path} contains a secret, and other users than its owner can access it ({mode}): "
-            f"{permissions.chmod_command(path)}"
-        )
+        raise ConfigError(f"the credentials {path} cannot be read: {error.strerror}; {_RENEW_HINT}") from None
     text = normalize_lines(raw, path) if len(raw) <= CREDENTIALS_BYTES_MAX else ""
     if not text:
         raise ConfigError(f"{path} contains no credentials; {_RENEW_HINT}")
@@ -350,10 +397,8 @@ def _load_credentials(path: Path) -> Credentials:
         why = _append_principal_to_advice(str(error), path)
         if is_expiry_error(error):
             why = f"its certificate has expired; {renewal_advice(path)}"
-            if (
-                _latest_authority_expiry_s(_create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, certificates[1:])) * 1000
-                <= wall_ms()
-            ):
+            authorities = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, certificates[1:]).get_ca_certs()
+            if authorities and max(map(_expiry_s, authorities)) * 1000 <= wall_ms():
                 why = f"its authority has expired; {NEW_AUTHORITY}"
         raise ConfigError(f"{path} cannot be used: {why}") from None
 
@@ -379,13 +424,19 @@ def _load_token_credentials(token: str, authorities: list[str]) -> Credentials:
     return Credentials(principal, cluster, 0.0, _authority_names(dialing), dialing, token=token)
 
 
-def _load_certificate_credentials(authorities: list[str], chain: Path, key: Path) -> Credentials:
+def _load_certificate_credentials(
+    authorities: list[str], chain: Path, key: Path, *, is_external: bool = False
+) -> Credentials:
     dialing = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, authorities, (chain, key))
     nodes = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, (chain, key))
     clients = _create_ssl_context(ssl.PROTOCOL_TLS_SERVER, authorities, (chain, key))
     clients.verify_mode = ssl.CERT_OPTIONAL
-    own = _test_certificate((chain, key), nodes)
+    trusting = _create_ssl_context(ssl.PROTOCOL_TLS_CLIENT, authorities, (chain, key))
+    trusting.verify_mode = ssl.CERT_NONE  # only a node's certificate must be valid for a server
+    own = _test_certificate(trusting, nodes, is_external)
     principal, cluster = extract_principal(own)
+    if principal.role is Role.NODE:
+        _test_certificate(dialing, nodes, is_external)
     proof = _parse_identity(principal, own)
     return Credentials(
         principal,
@@ -397,6 +448,7 @@ def _load_certificate_credentials(authorities: list[str], chain: Path, key: Path
         clients,
         proof.issuer,
         proof.serial,
+        proof.overdue_s,
     )
 
 
@@ -407,6 +459,7 @@ def _create_ssl_context(protocol: int, authorities: list[str], own: tuple[Path, 
     made.minimum_version = ssl.TLSVersion.TLSv1_3
     made.check_hostname = False  # nodes are identified by the name in their certificate, whatever their address is
     made.verify_mode = ssl.CERT_REQUIRED
+    made.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # some issuers put an intermediate into ca.crt, without its root
     if protocol is ssl.PROTOCOL_TLS_SERVER:
         made.num_tickets = 0  # a resumed session would not send a certificate
     made.load_verify_locations(cadata="\n".join(authorities))
@@ -415,34 +468,27 @@ def _create_ssl_context(protocol: int, authorities: list[str], own: tuple[Path, 
     return made
 
 
-def _latest_authority_expiry_s(context: ssl.SSLContext) -> float:
-    return max((ssl.cert_time_to_seconds(str(each["notAfter"])) for each in context.get_ca_certs()), default=math.inf)
-
-
 def _authority_names(context: ssl.SSLContext) -> tuple[str, ...]:
     """Return the names of the trusted authorities."""
     return tuple(sorted(_common_name(each["subject"]) for each in context.get_ca_certs()))
 
 
 def _common_name(parts: Any) -> str:
-    """Extract the common name from a subject or issuer in the format of ``ssl.SSLSocket.getpeercert``."""
-    return str(dict(pair for part in parts for pair in part).get("commonName", "?"))
+    """Extract the common name from a subject or issuer in the format of ``getpeercert``, or else all its fields."""
+    fields = dict(pair for part in parts for pair in part)
+    return str(fields.get("commonName") or ", ".join(f"{key}={value}" for key, value in fields.items()))
 
 
-def _test_certificate(own: tuple[Path, Path], accepting: ssl.SSLContext) -> dict[str, Any]:
-    """Test a certificate and its key by presenting them as a client in an in-memory TLS handshake.
+def _test_certificate(dialing_context: ssl.SSLContext, accepting: ssl.SSLContext, is_external: bool) -> dict[str, Any]:
+    """Test a certificate in an in-memory TLS handshake between two contexts that have it.
 
     Return the certificate's fields, as parsed by the server side. If the handshake fails, raise NotTrusted with the
     reason why a peer would refuse the certificate.
     """
-    client_context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    client_context.check_hostname = False
-    client_context.verify_mode = ssl.CERT_NONE
-    client_context.load_cert_chain(*own, password="")
     seen: list[Mapping[str, Any] | None] = []
     ends = (
-        TlsSession(client_context, lambda _: None, accepts=False),
-        TlsSession(accepting, seen.append, accepts=True),
+        TlsSession(dialing_context, lambda _: None, accepts=False, is_external=is_external),
+        TlsSession(accepting, seen.append, accepts=True, is_external=is_external),
     )
     dialing, accepted = ends
     dialing.start_handshake()

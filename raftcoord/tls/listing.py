@@ -11,7 +11,7 @@ from raftcoord._internal.env import wall_ms
 from raftcoord.errors import ConfigError
 from raftcoord.tls import issued
 from raftcoord.tls.issued import IssuedCredential
-from raftcoord.tls.keyring import Keyring, is_renewal_due
+from raftcoord.tls.keyring import SECRET_FILES, Keyring, is_renewal_due
 from raftcoord.tls.principals import Principal, Role
 
 
@@ -22,6 +22,7 @@ class CredentialsRow(NamedTuple):
     expires_s: float
     file: str
     fault: str
+    overdue_s: float = 0.0
 
     @property
     def formatted_expiry(self) -> str:
@@ -31,10 +32,10 @@ class CredentialsRow(NamedTuple):
     @property
     def is_renewal_due(self) -> bool:
         """Whether the credentials are due for renewal."""
-        return bool(self.expires_s) and is_renewal_due(self.expires_s)
+        return bool(self.expires_s) and is_renewal_due(self.expires_s, self.overdue_s)
 
     def to_json(self) -> dict[str, Any]:
-        return {**self._asdict(), "expires_s": self.expires_s or None, "fault": self.fault or None}
+        return {"who": self.who, "expires_s": self.expires_s or None, "file": self.file, "fault": self.fault or None}
 
 
 def list_credentials(directory: Path) -> list[CredentialsRow]:
@@ -48,10 +49,15 @@ def list_credentials(directory: Path) -> list[CredentialsRow]:
 
 
 def certificate_files(directory: Path) -> list[Path]:
-    """Return the files in ``directory`` that have a principal's certificate. Raises OSError."""
+    """Return the files and Secret directories in ``directory`` that have a principal's certificate. Raises OSError."""
     roles = {role.value for role in Role}
-    paths = sorted(path for path in directory.iterdir() if path.is_file())  # Kubernetes mounts files as links
-    return [path for path in paths if path.suffix == ".pem" and path.name.partition(".")[0] in roles]
+    paths = sorted(path for path in directory.iterdir() if path.name.partition(".")[0] in roles)
+    return [path for path in paths if (path if path.suffix == ".pem" else path / SECRET_FILES[0]).is_file()]
+
+
+def owner_of(path: Path) -> str:
+    """Return ROLE:NAME from the name of a certificate file or directory."""
+    return path.name.removesuffix(".pem").replace(".", ":", 1)
 
 
 def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[CredentialsRow]:
@@ -65,12 +71,12 @@ def list_remote_certificates(directory: Path, nodes: Iterable[str]) -> list[Cred
 
 
 def _row_from_file(path: Path) -> CredentialsRow:
-    who = path.stem.replace(".", ":", 1)
+    who = owner_of(path)
     try:
         held = Keyring(path, warns=False).held
     except ConfigError as error:
         return CredentialsRow(who, 0.0, path.name, str(error).removeprefix(f"{path} cannot be used: "))
-    return CredentialsRow(str(held.principal), held.expires_s, path.name, "")
+    return CredentialsRow(str(held.principal), held.expires_s, path.name, "", held.overdue_s)
 
 
 def _row_from_entry(token: IssuedCredential) -> CredentialsRow:

@@ -55,12 +55,15 @@ class VerifiedIdentity(NamedTuple):
     """The identity from a verified certificate.
 
     ``issuer`` is the authority's name, ``expires_s`` a Unix time, and ``serial`` the certificate's id (see issued.py).
+    ``overdue_s`` is 0 if raftcoord's own authority issued the certificate. Otherwise, it is the Unix time by which the
+    external issuer should have renewed it.
     """
 
     principal: Principal
     issuer: str
     expires_s: float
     serial: str
+    overdue_s: float = 0.0
 
 
 def current_user_name() -> str:
@@ -85,5 +88,5 @@ def extract_principal(certificate: Mapping[str, Any]) -> tuple[Principal, str]:
                 pass
     raise NotTrusted(
         f"its certificate does not name a principal: it needs one URI, such as {_SCHEME}CLUSTER/client/NAME; issue it "
-        "with `raftcoord certs issue`"
+        "with `raftcoord certs issue`, or add the URI to `uris` in cert-manager"
     )

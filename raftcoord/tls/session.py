@@ -50,6 +50,8 @@ class TlsSession:
 
     If a node presents the wrong certificate, the client sends it no application data. If a client's certificate names
     no valid principal, the server still completes the handshake, so that it can send the reason for the refusal.
+
+    With ``is_external``, errors do not advise `raftcoord certs`, because another tool issues the certificates.
     """
 
     __slots__ = (
@@ -57,6 +59,7 @@ class TlsSession:
         "_empty_bytes",
         "_handshake_bytes",
         "_incoming",
+        "_is_external",
         "_outgoing",
         "_prove",
         "_proven",
@@ -65,12 +68,15 @@ class TlsSession:
         "is_over",
     )
 
-    def __init__(self, context: ssl.SSLContext, prove: PeerVerifier, *, accepts: bool) -> None:
+    def __init__(
+        self, context: ssl.SSLContext, prove: PeerVerifier, *, accepts: bool, is_external: bool = False
+    ) -> None:
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=accepts)
         self._prove = prove
         self._accepts = accepts
+        self._is_external = is_external
         self._handshake_bytes = 0
         self._empty_bytes = 0
         self.is_open = False
@@ -174,7 +180,7 @@ class TlsSession:
         except ssl.SSLWantReadError:
             return False
         except ssl.SSLError as error:
-            raise NotTrusted(_describe_error(error)) from None
+            raise NotTrusted(_describe_error(error, self._is_external)) from None
         try:
             self._proven = self._prove(self._peer_certificate())
         except NotTrusted as error:
@@ -210,7 +216,7 @@ class TlsSession:
         except ssl.SSLZeroReturnError:
             self.is_over = True
         except ssl.SSLError as error:
-            raise NotTrusted(_describe_error(error)) from None
+            raise NotTrusted(_describe_error(error, self._is_external)) from None
         plain = found[0] if len(found) == 1 else b"".join(found)
         self._empty_bytes -= len(plain) + _RECORD_EXTRA_BYTES * len(found)
         if self._empty_bytes > _EMPTY_BYTES_MAX:
@@ -225,6 +231,7 @@ CLOSED_IN_HANDSHAKE: Final = (
     "'tls:', on both ends"
 )
 
+EXTERNAL_ADVICE: Final = "renew it with the tool that issued it (for cert-manager, see `kubectl describe certificate`)"
 _RENEW_HINT: Final = "issue a new one: raftcoord certs issue"
 _UNKNOWN_AUTHORITY: Final = (
     "was issued by another authority than those that {0} trusts; {1}, or, while authorities are rotated, give {0} the "
@@ -237,7 +244,10 @@ _VERIFY_ERRORS: Final = {
     9: "its certificate is not valid yet; compare the clocks of the two machines",
     _CERT_EXPIRED_CODE: f"its certificate has expired; {_RENEW_HINT}",
     18: f"its certificate is self-signed; {_RENEW_HINT}",
-    26: f"its certificate is for another purpose; {_RENEW_HINT}",
+    26: (
+        'its certificate is for another purpose: every certificate needs the usage "client auth", and a node\'s also '
+        f'needs "server auth"; {_RENEW_HINT}'
+    ),
     **dict.fromkeys((2, 19, 20, 21), f"its certificate {_UNKNOWN_AUTHORITY.format('this end', _RENEW_HINT)}"),
 }
 """Messages for rejected peer certificates, keyed by OpenSSL's error number (X509_verify_cert)."""
@@ -267,12 +277,14 @@ _ERROR_MESSAGES: Final = (
 """Messages for other TLS errors, matched by substring because OpenSSL's reason names vary between releases."""
 
 
-def _describe_error(error: ssl.SSLError) -> str:
+def _describe_error(error: ssl.SSLError, is_external: bool) -> str:
     """Describe a TLS error and how to fix it."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return _VERIFY_ERRORS.get(error.verify_code, f"its certificate is wrong: {error.verify_message}")
-    reason = error.reason or ""
-    return next((text for part, text in _ERROR_MESSAGES if part in reason), f"TLS failed ({reason or error})")
+        found = _VERIFY_ERRORS.get(error.verify_code, f"its certificate is wrong: {error.verify_message}")
+    else:
+        reason = error.reason or ""
+        found = next((text for part, text in _ERROR_MESSAGES if part in reason), f"TLS failed ({reason or error})")
+    return found.replace(_RENEW_HINT, EXTERNAL_ADVICE) if is_external else found
 
 
 def is_expiry_error(error: BaseException | None) -> bool:

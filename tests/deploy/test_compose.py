@@ -85,7 +85,6 @@ def test_revoked_certificate_is_rejected(compose: Compose, site: Site) -> None:
     certificate = site.volume("shop-certs") / "client.shop.pem"
     assert http_status(site.address("n1"), "/metrics", certificate) == 200
     compose.run("certs", "revoke", "client:shop")
-    compose.running["n1"].run("sh", "-c", "kill -HUP 1")
     until(lambda: http_status(site.address("n1"), "/metrics", certificate) == 401, "the certificate is refused")
 
 

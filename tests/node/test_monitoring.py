@@ -29,7 +29,7 @@ REAL_TIME = True
 
 DOCS = ROOT / "docs"
 MONITORING = DOCS / "monitoring"
-WITH_TLS = {"raftcoord_certificate_expiry_timestamp_seconds"}
+WITH_TLS = {"raftcoord_certificate_expiry_timestamp_seconds", "raftcoord_certificate_overdue_timestamp_seconds"}
 """tests/tls/test_http.py reads it."""
 WITH_BACKLOG = {"raftcoord_overdue_jobs"}
 """tests/resolver/test_overdue_work.py reads it."""
@@ -144,6 +144,12 @@ def test_alerts_fire_on_their_samples(tmp_path: Path) -> None:
             for metric, values in zip(words[::2], words[1::2], strict=True)
         ]
         tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [_going_off(name)]})
+    for overdue_s, expected in ((60, _going_off("RaftcoordCertificate")), (3600, {"expr": "ALERTS"})):
+        series = [
+            {"series": _of_job(f"raftcoord_certificate_{kind}_timestamp_seconds"), "values": f"{value}+0x20"}
+            for kind, value in (("expiry", 7200), ("overdue", overdue_s))
+        ]
+        tests.append({"interval": "1m", "input_series": series, "promql_expr_test": [expected | {"eval_time": "15m"}]})
     written = tmp_path / "tests.yml"
     written.write_text(yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yml")], "tests": tests}))
     done = subprocess.run(["promtool", "test", "rules", written], capture_output=True, text=True, check=False)

@@ -70,6 +70,7 @@ def skip_certificate_check(cluster: str) -> Iterator[None]:
     """Skip the test of new credentials, which would refuse these."""
     uris = (("URI", f"raftcoord://{cluster}/client/a"),)
     named = {"subjectAltName": uris, "notAfter": "Jan  1 00:00:00 2030 GMT", "issuer": (), "serialNumber": "0"}
+    named["notBefore"] = "Jan  1 00:00:00 2020 GMT"
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(keyring, "_test_certificate", lambda *_: named)
         yield

@@ -1,9 +1,8 @@
 # Three nodes with TLS, the resolver and the tutorial's shop on one machine. docs/operations/containers.md has the steps.
 #
-# To change credentials, run `raftcoord certs` through the service `certs`, and make the nodes reload:
+# To change credentials, run `raftcoord certs` through the service `certs`. The nodes read the changed files within seconds:
 #
 #   docker compose run --rm certs revoke client:shop
-#   for node in n1 n2 n3; do docker compose exec $node sh -c 'kill -HUP 1'; done
 #
 # To get a file, such as a token for the dashboard: docker compose cp certs:/etc/raftcoord/certs/FILE .
 # `docker compose down --volumes` deletes the ledger, its backups and the authority.

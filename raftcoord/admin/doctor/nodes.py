@@ -22,6 +22,7 @@ from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tls.keyring import is_renewal_due, node_renewal_advice
+from raftcoord.tls.session import EXTERNAL_ADVICE
 
 REQUEST_TIMEOUT_S: Final = 3.0
 """Timeout for a request to a node, in seconds."""
@@ -291,16 +292,18 @@ def check_certificates(answers: Mapping[str, NodeStatus], is_grown: bool = False
     """Yield a row for each reachable node's certificate, if the cluster uses TLS."""
     for name, status in answers.items():
         if "certificate" in status:
-            expires_s = status["certificate"]["expires_s"]
+            expires_s, overdue_s = status["certificate"]["expires_s"], status["certificate"].get("overdue_s", 0.0)
             what = f"the certificate is valid until {datetime.fromtimestamp(expires_s, UTC):%Y-%m-%d}"
             fix = (
-                node_renewal_advice(name)
+                EXTERNAL_ADVICE
+                if overdue_s
+                else node_renewal_advice(name)
                 if is_grown
                 else f"raftcoord certs issue node:{name}; then copy the file there"
             )
             if expires_s * 1000 <= wall_ms():
                 yield Row(f"node {name}", "certificate", Severity.ERROR, f"{what}, so it is no longer accepted", fix)
-            elif is_renewal_due(expires_s):
+            elif is_renewal_due(expires_s, overdue_s):
                 yield Row(
                     f"node {name}",
                     "certificate",

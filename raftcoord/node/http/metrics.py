@@ -278,6 +278,9 @@ class Metrics(Collector):
             yield _gauge(
                 "raftcoord_certificate_expiry_timestamp_seconds", "When this node's certificate expires", expires_s
             )
+            if overdue_s := status["certificate"].get("overdue_s"):
+                what = "When an external issuer should have renewed this node's certificate"
+                yield _gauge("raftcoord_certificate_overdue_timestamp_seconds", what, overdue_s)
         yield _gauge("raftcoord_cluster_version", "The version that all members can read", status["cluster_version"])
         yield _gauge("raftcoord_term", "The current term", status["term"])
         yield _gauge(
