@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import shutil
 import signal
+from graphlib import TopologicalSorter
 from pathlib import Path
 
 import pytest
@@ -28,9 +30,36 @@ class Compose:
         self._site, self._application = site, application
         parsed = output_of(["docker-compose", "--profile=*", "config", "--format=json"], directory)
         self._services = json.loads(parsed.replace("$$", "$"))["services"]
-        self.run("certs")
-        default = [name for name, each in self._services.items() if "depends_on" in each and "profiles" not in each]
-        self.running = {name: self.start(name) for name in default}
+        self.running: dict[str, Sandbox] = {}
+
+    def up(self) -> None:
+        """Start the default services in the order of their dependencies, and wait for those that run once."""
+        needs = {name: each.get("depends_on", {}) for name, each in self._services.items() if "profiles" not in each}
+        for name in TopologicalSorter(needs).static_order():
+            if self._services[name].get("restart", "no") == "no":
+                self.run(name)
+            elif name not in self.running:
+                self.running[name] = self.start(name)
+        for each in self.running.values():
+            each.wait_until_ready()
+
+    def stop(self, *names: str) -> None:
+        for name in names:
+            self.running.pop(name).stop()
+
+    def follow(self, command: str) -> None:
+        """Run a command of the manual."""
+        match command.split()[2:]:
+            case ["up", "-d"]:
+                self.up()
+            case ["stop", *names]:
+                self.stop(*names)
+            case ["run", "--rm", "restore"]:  # there is no terminal for the prompt
+                self.run("restore", *self._services["restore"]["command"], "--yes")
+            case ["run", "--rm", name, *arguments]:
+                self.run(name, *arguments)
+            case _:
+                pytest.fail(command)
 
     def start(self, name: str, *arguments: str) -> Sandbox:
         service = self._services[name]
@@ -52,9 +81,26 @@ class Compose:
             self._application.target if is_application else "/",
         )
 
-    def run(self, name: str, *arguments: str) -> None:
+    def run(self, name: str, *arguments: str) -> str:
         sandbox = self.start(name, *arguments)
         assert sandbox.process.wait(120) == 0, sandbox.log.read_text()
+        return sandbox.log.read_text()
+
+
+def wait_for_nodes(site: Site) -> None:
+    until(lambda: all(http_status(site.address(name), "/readyz") == 200 for name in NODES), "the nodes are ready")
+
+
+def empty(site: Site, *volumes: str) -> None:
+    for name in volumes:
+        shutil.rmtree(site.volume(name))
+
+
+def check_nodes_wait(compose: Compose, site: Site) -> None:
+    for name in NODES:
+        assert [http_status(site.address(name), path) for path in ("/livez", "/readyz")] == [200, 503]
+        assert "raftcoord restore" in compose.running[name].log.read_text()
+        assert "was told to create" not in compose.running[name].log.read_text()
 
 
 @pytest.fixture
@@ -63,9 +109,8 @@ def compose(site: Site, application: Application) -> Compose:
     directory = site.copy(DEPLOY / "compose")
     application.write_secrets(directory, **application.start_postgresql())
     compose = Compose(site, directory, application.code)
-    for each in compose.running.values():
-        each.wait_until_ready()
-    until(lambda: all(http_status(site.address(name), "/readyz") == 200 for name in NODES), "the nodes are ready")
+    compose.up()
+    wait_for_nodes(site)
     return compose
 
 
@@ -79,6 +124,64 @@ def test_compose_stack_recovers_crashed_order(compose: Compose, site: Site, appl
     compose.run("certs")  # every `up` repeats it
     compose.run("operator")
     assert [each.stop() for each in reversed(compose.running.values())] == [0] * 6
+
+
+def test_lost_volumes_are_restored_by_the_manual(compose: Compose, site: Site, application: Application) -> None:
+    page = (DEPLOY.parent / "operations" / "backup.md").read_text().partition("### With Compose")[2]
+    commands = re.findall(r"^docker compose .*", page.partition("\n## ")[0], re.MULTILINE)
+    assert len(commands) == 5
+    assert "".join(f"#   {each}\n" for each in commands) in (DEPLOY / "compose" / "compose.yaml").read_text()
+    application.migrate(compose.running["web"], "Compose")
+    before = compose.run("operator", "found")
+    compose.run("backup")
+    backups = list(site.volume("backups", 10001).iterdir())
+    compose.stop(*NODES)
+    empty(site, *NODES)
+    compose.up()
+    check_nodes_wait(compose, site)
+    assert compose.start("backup").process.wait(120) != 0
+    assert list(site.volume("backups", 10001).iterdir()) == backups
+    for each in commands:
+        compose.follow(each)
+    wait_for_nodes(site)
+    assert compose.run("operator", "found") == before  # it prints the cluster id
+    application.check_orders(compose.running["web"])
+
+
+def test_lost_nodes_are_replaced_or_recovered(compose: Compose, site: Site) -> None:
+    before = compose.run("operator", "found")
+    compose.stop("n1")
+    empty(site, "n1")
+    compose.up()
+    compose.run("operator", "node", "replace", "n1", "--yes")
+    wait_for_nodes(site)
+    compose.stop(*NODES)
+    empty(site, "n1", "n3")
+    compose.run("n2", "recover", "--ahead", "5", "--yes")
+    compose.up()
+    for name in ("n1", "n3"):
+        compose.run("operator", "node", "add", name)
+    wait_for_nodes(site)
+    assert compose.run("operator", "found") == before
+
+
+@pytest.mark.parametrize("kept", ["authority", "backups"])
+def test_no_ledger_is_founded_while_the_authority_or_a_backup_remains(compose: Compose, site: Site, kept: str) -> None:
+    compose.run("backup")
+    compose.stop(*compose.running)
+    empty(site, *{*NODES, "founding", "authority", "backups"} - {kept})
+    compose.up()
+    check_nodes_wait(compose, site)
+
+
+def test_installation_without_the_founding_volume_keeps_its_ledger(compose: Compose, site: Site) -> None:
+    """The file of release 0.5.0 has no such volume."""
+    before = compose.run("operator", "found")
+    compose.stop(*compose.running)
+    empty(site, "founding")
+    compose.up()
+    wait_for_nodes(site)
+    assert compose.run("operator", "found") == before
 
 
 def test_revoked_certificate_is_rejected(compose: Compose, site: Site) -> None:
