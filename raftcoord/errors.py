@@ -131,9 +131,9 @@ def parse_abort_cause(value: object) -> AbortCause:
 
 
 NO_LEDGER_ADVICE: Final = (
-    "has no ledger, and does not create one (--no-founding). If other nodes have the ledger, add or replace "
-    "this node. If all nodes have lost their data, stop them and run `raftcoord restore`. Only for a new "
-    "installation, run `raftcoord found`"
+    "has no ledger, and does not create one (--no-founding). If the other nodes have a leader, add or replace this "
+    "node. If most nodes have lost their data, stop all and run `raftcoord recover`; if all have, `raftcoord restore`. "
+    "Only for a new installation, run `raftcoord found`"
 )
 
 CODE_LENGTH_MAX: Final = 40

@@ -29,7 +29,7 @@ def found_ledger(client: Client, timeout_s: float, on_progress: Callable[[str], 
         held = [name for name, status in statuses.items() if status.get("awaits_founding")]
         if down := [f"{name}: {each}" for name, each in answers.items() if name not in statuses]:
             why = f"every node must respond, because it may have a ledger ({'; '.join(down)})"
-        elif held:  # also after a restart of a node that was told before
+        elif held:  # a node that restarts may need the request again
             replies = client.ask_each(operations.FOUND)
             for reply in map(replies.get, held):  # the others may run a release without this operation
                 if isinstance(reply, RaftcoordError) and not isinstance(reply, Unavailable):

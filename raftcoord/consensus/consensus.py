@@ -233,7 +233,7 @@ class Consensus:
     def allow_founding(self) -> None:
         """Let this node take part in creating a new ledger. Does nothing if it has one."""
         if self.awaits_founding:
-            log.info("%s: was told to create a new ledger", self._name)
+            log.info("%s: received the request to create a ledger", self._name)
             self._identities.allow_founding()
 
     @property

@@ -47,7 +47,7 @@ from typing import Any, Final, NamedTuple
 from raftcoord import limits
 from raftcoord.config import Address
 from raftcoord.core.tables.members import Member, Members, from_list, make_initial_members, to_list
-from raftcoord.errors import ConfigError, NoMember
+from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError, NoMember
 from raftcoord.storage.node_db import StoredState
 from raftcoord.types import NodeName, is_identity, validate_name
 
@@ -402,7 +402,7 @@ class Identities:
         if not self._may_found:
             raise ConfigError(f"neither node {name} nor node {self.name} has the data of the cluster")
         if self._is_held:
-            raise ConfigError(f"node {self.name} has no ledger, and waits for `raftcoord restore` or `raftcoord found`")
+            raise ConfigError(f"node {self.name} {NO_LEDGER_ADVICE}")
         if set(intro.names) != set(self._file) or name not in self._others:
             raise ConfigError(
                 f"node {name} was started for the nodes {', '.join(intro.names)}, and node {self.name} for "

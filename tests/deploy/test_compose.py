@@ -100,7 +100,7 @@ def check_nodes_wait(compose: Compose, site: Site) -> None:
     for name in NODES:
         assert [http_status(site.address(name), path) for path in ("/livez", "/readyz")] == [200, 503]
         assert "raftcoord restore" in compose.running[name].log.read_text()
-        assert "was told to create" not in compose.running[name].log.read_text()
+        assert "request to create a ledger" not in compose.running[name].log.read_text()
 
 
 @pytest.fixture
