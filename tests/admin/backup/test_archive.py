@@ -28,7 +28,6 @@ from raftcoord.config import Address, Config
 from raftcoord.consensus.engine import REGULAR
 from raftcoord.consensus.group import load_ledger
 from raftcoord.core.commands import encode_command, encode_entry
-from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.cluster_id import SetClusterId
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
@@ -47,25 +46,9 @@ from raftcoord.storage.node_db import Entry, NodeDb, Write
 from raftcoord.types import NodeName, State, TxId, Verdict
 from raftcoord_cli import backup as cli_backup
 from raftcoord_cli.main import main
+from tests.admin.backup.node_data import CLUSTER, T, made
 
-T = TxId.new()
-CLUSTER = "00112233aabbccdd"
 NOW_MS = T.ms + 1_000
-
-
-def made(config: Config, name: str, *, entries: int, cluster: str = CLUSTER) -> Path:
-    """Create a node's data with this many applied entries: the cluster's creation, followed by decisions."""
-    directory = config.node(name).data_dir
-    ledger = Ledger()
-    with closing(NodeDb.open(directory, cluster_name=config.cluster, node=name)) as db:
-        for index in range(2, entries + 2):
-            command = (
-                SetClusterId(cluster) if index == 2 else Decide(TxId.new(T.ms + index), Verdict.COMMIT, (), "", "", 1)
-            )
-            ledger.apply(command, 1, index)
-        rows = [Entry(b"\x01", index, 1) for index in range(2, entries + 2)]
-        db.write(Write(None, rows, (1, None), ledger.take_changes(), (entries + 1, 1), None))
-    return directory
 
 
 @pytest.fixture

@@ -15,7 +15,7 @@ from raftcoord.admin.backup import archive, series
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import write_local_config
 from raftcoord_cli.main import main
-from tests.admin.backup.test_archive import CLUSTER, made
+from tests.admin.backup.node_data import CLUSTER, made
 
 OTHER = "ffeeddccbbaa0011"
 
