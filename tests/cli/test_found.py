@@ -81,6 +81,7 @@ def test_single_node_waits_for_found(nodes: Nodes) -> None:
     assert "`raftcoord found`" in log
     assert nodes.awaiting() == ["n1"]
     assert "raftcoord restore" in CliRunner().invoke(main, ["status", "-c", str(nodes.path)]).output
+    assert "raftcoord restore" in str(nodes.run("doctor"))
     code, first = nodes.run("found")
     assert (code, first["created"]) == (0, True)
     assert nodes.run("found") == (0, {**first, "created": False})

@@ -3,7 +3,7 @@ set -eu
 cd /etc/raftcoord/certs
 
 # Only a new installation has no authority. The service `found` deletes this file when it has created the ledger.
-[ -n "$(ls)" ] || touch /var/lib/raftcoord/pending
+[ -n "$(ls -I lost+found)" ] || touch /var/lib/raftcoord/pending
 
 raftcoord certs "$@"
 [ -f client.shop.pem ] || raftcoord certs issue client:shop

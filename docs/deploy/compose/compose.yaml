@@ -88,7 +88,7 @@ services:
     command:
       - |
         [ -e /var/lib/raftcoord/pending ] || exit 0
-        backups=$$(ls /var/lib/raftcoord-backups)
+        backups=$$(ls -I lost+found /var/lib/raftcoord-backups)
         [ -n "$$backups" ] || raftcoord found
         rm /var/lib/raftcoord/pending
         sync /var/lib/raftcoord
@@ -103,6 +103,8 @@ services:
     command: [resolver, run, --metrics, "0.0.0.0:9465"]
     env_file: [raftcoord.env]
     volumes: [*config, "resolver-certs:/etc/raftcoord/certs:ro"]
+    depends_on:
+      found: {condition: service_completed_successfully}
 
   web:
     <<: *shop

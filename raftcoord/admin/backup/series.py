@@ -62,7 +62,8 @@ def find_newest(directory: Path) -> Path:
         )
     ((found, at_ms),) = newest.values()
     for path, each in manifests.items():
-        if each is None and _NAME.fullmatch(path.name) and path.name > format_name(at_ms):
+        name = path.name if _NAME.fullmatch(path.name) else format_name(int(path.stat().st_mtime * 1000))
+        if each is None and path.name.startswith("ledger") and name > format_name(at_ms):
             raise CorruptionError(
                 f"the newest backup {path} cannot be read, so nothing was changed. `raftcoord restore --check {path}` "
                 f"shows why. If you have no other copy of it, specify the earlier backup {found}"

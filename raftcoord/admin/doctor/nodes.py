@@ -18,7 +18,7 @@ from raftcoord.api.leader import find_leader, find_non_voting_nodes, find_voters
 from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, find_problems
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
-from raftcoord.errors import ConfigError, RaftcoordError
+from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError, RaftcoordError
 from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord.tls.keyring import is_renewal_due, node_renewal_advice
@@ -132,7 +132,9 @@ def _check_awaited_peers(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
     refused = {peer for info in answering.values() for peer, link in info["peers"].items() if link["refused"]}
     for name, info in answering.items():
         awaited = [peer for peer, link in info["peers"].items() if link["awaited"]]
-        if awaited:
+        if info.get("awaits_founding") and name not in refused:
+            yield Row(f"node {name}", "takes part", Severity.ERROR, "the node has no data", f"it {NO_LEDGER_ADVICE}")
+        elif awaited:
             what = f"the node does not participate until it has connected to {', '.join(awaited)}"
             fix = f"start {', '.join(awaited)}"
             if name in refused:

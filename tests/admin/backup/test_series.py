@@ -111,3 +111,4 @@ def test_restore_refuses_an_unclear_choice(config: Config, backups: Path) -> Non
     assert f"{other} (cluster id {OTHER})" in refusal()
     other.write_text("damaged")
     assert f"{other} cannot be read" in refusal()
+    assert f"{other.rename(backups / 'ledger-1')} cannot be read" in refusal()
