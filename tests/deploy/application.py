@@ -81,10 +81,10 @@ class Application:
         def actions() -> list[str]:
             return sorted(json.loads(line)["action"] for line in self._log.read_text().splitlines())
 
-        until(lambda: _order(web.address, "first") == 201, "the shop takes an order")
+        until(lambda: place_order(web.address, "first") == 201, "the shop takes an order")
         assert web.exit_code_of(*_SHELL, _ORDER_AND_CRASH) == _CRASHED
         until(lambda: actions().count("mail") == 2, "both orders are confirmed", 90)
-        assert (status := _order(web.address, _KEY)) == 201, status
+        assert (status := place_order(web.address, _KEY)) == 201, status
         until(lambda: web.run(*_SHELL, _BOOKS).split() == ["2", "98"], "both databases have both orders")
         assert actions() == ["charge", "charge", "mail", "mail"]
 
@@ -105,7 +105,7 @@ class Application:
         output_of(["raftcoord", "restore", backup, "--yes", "-c", str(config.path)])
 
 
-def _order(address: str, key: str) -> int:
+def place_order(address: str, key: str) -> int:
     headers = {"Host": _HOST, "Idempotency-Key": key, "Content-Type": "application/x-www-form-urlencoded"}
     with closing(HTTPConnection(address, 8000, timeout=30)) as connection:
         connection.request("POST", "/orders", "item=tea&card=visa", headers)

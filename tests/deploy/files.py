@@ -10,7 +10,7 @@ from typing import Final
 from tests.support.paths import ROOT
 
 DEPLOY: Final = ROOT / "docs" / "deploy"
-MANIFESTS: Final = DEPLOY / "kubernetes"
+CHART: Final = DEPLOY / "chart"
 UNITS: Final = DEPLOY / "systemd"
 CONTAINERFILE: Final = (DEPLOY / "Containerfile").read_text()
 
@@ -27,7 +27,7 @@ IMAGE_ENVIRONMENT: Final = dict(each.split("=", 1) for each in _instruction("ENV
 
 def documented_commands(heading: str) -> list[str]:
     """Return the shell commands under ``heading`` in the deployment pages."""
-    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md")
+    names = ("reference/setups.md", "operations/deploy.md", "operations/containers.md", "operations/upgrade.md")
     pages = [(ROOT / "docs" / name).read_text() for name in names]
     section = "".join(page.partition(f"\n## {heading}\n")[2].partition("\n## ")[0] for page in pages)
     return "".join(re.findall(r"^```sh\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)).splitlines()
@@ -36,3 +36,9 @@ def documented_commands(heading: str) -> list[str]:
 def unit_settings(unit: Path, name: str) -> list[str]:
     """Return all values of the setting ``name`` in a systemd unit."""
     return re.findall(rf"^{name}=(.*)$", unit.read_text(), re.MULTILINE)
+
+
+def documented_task(task: str) -> list[str]:
+    """Return the commands in a row of the table in containers.md."""
+    (row,) = re.findall(rf"^\| {task} \|.*", (ROOT / "docs" / "operations" / "containers.md").read_text(), re.MULTILINE)
+    return re.findall("`(.*?)`", row)

@@ -146,7 +146,7 @@ class Site:
             options += ["--dir", str(Path(target).parent)]  # by default only root could enter it
             options += ["--ro-bind" if is_read_only else "--bind", str(source), target]
         options += ["--remount-ro", "/", "--chdir", directory]
-        variables = {**environment, "PATH": PATH, "PYTHONPATH": f"{ROOT}:{ROOT / 'cli'}"}
+        variables = {"PYTHONPATH": f"{ROOT}:{ROOT / 'cli'}", **environment, "PATH": PATH}
         as_user = ["setpriv", f"--reuid={user}", f"--regid={user}", "--clear-groups"]
         as_user += ["env", "-i", *(f"{name}={value}" for name, value in variables.items())]
         words = [word.replace("0.0.0.0", self.address(host)) for word in command]

@@ -1,4 +1,4 @@
-"""The image and manifests in docs/deploy are valid, and consistent with raftcoord and with each other."""
+"""The image's health check works, and a node runs as a container's first process."""
 
 from __future__ import annotations
 
@@ -9,128 +9,16 @@ import subprocess
 import sys
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 
 from raftcoord.config import Address, Config
 from raftcoord.node.health import check_node
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.processes.ports import find_free_ports
-from tests.deploy.files import CONTAINERFILE, HEALTH_CHECK, IMAGE_ENVIRONMENT, MANIFESTS
+from tests.deploy.files import HEALTH_CHECK
 from tests.support.shell import raftcoord
 from tests.tls.world import with_certificates
-
-OBJECTS: dict[str, Any] = {
-    each["kind"]: each for each in yaml.safe_load_all((MANIFESTS / "raftcoord.yaml").read_text())
-}
-PODS = OBJECTS["StatefulSet"]["spec"]["template"]["spec"]
-(NODE,) = PODS["containers"]
-
-
-def test_pod_names_and_ports_match_cluster_yaml() -> None:
-    config = Config.load(MANIFESTS / "cluster.yaml")
-    stateful, service = OBJECTS["StatefulSet"], OBJECTS["Service"]
-    name = stateful["metadata"]["name"]
-    assert [node.name for node in config.nodes] == [
-        f"{name}-{number}" for number in range(stateful["spec"]["replicas"])
-    ]
-    assert stateful["spec"]["serviceName"] == service["metadata"]["name"]
-    ports = {port["name"]: port["containerPort"] for port in NODE["ports"]}
-    assert ports == {port["name"]: port["port"] for port in service["spec"]["ports"]}
-    for node in config.nodes:
-        assert node.http is not None
-        addresses = {"peer": node.peer, "client": node.client, "http": node.http}
-        assert {what: address.port for what, address in addresses.items()} == ports
-        assert {address.host for address in addresses.values()} == {f"{node.name}.{service['metadata']['name']}"}
-        assert node.listens_at(node.peer).everywhere
-
-
-def test_pod_mounts_match_image_paths() -> None:
-    config = Config.load(MANIFESTS / "cluster.yaml")
-    mounted = {mount["name"]: mount for mount in NODE["volumeMounts"]}
-    configuration = Path(IMAGE_ENVIRONMENT["RAFTCOORD_CONFIG"])
-    assert mounted["config"]["mountPath"] == str(configuration)
-    assert mounted["data"]["mountPath"] == str(config.data_dir)
-    assert f"VOLUME {config.data_dir}\n" in CONTAINERFILE
-    assert config.tls is not None
-    assert mounted["certs"]["mountPath"] == str(configuration.parent / config.tls.relative_to(MANIFESTS))
-    assert {volume["name"] for volume in PODS["volumes"]} | {"data"} == set(mounted)
-
-
-def test_pod_mounts_only_own_key_and_credential_lists() -> None:
-    secrets = {volume["name"]: volume["secret"] for volume in PODS["volumes"] if "secret" in volume}
-    key, lists = (mount for mount in NODE["volumeMounts"] if mount["name"] in secrets)
-    assert key["subPathExpr"] == "node.$(NODE).pem"
-    assert [item["key"] for item in secrets[lists["name"]]["items"]] == ["revoked", "tokens"]
-    assert not {"subPath", "subPathExpr"} & lists.keys(), "such a mount receives no updates"
-
-
-def open_ports(labels: dict[str, str]) -> set[int]:
-    """Return the node ports that the network policy opens to a same-namespace pod with ``labels``."""
-    policy = next(yaml.safe_load_all((MANIFESTS / "network-policy.yaml").read_text()))["spec"]
-    assert policy["podSelector"]["matchLabels"] == OBJECTS["Service"]["spec"]["selector"]
-    return {
-        port["port"]
-        for rule in policy["ingress"]
-        for peer in rule["from"]
-        if "podSelector" in peer and peer["podSelector"]["matchLabels"].items() <= labels.items()
-        for port in rule["ports"]
-    }
-
-
-def test_network_policy_blocks_unlabelled_pods() -> None:
-    assert open_ports(OBJECTS["Service"]["spec"]["selector"]) == {port["containerPort"] for port in NODE["ports"]}
-    assert not open_ports({})
-
-
-def test_selectors_match_pod_labels() -> None:
-    labels = OBJECTS["StatefulSet"]["spec"]["template"]["metadata"]["labels"]
-    (apart,) = PODS["affinity"]["podAntiAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"]
-    (spread,) = PODS["topologySpreadConstraints"]
-    selectors = [OBJECTS[kind]["spec"]["selector"] for kind in ("StatefulSet", "PodDisruptionBudget")]
-    selectors += [apart["labelSelector"], spread["labelSelector"]]
-    assert [selector["matchLabels"] for selector in selectors] == [labels] * len(selectors)
-    assert OBJECTS["Service"]["spec"]["selector"] == labels
-
-
-def test_image_and_pods_use_same_non_root_user() -> None:
-    user = PODS["securityContext"]["runAsUser"]
-    assert f"USER {user}:{PODS['securityContext']['runAsGroup']}\n" in CONTAINERFILE
-    assert user > 0
-
-
-def test_manifests_match_kubernetes_schemas() -> None:
-    """scripts/nightly installs the schemas, which are large."""
-    schemas = pytest.importorskip("kubernetes_validate", reason="pip install kubernetes-validate brings the schemas")
-    if shutil.which("kubectl") is None:
-        pytest.skip("there is no kubectl here")
-    done = subprocess.run(["kubectl", "kustomize", str(MANIFESTS)], capture_output=True, text=True, check=True)
-    made = list(yaml.safe_load_all(done.stdout))
-    assert {each["kind"] for each in made} == {
-        "ConfigMap",
-        "CronJob",
-        "Deployment",
-        "NetworkPolicy",
-        "PersistentVolumeClaim",
-        *OBJECTS,
-    }
-    for each in made:
-        schemas.validate(each, schemas.latest_version(), strict=True)
-
-
-@pytest.mark.parametrize("name", ["resolver", "web", "worker", "operator"])
-def test_client_pods_are_not_selected_as_nodes(name: str) -> None:
-    assert f"{name}.yaml" in yaml.safe_load((MANIFESTS / "kustomization.yaml").read_text())["resources"]
-    *_, deployment = yaml.safe_load_all((MANIFESTS / f"{name}.yaml").read_text())
-    labels = deployment["spec"]["template"]["metadata"]["labels"]
-    assert open_ports(labels) == {7501, 7601}
-    assert not OBJECTS["Service"]["spec"]["selector"].items() <= labels.items()
-
-
-def test_statefulset_uses_on_delete_updates() -> None:
-    assert OBJECTS["StatefulSet"]["spec"]["updateStrategy"] == {"type": "OnDelete"}
 
 
 @pytest.mark.nightly

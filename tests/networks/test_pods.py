@@ -17,12 +17,14 @@ from raftcoord.config import Config
 from raftcoord.processes import commands
 from raftcoord.processes.certificates import ensure_certificates
 from tests.networks.machines import Machines, skip_without_machines
-from tests.support.paths import ROOT
 from tests.support.until import until
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 
-CLUSTER = ROOT / "docs" / "deploy" / "kubernetes" / "cluster.yaml"
+CLUSTER = "cluster: shop\ndata_dir: data\ntls: certs\nnodes:\n" + "".join(
+    f"  - {{name: {pod}, peer: '{pod}.raftcoord:7401', client: '{pod}.raftcoord:7501', listen: 0.0.0.0}}\n"
+    for pod in ("raftcoord-0", "raftcoord-1", "raftcoord-2")
+)
 WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts && exec "$@"')
 """A command prefix that takes a file and a command, and runs the command with that file as /etc/hosts."""
 
@@ -30,7 +32,7 @@ WITH_HOSTS = ("unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/hosts &&
 def test_pod_rejoins_with_new_ip_address(tmp_path: Path) -> None:
     skip_without_machines()
     path, hosts = tmp_path / "cluster.yaml", tmp_path / "hosts"
-    path.write_text(CLUSTER.read_text().replace("data_dir: /var/lib/raftcoord", "data_dir: data"))
+    path.write_text(CLUSTER)
     config = Config.load(path)
     ensure_certificates(config)
     pods = {f"pod{number}": node for number, node in enumerate(config.nodes)}

@@ -37,7 +37,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: shop}
       containers:
         - name: web
-          image: shop
+          image: registry.example.com/shop:1.0.0
           command: [gunicorn, shop.wsgi, --bind, "0.0.0.0:8000", --threads, "8"]
           ports:
             - {name: http, containerPort: 8000}
@@ -45,7 +45,7 @@ spec:
             tcpSocket: {port: http}
           env:
             - {name: RAFTCOORD_URL, value: "raftcoord://raftcoord-0.raftcoord,raftcoord-1.raftcoord,raftcoord-2.raftcoord"}
-            - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs/client.shop.pem}
+            - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs}
             - {name: HOME, value: /tmp} # gunicorn writes there
           envFrom:
             - secretRef: {name: raftcoord-env, optional: true}
@@ -63,4 +63,4 @@ spec:
         - name: temporary
           emptyDir: {}
         - name: certs
-          secret: {secretName: raftcoord-client-shop, defaultMode: 0440} # from ./apply-certs
+          secret: {secretName: raftcoord-tls-client-shop, defaultMode: 0440} # from the chart

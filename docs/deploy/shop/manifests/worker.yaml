@@ -29,11 +29,11 @@ spec:
             matchLabels: {app.kubernetes.io/name: raftcoord-worker}
       containers:
         - name: worker
-          image: shop
+          image: registry.example.com/shop:1.0.0
           command: [python, manage.py, raftcoord_worker]
           env:
             - {name: RAFTCOORD_URL, value: "raftcoord://raftcoord-0.raftcoord,raftcoord-1.raftcoord,raftcoord-2.raftcoord"}
-            - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs/client.shop.pem}
+            - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs}
           envFrom:
             - secretRef: {name: raftcoord-env, optional: true}
           resources:
@@ -50,4 +50,4 @@ spec:
         - name: temporary
           emptyDir: {}
         - name: certs
-          secret: {secretName: raftcoord-client-shop, defaultMode: 0440} # from ./apply-certs
+          secret: {secretName: raftcoord-tls-client-shop, defaultMode: 0440} # from the chart

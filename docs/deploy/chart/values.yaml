@@ -1,0 +1,44 @@
+# docs/operations/containers.md has the procedures.
+image:
+  repository: raftcoord # built from docs/deploy/Containerfile
+  tag: "" # the default is the chart's version
+  pullSecrets: [] # names of Secrets
+
+cluster: raftcoord # the name in the ledger and in the certificates; it cannot change
+replicas: 3 # each node needs its own machine
+founders: 3 # the number of nodes that created the ledger; later ones need `raftcoord node add`
+found: true # the first installation creates the ledger
+
+clients: [app] # each gets the Secret RELEASE-tls-client-NAME
+databases: [] # `resources` of cluster.yaml, for the resolver; ${VARIABLES} come from the Secret RELEASE-env
+settings: {} # other settings of cluster.yaml, such as retention_hours
+listen: 0.0.0.0 # "::" for IPv6
+
+storage: {size: 20Gi, className: ""} # a block device or a local disk, because nodes refuse NFS; it cannot change
+resources:
+  requests: {cpu: 500m, memory: 256Mi}
+  limits: {memory: 1Gi}
+nodeSelector: {}
+tolerations: []
+
+tls:
+  generation: 1 # raise it to renew all certificates
+  revoke: [] # such as client:reports; a name that is still in use keeps its current certificate
+  issuerRef: {} # a cert-manager issuer that replaces the chart's authority, such as {kind: Issuer, name: ca}
+
+backup:
+  schedule: "17 * * * *"
+  keepDays: 2
+  size: 50Gi # its storage class must bind in the zone of the first node (WaitForFirstConsumer)
+  existingClaim: ""
+
+# `restore` or `recover` stops all nodes, and runs that command on one node's volume.
+repair: ""
+repairNode: 0
+repairOptions: [] # such as --ahead=5
+
+prometheus:
+  namespace: monitoring # the network policy admits it
+  podMonitor: false
+  rules: "" # --set-file prometheus.rules=docs/monitoring/alerts.yml
+  labels: {} # those that your Prometheus selects
