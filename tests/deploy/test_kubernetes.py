@@ -102,8 +102,8 @@ class Installation:
         code = "c = connection.cursor(); c.execute('SELECT gid FROM pg_prepared_xacts'); print(c.fetchall())"
         gids = self.cluster.pod("shop").run(*SHELL, f"from django.db import connection; {code}")
         for txid, count in Counter(re.findall("[0-9a-f]{32}", gids)).items():
-            if count == 2:  # the command fails if the ledger has a decision
-                self.run(f"rc txn record {txid} aborted --branch default --branch stock --why lost || true")
+            if count == 2:
+                self.run(f"rc txn record {txid} aborted --branch default --branch stock --why lost", code=3)
 
     @contextmanager
     def step(self, title: str, *, has_outage: bool = False) -> Iterator[None]:
@@ -133,16 +133,16 @@ class Installation:
         failed = [each for each in statuses if each != 201]
         print(f"failed requests: {len(failed)} of {len(statuses)} {sorted(set(failed)) or ''}")
         assert has_outage or not failed
-        self._audit(has_outage)
+        self._audit()
 
-    def _audit(self, has_outage: bool) -> None:
+    def _audit(self) -> None:
         code = "from shop.models import *; print(Order.objects.count(), Item.objects.using('stock').get().amount)"
         orders, stock = map(int, self.cluster.pod("shop").run(*SHELL, code).split())
         print(f"books: {self.confirmed} orders confirmed, {orders} stored, {STOCK - stock} taken from the stock")
         assert self.confirmed <= orders == STOCK - stock
-        audit = self.run("rc doctor --audit" + " || true" * has_outage)
+        audit = self.run("rc doctor --audit")
         (summary,) = re.findall(r"^\d+ contradictions?;.*", audit, re.MULTILINE)
-        print(f"audit: {summary}" if summary.startswith("0 ") else audit)
+        print(f"audit: {summary}")
         assert summary.startswith("0 "), audit
 
 
@@ -155,6 +155,16 @@ def install(shop: Installation) -> None:
     print("\n== install")
     assert "RAFTCOORD_URL" in shop.run(*documented_commands("Kubernetes"))
     assert shop.ledger()[1] == NODES
+
+
+def test_ledger_with_default_values_survives_uninstall(shop: Installation) -> None:
+    print("\n== install with only an image name, uninstall, and install again")
+    command = "helm install raftcoord ./chart --set image.repository=registry.example.com/raftcoord --wait"
+    print(shop.run(command))
+    before = shop.ledger()
+    shop.run("helm uninstall raftcoord --wait", "kubectl get pvc/raftcoord-backups secret/raftcoord-authority", command)
+    assert shop.ledger() == before
+    shop.run("kubectl exec raftcoord-0 -- raftcoord doctor", "rc doctor")
 
 
 def test_chart_installs_upgrades_and_renews(shop: Installation, application: Application) -> None:

@@ -26,6 +26,7 @@ spec:
           env:
             - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs}
             - {name: RAFTCOORD_CONFIG, value: /etc/raftcoord/config/cluster.yaml}
+            - {name: LOGNAME, value: kubernetes} # `txn record` needs a name, and the user has none
           volumeMounts:
             - {name: temporary, mountPath: /tmp}
             - {name: config, mountPath: /etc/raftcoord/config, readOnly: true} # without subPath, it receives updates
