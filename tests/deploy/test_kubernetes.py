@@ -94,7 +94,7 @@ class Installation:
         self.run(f"kubectl wait --for=condition=Complete job/{name}")
 
     def lose_volumes(self, *nodes: str) -> None:
-        self.run("kubectl delete " + " ".join([*(f"pvc/data-{n}" for n in nodes), *(f"pod/{n}" for n in nodes)]))
+        self.run(*(f"kubectl delete --wait=false pvc/data-{each} pod/{each}" for each in nodes))
         self.wait_until_running(*nodes)
 
     def record_missing_outcomes(self) -> None:
@@ -212,7 +212,7 @@ def test_chart_grows_shrinks_and_replaces_a_volume(shop: Installation) -> None:
     shop.fill_stock()
     with shop.step("grow, with an old pod that restarts before the first `node add`"):
         pids, (grow, *add) = shop.pids(), documented_task("grow to five")
-        shop.run(grow, "kubectl delete pod raftcoord-2")
+        shop.run(grow, "kubectl delete --wait=false pod/raftcoord-2")
         shop.wait_until_ready(3)
         shop.run(*add)
         shop.wait_until_ready(5)
