@@ -62,6 +62,19 @@ def test_founding_job_expires() -> None:
     assert "creates no ledger" in output_of(container["command"], EXPIRES="1")
 
 
+@pytest.mark.parametrize(("files", "founds"), [(["lost+found"], True), (["ledger-20261231T001700Z"], False)])
+def test_founding_job_does_nothing_next_to_backups(files: list[str], founds: bool, tmp_path: Path) -> None:
+    (container,) = render()["Job/raftcoord-found"]["spec"]["template"]["spec"]["containers"]
+    for name in files:
+        (tmp_path / name).touch()
+    script = container["command"][-1].replace("/var/lib/raftcoord-backups", str(tmp_path)).replace("exec ", "echo ")
+    assert ("raftcoord found" in output_of(["sh", "-ec", f"EXPIRES={2**40}\n{script}"])) == founds
+
+
+def test_repair_can_be_rendered_without_a_release() -> None:
+    assert any("repair" in name for name in render("--set", "repair=restore,found=false"))
+
+
 def test_scaling_changes_no_running_node() -> None:
     three, five = render(), render("--set", "replicas=5")
     assert three["StatefulSet/raftcoord"]["spec"]["template"] == five["StatefulSet/raftcoord"]["spec"]["template"]

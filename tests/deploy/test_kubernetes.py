@@ -165,6 +165,7 @@ def test_ledger_with_default_values_survives_uninstall(shop: Installation) -> No
     shop.run("helm uninstall raftcoord --wait", "kubectl get pvc/raftcoord-backups secret/raftcoord-authority", command)
     assert shop.ledger() == before
     shop.run("kubectl exec raftcoord-0 -- raftcoord doctor", "rc doctor")
+    assert "would replace this installation's authority" in shop.run("upgrade --set tls.issuerRef.name=ca", code=1)
 
 
 def test_chart_installs_upgrades_and_renews(shop: Installation, application: Application) -> None:

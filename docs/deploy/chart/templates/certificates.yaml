@@ -1,4 +1,7 @@
 {{- if .Values.tls.issuerRef }}
+{{- if lookup "v1" "Secret" .Release.Namespace (print .Release.Name "-authority") }}
+{{- fail "tls.issuerRef would replace this installation's authority, and disconnect its nodes. Leave it unset" }}
+{{- end }}
 {{- if or .Values.tls.revoke (ne (int .Values.tls.generation) 1) }}
 {{- fail "tls.revoke and tls.generation need the chart's authority. With tls.issuerRef, cert-manager renews certificates" }}
 {{- end }}

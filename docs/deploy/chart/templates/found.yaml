@@ -21,6 +21,10 @@ spec:
             - sh
             - -ec
             - |
+              if [ -n "`ls -I lost+found /var/lib/raftcoord-backups`" ]; then
+                  echo "There are backups of an earlier ledger, so this job creates none."
+                  exit
+              fi
               if [ "`date +%s`" -lt "$EXPIRES" ]; then exec raftcoord found --timeout 600; fi
               echo "The installation is more than an hour old, so this job creates no ledger."
           env:

@@ -1,5 +1,5 @@
 {{- if .Values.repair }}
-{{- if .Release.IsInstall }}
+{{- if and .Release.IsInstall .Values.found }}
 {{- fail "repair needs the nodes' claims. Install with found=false, and then upgrade with repair" }}
 {{- end }}
 {{- if ge (int .Values.repairNode) (int .Values.replicas) }}
