@@ -462,7 +462,7 @@ async def _run_workers(
 
 
 def _node_addresses(config: Config) -> list[NodeAddress]:
-    if not config.nodes:
+    if not config.has_nodes:
         raise no_nodes.make_error("a participant")
     if uses_invitations(config):
         return [NodeAddress(node.client.host, node.client.port, node.name) for node in load_members(config)]

@@ -45,12 +45,12 @@ class Recovery:
         self._stack = stack
         self._finish_participants = finish_participants
         self._client = client
-        self._cluster = client.cluster_id() if config.nodes else no_nodes.CLUSTER_ID
+        self._cluster = client.cluster_id() if config.has_nodes else no_nodes.CLUSTER_ID
         self._homes: list[Home] | None = None
         self._earlier_tokens: set[int] = set()
         self._resources: dict[str, Resource] = {}
         names = frozenset(each.name for each in config.resources)
-        for each in config.resources if config.nodes else ():
+        for each in config.resources if config.has_nodes else ():
             settle_ms = 0 if each.database().dialect.name in _NO_SETTLE_DIALECTS else ResolverBounds.settle_ms
             bounds, elsewhere = ResolverBounds(settle_ms=settle_ms, every_ms=20), each.elsewhere(config.resources)
             resource = Resource(each, names, self._client, safety_s=0, elsewhere=elsewhere, bounds=bounds)
@@ -61,7 +61,7 @@ class Recovery:
         self._earlier_tokens = {row.token for row in self._list_held_locks()}
 
     def _list_held_locks(self) -> Sequence[LockRow]:
-        return self._client.admin.held_locks().rows if self._config.nodes else ()
+        return self._client.admin.held_locks().rows if self._config.has_nodes else ()
 
     def check_clients(self, process: SimulatedProcess) -> None:
         """Raise ConfigError if the process has used a client whose work cannot be recovered here."""
@@ -76,7 +76,7 @@ class Recovery:
 
     def recover_after(self, process: SimulatedProcess) -> None:
         """Finish a terminated process's transactions. If it crashed, also release its locks and leases."""
-        for each in process.transactions if self._config.nodes else ():  # or the database has ended them
+        for each in process.transactions if self._config.has_nodes else ():  # or the database has ended them
             prepared = [branch.gid.branch for branch in each.branches if branch.touched]
             if process.is_dead and (prepared or each.must_record) and not each.is_local:
                 self._client.resolve(each.internal_txid)
