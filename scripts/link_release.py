@@ -30,7 +30,7 @@ def urls(address: str, version: str) -> str:
     return f"""
 [project.urls]
 Repository = "{address}"
-Documentation = "{files}/README.md#documentation"
+Documentation = "{files}/docs/README.md"
 Changelog = "{files}/docs/CHANGELOG.md"
 Issues = "{address}/issues"
 """

@@ -1,4 +1,4 @@
-# The manual's site; see scripts/docs. The navigation comes from the README's table of pages.
+# The manual's site; see scripts/docs. The navigation comes from docs/README.md.
 site_name: raftcoord
 docs_dir: ../docs
 site_dir: ../build/site
@@ -7,7 +7,9 @@ hooks: [mkdocs_hooks.py]
 watch: [../README.md]
 
 # Running an example leaves data and credentials in its folder, so list what to publish.
+# The hooks publish docs/README.md as contents.md.
 exclude_docs: |
+  /README.md
   /examples/**
   /deploy/**
   !/examples/README.md
@@ -26,6 +28,7 @@ theme:
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default}
     - {media: "(prefers-color-scheme: dark)", scheme: slate}
+extra_css: [site.css]
 
 markdown_extensions:
   - pymdownx.highlight

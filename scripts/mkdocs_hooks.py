@@ -1,6 +1,6 @@
 """Adapts the repository's Markdown to MkDocs, so that the same files work in both places.
 
-The README becomes the home page, and its table of pages becomes the navigation. Each linked source file gets a page.
+The README becomes the home page, and docs/README.md becomes the navigation. Each linked source file gets a page.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from mkdocs.structure.pages import Page
 
 ROOT = Path(__file__).resolve().parent.parent
 README, DOCS = ROOT / "README.md", ROOT / "docs"
+INDEX = DOCS / "README.md"
 
 _LINK = re.compile(r"(?<=\]\()[^)#:\s]+(?=[)#])")
 _LABELLED_FENCE = re.compile(r"^( *```\w+) .+$", re.MULTILINE)
@@ -28,15 +29,15 @@ def on_config(config: MkDocsConfig) -> None:
         children = [_site_path(each) for each in sorted((DOCS / page).with_suffix("").glob("*.md"))]
         return {title: [{"Overview": page}, *children] if children else page}
 
-    table = README.read_text(encoding="utf-8").partition("## Documentation")[2]
     config.nav = [{"Home": "index.md"}]
-    for section, links in re.findall(r"^\| ([^|]+) \| (\[.*) \|$", table, re.MULTILINE):
-        pages = [entry(*each) for each in re.findall(r"\[(.*?)\]\(docs/(.*?)\)", links)]
-        config.nav.append({section[0].upper() + section[1:]: pages})
+    for section in INDEX.read_text(encoding="utf-8").split("\n## ")[1:]:
+        title, _, links = section.partition("\n")
+        config.nav.append({title: [entry(*each) for each in re.findall(r"^- \[(.*?)\]\((.*?)\)", links, re.MULTILINE)]})
+    config.nav.append({"All pages": _site_path(INDEX)})
 
 
 def on_files(files: Files, config: MkDocsConfig) -> None:
-    pending = [README, *(DOCS / each.src_uri for each in files.documentation_pages())]
+    pending = [README, INDEX, *(DOCS / each.src_uri for each in files.documentation_pages())]
     seen = set()
     while pending:
         path = pending.pop()
@@ -74,6 +75,8 @@ def _adapt(markdown: str, path: Path) -> str:
 def _site_path(path: Path) -> str:
     if path == README:
         return "index.md"
+    if path == INDEX:
+        return "contents.md"
     if path.is_relative_to(DOCS) and path.suffix in (".md", ".png", ".svg"):
         return path.relative_to(DOCS).as_posix()
     return f"source/{path.relative_to(ROOT).as_posix().removesuffix('.md')}.md"

@@ -150,10 +150,11 @@ def test_quick_start_runs_as_written(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow("it starts a node and a resolver, as a new user does")
-def test_readme_example_charges_once(tmp_path: Path) -> None:
-    (tmp_path / "shop.py").write_text(block("python readme"))
+def test_readme_examples_commit_and_charge_once(tmp_path: Path) -> None:
+    report = 'print(len(provider.charges), *bank.execute("SELECT cents FROM account").fetchone())'
+    (tmp_path / "shop.py").write_text(block("python readme") + block("python readme_step") + report)
     try:
-        for printed in "order 1 new charges: 1\n", "order 1 new charges: 0\n":
+        for printed in "order 1\norder 2\n1 400\n", "order 1\norder 2\n0 400\n":
             assert subprocess.check_output([sys.executable, "shop.py"], cwd=tmp_path, text=True) == printed
     finally:
         LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()

@@ -8,6 +8,7 @@ import subprocess
 import sys
 import threading
 import tomllib
+from collections.abc import Iterator
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from importlib import import_module
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.browser import CHROMIUM, browser
-from tests.support.pages import API_PAGES, GENERATED, PAGES, README
+from tests.support.pages import API_PAGES, GENERATED, INDEX, PAGES, README
 from tests.support.paths import ROOT
 
 
@@ -34,10 +35,11 @@ def site(tmp_path: Path) -> Path:
 
 @pytest.mark.slow("it builds the site")
 def test_site_renders_every_page(site: Path) -> None:
-    for page in {*PAGES, *GENERATED} - {README}:
+    for page in {*PAGES, *GENERATED} - {README, INDEX}:
         name = page.relative_to(ROOT / "docs").with_suffix(".html").as_posix().replace("README", "index")
         paragraphs = re.findall(r"<p>(.*?)</p>", (site / name).read_text(encoding="utf-8"), re.DOTALL)
         assert not [each for each in paragraphs if re.search(r"```|\| --- |\n(- |\d+\. )", each)], name
+    assert 'href="guides/quickstart.html"' in (site / "contents.html").read_text(encoding="utf-8")
     assert [each.name for each in (site / "examples").iterdir()] == ["index.html"]
 
 
@@ -47,7 +49,8 @@ def test_broken_link_fails_the_build(link: str, tmp_path: Path) -> None:
     shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
     (tmp_path / "docs").mkdir()
     (tmp_path / "docs" / "page.md").write_text("# Page\n")
-    (tmp_path / "README.md").write_text(f"[link]({link})\n\n## Documentation\n\n| read | [Page](docs/page.md) |\n")
+    (tmp_path / "docs" / "README.md").write_text("# All pages\n\n## Read\n\n- [Page](page.md)\n")
+    (tmp_path / "README.md").write_text(f"[link]({link})\n")
     done = build(tmp_path, tmp_path / "site")
     assert done.returncode == 1
     assert re.search("WARNING.*missing", done.stderr)
@@ -63,20 +66,32 @@ def test_every_public_name_has_a_description() -> None:
     assert [name for name, body in entries if len(body.split()) < 2 and not name.endswith("__init__")] == []
 
 
+@pytest.fixture
+def address(site: Path) -> Iterator[str]:
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=site)) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+@pytest.mark.nightly
+@pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the site's layout needs Chromium")
+@pytest.mark.parametrize("width", [1280, 1920])
+def test_examples_fit_the_column(address: str, width: int) -> None:
+    guides = [f"guides/{page.stem}.html" for page in PAGES if page.parent.name == "guides"]
+    scrolled = "[...document.querySelectorAll('pre > code')].filter(code => code.scrollWidth > code.clientWidth).length"
+    with browser() as opened:
+        assert [page for page in ["index.html", *guides] if opened.open(address + page, width).value(scrolled)] == []
+
+
 @pytest.mark.nightly
 @pytest.mark.skipif(CHROMIUM is None, reason="NOT TESTED: the site's search needs Chromium")
-def test_site_is_searchable_and_fits_a_phone(site: Path) -> None:
-    handler = partial(SimpleHTTPRequestHandler, directory=site)
-    with ThreadingHTTPServer(("127.0.0.1", 0), handler) as server, browser() as opened:
-        threading.Thread(target=server.serve_forever, daemon=True).start()
-        address = f"http://127.0.0.1:{server.server_port}/"
-        try:
-            page = opened.open(f"{address}internals/sequences.html", width=390)
-            page.until("[...document.images].filter(image => image.naturalWidth).length === 3")
-            assert page.value("document.documentElement.scrollWidth") <= 390
-            page.open(f"{address}?q=appendfsync")
-            page.until("!!document.querySelector('.md-search-result a[href*=\"reference/redis\"]')")
-        finally:
-            server.shutdown()
+def test_site_is_searchable_and_fits_a_phone(address: str) -> None:
+    with browser() as opened:
+        page = opened.open(f"{address}internals/sequences.html", width=390)
+        page.until("[...document.images].filter(image => image.naturalWidth).length === 3")
+        assert page.value("document.documentElement.scrollWidth") <= 390
+        page.open(f"{address}?q=appendfsync")
+        page.until("!!document.querySelector('.md-search-result a[href*=\"reference/redis\"]')")
         assert [each for each in page.requests if not each.startswith((address, "data:", "about:"))] == []
         assert page.errors == []

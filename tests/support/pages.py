@@ -9,6 +9,7 @@ from typing import Any, Final
 from tests.support.paths import ROOT
 
 README: Final = ROOT / "README.md"
+INDEX: Final = ROOT / "docs" / "README.md"
 API_PAGES: Final = tuple(sorted((ROOT / "docs" / "reference" / "api").glob("*.md")))
 GENERATED: Final = (
     *(ROOT / "docs" / "reference" / f"{name}.md" for name in ("api", "commands", "metrics", "roles")),
