@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import fcntl
+import os
 import subprocess
+import sys
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 ROOT = Path(__file__).parents[2]
+LATEST = "c087821b"
+"""The previous release, 0.5.0."""
 SHARED: list[Path] = []
 """The directory that all workers of this run share, once conftest.py has set it."""
 
@@ -26,6 +31,13 @@ def unpack(revision: str, directory: Path, *more: str) -> Path:
                 _extract(revision, name, place)
             (directory / name).symlink_to(place / name)
     return directory
+
+
+def python_of(source: Path, *arguments: object, cwd: Path) -> dict[str, Any]:
+    """Return the options with which ``subprocess`` runs Python on the release in ``source``."""
+    path = os.pathsep.join([str(source), str(source / "cli")] if source != ROOT else [str(ROOT)])
+    command = [sys.executable, "-P", *map(str, arguments)]
+    return {"args": command, "cwd": cwd, "env": os.environ | {"PYTHONPATH": path}, "text": True}
 
 
 def _extract(revision: str, name: str, place: Path) -> None:

@@ -1,7 +1,7 @@
 """Programs, commands and data of the released commits keep working.
 
 ``surface.json`` lists what programs could use in each release. Nothing may be removed from it. A new release adds its
-record with ``python -m tests.releases.surface REVISION``, and its data as ``data-of-REVISION.tar.gz``.
+record with ``python -m tests.releases.surface REVISION``, and its data with ``python -m tests.releases.data REVISION``.
 """
 
 from __future__ import annotations
@@ -23,8 +23,9 @@ from click.testing import CliRunner
 
 from raftcoord import Client, State
 from raftcoord.participants.sqlite import SqliteParticipant
-from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.local_cluster import LocalCluster
 from raftcoord_cli.main import main
+from tests.releases.data import read_outputs, write_config
 from tests.releases.surface import MODULES, RECORDED, options, parameters
 from tests.support.until import until
 
@@ -116,10 +117,14 @@ def test_simulation_can_be_traced() -> None:
 @pytest.mark.cluster
 @pytest.mark.parametrize("release", BEFORE)
 def test_old_release_data_opens_intact(release: str, tmp_path: Path) -> None:
-    """A node, the file of a participant and a backup, after one transaction was committed and one aborted."""
+    """A node, the file of a participant and a backup, after one transaction was committed and one aborted.
+
+    From 0.5.0 on, the release's JSON keys, routes and metrics must exist too.
+    """
     subprocess.run(["tar", "-xzf", RECORDED.with_name(f"data-of-{release}.tar.gz"), "-C", tmp_path], check=True)
     committed, aborted = (json.loads((tmp_path / f"{name}.json").read_text()) for name in ("committed", "aborted"))
-    config = write_local_config(tmp_path, nodes=1, cluster="shop")
+    outputs = json.loads(path.read_text()) if (path := tmp_path / "outputs.json").exists() else {}
+    config = write_config(tmp_path, http=bool(outputs))
     cluster = LocalCluster(config, throwaway=True)
     cluster.start_all()
     try:
@@ -128,6 +133,9 @@ def test_old_release_data_opens_intact(release: str, tmp_path: Path) -> None:
             assert answer.state is State.COMMITTED
             answer = client.status(aborted["txid"])
             assert (answer.state, answer.reason) == (State.ABORTED, aborted["reason"])
+        if outputs:
+            found = read_outputs(config, committed["txid"])
+            assert not [(name, key) for name, keys in outputs.items() for key in keys if key not in found[name]]
     finally:
         cluster.stop_all()
     bank = SqliteParticipant(tmp_path / "bank-a.db")

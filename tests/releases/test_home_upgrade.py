@@ -1,4 +1,4 @@
-"""Keys, steps and tasks of 0.3.0 and 0.4.0 survive an upgrade, even while both releases take orders."""
+"""Keys, steps and tasks of 0.3.0 and later releases survive an upgrade, even while both releases take orders."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftcoord.databases.session import execute
 from raftcoord.steps import tables
 from tests.databases.banks import Bank
 from tests.databases.conftest import bank, driver
-from tests.releases.sources import ROOT, unpack
+from tests.releases.sources import LATEST, ROOT, unpack
 from tests.support.until import until
 
 __all__ = ["bank", "driver"]
@@ -62,7 +62,9 @@ class Deployment:
         until(lambda: all(len(self.booked("response", role)) >= goals[role] for role in roles), "orders", 30 + count)
 
 
-@pytest.mark.parametrize(("release", "tables_version"), [(BEFORE, 1), ("0701c22b", 2)])
+@pytest.mark.parametrize(
+    ("release", "tables_version"), [(BEFORE, 1), pytest.param("0701c22b", 2, marks=pytest.mark.nightly), (LATEST, 2)]
+)
 @pytest.mark.parametrize("count", [8, pytest.param(300, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(
     "driver",

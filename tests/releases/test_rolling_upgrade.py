@@ -26,7 +26,7 @@ from raftcoord.tools.drills.faults.record import DrillFault, FaultAction, FaultS
 from raftcoord.tools.drills.faults.table import FAULTS
 from raftcoord.tools.drills.options import DrillOptions
 from tests.releases.node_of_a_release import FIRST, MODULE, choose, chosen_for
-from tests.releases.sources import ROOT, unpack
+from tests.releases.sources import LATEST, ROOT, unpack
 from tests.support.shell import process
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
@@ -35,8 +35,8 @@ BEFORE = "c6556bf5"
 """The last release with an older cluster version."""
 VERSION_BEFORE = 5
 """The version of a cluster that was founded with it."""
-EARLIER, LATEST = "6362dbdb", "0701c22b"
-"""The releases that have the present cluster version."""
+EARLIER = ("6362dbdb", "0701c22b")
+"""The other releases that have the present cluster version."""
 
 
 @pytest.fixture(scope="session")
@@ -141,7 +141,7 @@ def test_node_upgrades_and_downgrades_under_load(before: Path, tmp_path: Path, m
 
 
 @pytest.mark.slow("each node is restarted three times under load")
-@pytest.mark.parametrize("release", [pytest.param(EARLIER, marks=pytest.mark.nightly), LATEST])
+@pytest.mark.parametrize("release", [*(pytest.param(each, marks=pytest.mark.nightly) for each in EARLIER), LATEST])
 def test_rolling_upgrade_and_downgrade_under_load(
     release: str, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -218,7 +218,7 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
         pytest.param(
             release, old, marks=() if release == LATEST and old in ("node", "service program") else pytest.mark.nightly
         )
-        for release in (BEFORE, EARLIER, LATEST)
+        for release in (BEFORE, *EARLIER, LATEST)
         for old in ("node", "service", "program", "node service", "node program", "service program")
     ],
 )

@@ -16,6 +16,7 @@ import pytest
 
 from raftcoord import testing
 from raftcoord.participants.sqlite import SqliteParticipant
+from tests.releases.sources import LATEST, unpack
 from tests.support.paths import ROOT
 from tests.support.until import until
 
@@ -126,13 +127,16 @@ def test_index_lists_every_example() -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("name", EXPECTED_OUTPUT)
-def test_example_starts_with_one_command(name: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("release", ["current", LATEST])
+def test_example_starts_with_one_command(name: str, release: str, tmp_path: Path) -> None:
+    """The examples of the previous release run on the current code too."""
+    examples = EXAMPLES if release == "current" else unpack(release, tmp_path, "docs") / "docs" / "examples"
     if not all(map(shutil.which, {"languages": ["node", "go"], "checkout": ["node"]}.get(name, ["curl"]))):
         pytest.skip(f"NOT TESTED: the example {name}: Node.js, Go or curl is missing")
     path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
     env = {**ENVIRONMENT, "PATH": path, "TMPDIR": str(tmp_path), "no_proxy": "127.0.0.1"}
     output, status = "", 0
-    with subprocess.Popen([EXAMPLES / "run", name], env=env, stdout=subprocess.PIPE, text=True, process_group=0) as run:
+    with subprocess.Popen([examples / "run", name], env=env, stdout=subprocess.PIPE, text=True, process_group=0) as run:
         try:
             assert run.stdout is not None
             for line in run.stdout:
