@@ -1,33 +1,29 @@
 """raftcoord commits changes atomically across several databases and services.
 
 ```python
-with raftcoord.Client.from_env(resources={"shop": SHOP_URL, "billing": BILLING_URL}, worker=True) as client:
-    with client.transaction() as tx:
-        tx.enlist(shop, "shop")
-        tx.enlist(billing, "billing")
-        shop.execute("UPDATE stock SET amount = amount - 1 WHERE item = 'tea'")
-        billing.execute("INSERT INTO invoices (customer, cents) VALUES ('alice', 950)")
+def buy(tx):
+    tx.enlist(shop, "shop").execute("UPDATE stock SET amount = amount - 1")
+    tx.enlist(billing, "billing").execute("INSERT INTO invoices (cents) VALUES (950)")
+
+databases = {"shop": SHOP_URL, "billing": BILLING_URL}
+with raftcoord.Client.local("raftcoord-data", databases) as client:
+    client.run(buy, key="order-4711")
 ```
 
-`Client.from_env` connects to the cluster in `RAFTCOORD_URL`. `Client.local` starts a node on this machine instead.
+`Client.local` starts a node on this machine. `Client.from_env` connects to the cluster in `RAFTCOORD_URL` instead.
+`AsyncClient` has the same methods for asyncio.
 
-There are two ways to run a transaction:
+`Client.run` calls your function in a transaction, and retries it after a temporary failure. With a `key`, it commits a
+request once, however often the request is repeated. Raise `Refused` to reject the request. In Django and FastAPI, the
+decorator `atomic` runs the transaction instead.
 
-- `Client.transaction` is a `with` block over your own database connections, in which you can also call services. If the
-  transaction is aborted, the block **raises** `Aborted`.
-- `Client.submit` sends one request to each service. If the transaction is aborted, it **returns** the outcome:
-  `if outcome` is true for a commit.
+`tx.http` calls one of your own HTTP services, which then commits together with the transaction, or refuses with
+`Declined`. `step` declares a call to an external service that is undone if the transaction does not commit, and `task`
+declares work that follows the commit.
 
-`Client.run` and the decorator `transactional` call your function in such a block, and retry it after a temporary
-failure. `Client.submit_many` submits transactions concurrently. `AsyncClient` has
-the same methods for asyncio. `Clusters` and `AsyncClusters` choose one of several clusters by a key.
+Programs must handle these errors:
 
-`Client.run(work, key=...)` commits a request once, however often it is repeated. `step` declares a call to an external
-service that is undone if the transaction does not commit, and `task` declares work that follows the commit.
-`tx.http` calls one of your own HTTP services, which then commits together with the transaction.
-
-Programs must also handle these errors:
-
+- `Aborted`: nothing was committed.
 - `Unavailable` and `Overloaded`: the request had no effect, so it is safe to retry.
 - `InDoubt`: the transaction may have committed. Do not repeat it; call `Client.resolve` to get its outcome.
 - `ConnectionLost`: a commit in a single database was interrupted, and may have succeeded. It is not an `InDoubt`, and

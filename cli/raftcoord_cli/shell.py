@@ -28,9 +28,9 @@ A cluster of one node and two banks, which stops at the end of this prompt (Ctrl
 _USER_CLUSTER_BANNER: Final = """\
 A client of your cluster. Transactions that you submit here are real. Try:
 
-  rc.nodes()                 the status of each node
-  rc.transactions(limit=5)   the newest outcomes
-  rc.why("TXID").sentences   the state of a transaction, explained"""
+  rc.admin.nodes()                 the status of each node
+  rc.admin.transactions(limit=5)   the newest outcomes
+  rc.admin.why("TXID").sentences   the state of a transaction, explained"""
 
 _COMMON_BANNER: Final = "rc is a Client, and arc is an AsyncClient. Press Tab to complete names, or call help(rc)."
 

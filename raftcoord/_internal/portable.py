@@ -21,7 +21,7 @@ def require_unix(what: str) -> None:
     if not IS_UNIX:
         raise ConfigError(
             f"{what} does not run on Windows. Run it in WSL (wsl --install) or on a Linux server; a Windows program "
-            "can connect to those nodes with Client.from_config"
+            "can connect to those nodes with Client.from_env"
         )
 
 

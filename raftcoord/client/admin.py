@@ -468,8 +468,7 @@ def make_blocking(
 class Admin:
     """The operator methods, available as ``client.admin``.
 
-    Each method can also be called directly on the client: ``client.nodes()`` is the same as ``client.admin.nodes()``.
-    Overriding or patching one of the two does not affect the other.
+    The client itself also has each of these methods. Overriding or patching one of the two does not affect the other.
 
     These parameters have the same meaning in every method:
 

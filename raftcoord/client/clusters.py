@@ -39,7 +39,7 @@ class _ClustersBase(Generic[_C]):
     def __init__(
         self, files: Iterable[str | Path | Config], *, name: str = "", grace: float = GRACE_S, prefer: str = LEADER
     ) -> None:
-        """Read the configuration of each cluster. See ``Client.from_config`` for the keyword arguments.
+        """Read the configuration of each cluster. See ``Client.from_env`` for the keyword arguments.
 
         Args:
             files: A cluster.yaml path or a Config for each cluster.

@@ -71,7 +71,8 @@ def transactional(
     """Decorate a function so that it runs in a transaction and is retried after temporary failures.
 
     The caller passes a Client as the first argument, and the function receives the transaction instead. For a coroutine
-    function, pass an AsyncClient and await the result. See ``Client.run`` for the other options.
+    function, pass an AsyncClient and await the result. Most programs call ``Client.run`` instead, which describes the
+    other options.
 
     Args:
         key: A function that computes an idempotency key from the remaining arguments, such as ``lambda order:

@@ -27,13 +27,11 @@ log: Final = logging.getLogger("raftcoord.databases")
 
 _WRONG_TYPE_ADVICE: Final = {
     "sqlalchemy": "use raftcoord.integrations.sqlalchemy, whose Session enlists automatically",
-    "django": "use raftcoord.integrations.django, whose atomic() enlists automatically",
+    "django": "use raftcoord.django, whose atomic() enlists automatically",
 }
 """Advice for framework objects that are enlisted by mistake, keyed by top-level package."""
-_USE_ASYNC_ADVICE: Final = (
-    "Client requires a synchronous connection; use `async with AsyncClient.transaction()` and `await tx.enlist(...)`"
-)
-_USE_SYNC_ADVICE: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use `with Client.transaction()`"
+_USE_ASYNC_ADVICE: Final = "Client requires a synchronous connection; use AsyncClient and `await tx.enlist(...)`"
+_USE_SYNC_ADVICE: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use Client"
 
 
 def session(connection: Any, branch: Branch) -> DriverSession:

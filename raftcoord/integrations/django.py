@@ -6,7 +6,7 @@
         Account.objects.filter(name="alice").update(amount=F("amount") - 10)
         Order.objects.using("orders_db").create(customer="alice")
 
-This form takes a client that the application manages. The app raftcoord.django creates the client from the settings.
+This form takes a client that the application manages. New code should use the app raftcoord.django instead.
 """
 
 from __future__ import annotations

@@ -18,7 +18,7 @@ tpc_vote. Its tpc_finish does nothing.
     one commits in its vote         refused at tpc_begin, because its commit would remain if this one aborts. Its sort
                                     key begins with ~ by a convention of that package
     Aborted                         tpc_vote raises it, and all others abort too
-    COMMITTED                       all others are told to finish
+    COMMITTED                       all others finish
 
 The branches commit together even if any process is killed. Other data managers are not recovered after a crash. If the
 program is killed between the decision and their tpc_finish, their work is lost. After InDoubt or ConnectionLost they

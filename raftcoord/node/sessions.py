@@ -184,7 +184,7 @@ class Sessions:
         if name in self._configured:
             raise LocalProtocolError(
                 f"{name!r} is a resource of cluster.yaml and not a participant. Work on a database over your own "
-                f"connection: with client.transaction() as tx: tx.enlist(connection, {name!r}). "
+                f"connection: call tx.enlist(connection, {name!r}) in the function that you pass to client.run. "
                 "Nothing was attempted"
             )
 

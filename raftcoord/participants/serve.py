@@ -1,6 +1,6 @@
-"""Run a participant as a process: ``serve(participant, "till", Config.load("cluster.yaml"))``.
+"""Run a participant as a process: ``serve(participant, "till")``.
 
-Pass a list of configurations to serve several clusters, or none to use RAFTCOORD_URL or RAFTCOORD_CONFIG. In a web
+The cluster is in RAFTCOORD_URL or RAFTCOORD_CONFIG. To serve several clusters, pass a list of configurations. In a web
 process, call ``serve_in_thread`` instead.
 
 On SIGTERM or SIGINT, the process finishes its running requests, sends their replies and exits. The caller must close

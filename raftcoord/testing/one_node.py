@@ -87,8 +87,8 @@ class OneNodeCluster:
     """The test cluster that ``raftcoord.testing.cluster()`` returns.
 
     Attributes:
-        config: The configuration to pass to ``Client.from_config``. ``config.path`` is the path to its cluster.yaml,
-            or None if there are no nodes.
+        config: The cluster's configuration. ``config.path`` is the path to its cluster.yaml, for use in
+            RAFTCOORD_CONFIG, or None if there are no nodes.
     """
 
     config: Config
@@ -117,7 +117,7 @@ class OneNodeCluster:
 
     @property
     def addresses(self) -> list[str]:
-        """The addresses of the node, for programs that create their own client with ``from_addresses``."""
+        """The node's addresses, each written as ``host:port``, for programs that create their own client."""
         return [str(node.client) for node in self.config.nodes]
 
     def client(self, **options: Any) -> Client:

@@ -182,8 +182,8 @@ def test_invalid_addresses_raise_config_error(addresses: list[str]) -> None:
 
 @pytest.mark.parametrize("given", ["cluster.yaml", ["127.0.0.1:7501"]])
 @pytest.mark.parametrize("kind", [Client, AsyncClient])
-def test_constructor_error_suggests_from_config(kind: Any, given: Any) -> None:
-    with pytest.raises(LocalProtocolError, match=rf"client with {kind.__name__}\.from_config\('cluster.yaml'\) or "):
+def test_constructor_error_suggests_local_and_from_env(kind: Any, given: Any) -> None:
+    with pytest.raises(LocalProtocolError, match=rf"client with {kind.__name__}\.local\(.*\.from_env\(\)"):
         kind(given)
 
 

@@ -174,7 +174,7 @@ def test_enlist_rejects_pool_with_advice(client: Client) -> None:
         (aiomysql_pool.Pool, r"enlist a connection from acquire\(\)"),
         (pg8000.Connection, r"pg8000\.dbapi\.connect\(\)"),
         (type("Engine", (), {"__module__": "sqlalchemy.engine.base"}), r"raftcoord\.integrations\.sqlalchemy"),
-        (type("DatabaseWrapper", (), {"__module__": "django.db.backends"}), r"raftcoord\.integrations\.django"),
+        (type("DatabaseWrapper", (), {"__module__": "django.db.backends"}), r"use raftcoord\.django,"),
     ):
         with client.transaction() as tx, pytest.raises(LocalProtocolError, match=instead) as raised:
             tx.enlist(object.__new__(wrong), "bank")

@@ -112,11 +112,11 @@ def test_connect_error_hides_cause_and_password(pg: PostgreSqlBank, my: MariaDbB
 async def test_sync_async_mismatch_suggests_right_client(pg: PostgreSqlBank, my: MariaDbBank, name: str) -> None:
     bank = pg if ASYNC[name][0] == pg.kind else my
     async with connected(ASYNC[name], bank) as connection:
-        with pytest.raises(LocalProtocolError, match=r"use `async with AsyncClient\.transaction"):
+        with pytest.raises(LocalProtocolError, match="use AsyncClient and `await"):
             drivers.session(connection, BRANCH)
     with (
         closing(bank.connect()) as connection,
-        pytest.raises(LocalProtocolError, match=r"use `with Client\.transaction"),
+        pytest.raises(LocalProtocolError, match="use Client"),
     ):
         drivers.async_session(connection, BRANCH)
 

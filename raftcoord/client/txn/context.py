@@ -252,7 +252,9 @@ class TransactionBlock:
     def _check_open(self) -> None:
         """Raise LocalProtocolError unless the block has been entered and is still open."""
         if not self._entered or self._coordinator.is_over:
-            raise LocalProtocolError("this operation must run inside the block of `with client.transaction() as tx`")
+            raise LocalProtocolError(
+                "this operation must run inside the block of its transaction, or the function passed to client.run"
+            )
         self._operations.check()
 
     def _check_enlistment(self, connection: Any, branch: object) -> Branch:
