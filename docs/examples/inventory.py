@@ -1,11 +1,10 @@
 """An inventory that takes part in transactions: {"inventory": {"item": "tea", "count": 2}}.
 
-python inventory.py    in the directory that has the cluster.yaml of a running cluster
+RAFTCOORD_CONFIG=cluster.yaml python inventory.py
 """
 
 from dataclasses import dataclass
 
-from raftcoord.config import Config
 from raftcoord.participants.database import DatabaseParticipant, VoteNo
 from raftcoord.participants.serve import serve
 
@@ -33,11 +32,11 @@ class Inventory(DatabaseParticipant):
             raise VoteNo(f"there are not {order.count} of {order.item}")
 
     def confirm(self, connection, order):
-        """They are gone from the shelf already."""
+        """Do nothing, because `reserve` has already reduced the count."""
 
     def cancel(self, connection, order):
         connection.execute("UPDATE items SET count = count + ? WHERE item = ?", [order.count, order.item])
 
 
 if __name__ == "__main__":
-    serve(Inventory("inventory", "sqlite:///inventory.db"), "inventory", Config.load("cluster.yaml"))
+    serve(Inventory("inventory", "sqlite:///inventory.db"), "inventory")

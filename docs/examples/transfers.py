@@ -1,4 +1,7 @@
-"""1,000 transfers from bank-a to bank-b, 64 at a time: python transfers.py [ACCOUNTS]"""
+"""1,000 transfers from bank-a to bank-b, 64 at a time.
+
+RAFTCOORD_CONFIG=cluster.yaml python transfers.py [ACCOUNTS]
+"""
 
 import sys
 import time
@@ -16,7 +19,7 @@ def transfer(number: int) -> dict[str, object]:
     }
 
 
-with Client.from_config("cluster.yaml") as client:
+with Client.from_env() as client:
     began = time.monotonic()
     committed = sum(map(bool, client.submit_many(map(transfer, range(1000)), concurrency=64, timeout=60)))
     print(f"{committed} of 1000 committed in {time.monotonic() - began:.1f} s")

@@ -1,7 +1,7 @@
 """Two-phase commit as ZooKeeper's recipe has it: each site writes its vote, and a coordinator watches. See
 docs/reference/outcomes.md.
 
-python votes.py cluster.yaml paris=ready tokyo=ready quito=full
+RAFTCOORD_CONFIG=cluster.yaml python votes.py paris=ready tokyo=ready quito=full
 """
 
 import sys
@@ -29,8 +29,8 @@ def coordinate(client, transaction, begun, count):
             return client.decide(transaction, COMMIT)
 
 
-with Client.from_config(sys.argv[1]) as client, ThreadPoolExecutor() as sites:
-    states = [site.partition("=")[2] for site in sys.argv[2:]]
+with Client.from_env() as client, ThreadPoolExecutor() as sites:
+    states = [site.partition("=")[2] for site in sys.argv[1:]]
     transaction = TxId.parse(f"{str(TxId.new())[:-2]}00")
     begun = client.status(transaction).index
     told = [sites.submit(vote, client, transaction, number, state) for number, state in enumerate(states, 1)]

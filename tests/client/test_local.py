@@ -100,24 +100,22 @@ def test_local_cluster_grows_to_three_nodes(home: Path) -> None:
 
 
 @pytest.mark.nightly
-def test_transactions_guide_runs_as_written(tmp_path: Path) -> None:
-    page = (ROOT / "docs" / "guides" / "transactions.md").read_text()
-    for name, text in re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S):
+def test_participant_runs_on_local_node_as_documented(tmp_path: Path) -> None:
+    page = (ROOT / "docs" / "guides" / "participants.md").read_text()
+    files = dict(re.findall(r"```python\n# (\w+\.py)\n(.*?)```", page, re.S))
+    local = 'from raftcoord import Client\nwith Client.local("raftcoord-data"): serve('
+    files["run_seats.py"] = files["run_seats.py"].replace("serve(", local)
+    for name, text in files.items():
         (tmp_path / name).write_text(text)
-    warehouse = subprocess.Popen([sys.executable, "warehouse.py"], cwd=tmp_path, stdout=subprocess.PIPE, text=True)
+    env = os.environ | {"RAFTCOORD_CONFIG": "raftcoord-data"}
+    seats = subprocess.Popen([sys.executable, "run_seats.py"], cwd=tmp_path, env=env, stdout=subprocess.PIPE, text=True)
     try:
-        assert warehouse.stdout is not None
-        assert "ready" in warehouse.stdout.readline()
-        for number in 1, 2:
-            done = subprocess.run(
-                [sys.executable, "shop.py"], cwd=tmp_path, capture_output=True, text=True, check=False
-            )
-            assert (done.stdout, done.stderr) == (f"ordered, parcel {number}\n", "")
-        with closing(sqlite3.connect(tmp_path / "orders.db")) as database:
-            assert database.execute("SELECT * FROM orders").fetchall() == [("tea", 1), ("tea", 2)]
+        assert seats.stdout is not None
+        assert "ready" in seats.stdout.readline()
+        assert subprocess.check_output([sys.executable, "book.py"], cwd=tmp_path, env=env, text=True) == "booked\n"
     finally:
-        warehouse.terminate()
-        warehouse.communicate()
+        seats.terminate()
+        seats.communicate()
         LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()
 
 

@@ -346,8 +346,9 @@ def test_fence_rejects_paused_holders_write(tmp_path: Path, fenced: tuple[str, .
         bank = SqliteParticipant(tmp_path / "bank.db")
         bank.open_accounts({"alice": 100})
         cluster.serve(bank, "bank")
-        command = [sys.executable, str(LATE), str(cluster.config.path), *fenced]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as late:
+        command = [sys.executable, str(LATE), *fenced]
+        env = os.environ | {"RAFTCOORD_CONFIG": str(cluster.config.path)}
+        with subprocess.Popen(command, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True) as late:
             assert late.stdout is not None
             assert "stands still" in late.stdout.readline()
             with client.lock("alice") as lock:

@@ -23,7 +23,7 @@ PAGE = (ROOT / "docs" / "reference" / "databases.md").read_text()
 YES = {True: "yes", False: "no"}
 
 
-@pytest.mark.parametrize("kind", ["with", "async with"])
+@pytest.mark.parametrize("kind", ["transfer", "async transfer"])
 def test_documented_transfer_commits(
     kind: str, config: Config, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
 ) -> None:
@@ -49,7 +49,7 @@ def test_documented_transfer_commits(
         check=False,
     )
     assert (done.returncode, done.stderr) == (0, "")
-    assert "committed in both" in done.stdout or kind == "async with"
+    assert "committed in both" in done.stdout or kind == "async transfer"
     assert (ledger.balance(), orders.balance()) == (90, 110)
     assert not ledger.prepared()
     assert not orders.prepared()

@@ -114,7 +114,7 @@ def test_documented_state_table_matches_code() -> None:
 @pytest.mark.nightly
 @pytest.mark.cluster
 @pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed next to this Python")
-def test_guide_commands_run_as_written(tmp_path: Path) -> None:
+def test_guide_commands_run_as_written(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_files(tmp_path)
     prove, begin, submit, down = (block.strip().splitlines() for block in blocks("sh"))
     assert prove == ["python -m pytest test_seats.py"]
@@ -123,7 +123,8 @@ def test_guide_commands_run_as_written(tmp_path: Path) -> None:
         for line in begin[:2]:  # init and up
             done = shell.run(line)
             assert done.returncode == 0, done.stderr
-        for line in begin[2:]:
+        monkeypatch.setenv(*begin[2].removeprefix("export ").split("="))
+        for line in begin[3:]:
             assert line.endswith("&")
             assert b" ready" in shell.start(line)
         first, again = shell.run(submit[0]), shell.run(submit[0])

@@ -125,9 +125,3 @@ def test_install_command_adds_no_database_driver(guide: str) -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
     first, *_ = re.findall(r"pip install '\.\[(.*?)\]'", (GUIDES / f"{guide}.md").read_text())
     assert not [each for extra in first.split(",") for each in extras[extra] if re.search("(?i)psycopg|mysql", each)]
-
-
-def test_guides_do_not_create_clients_from_a_cluster_file() -> None:
-    """The web servers of the recommended cluster have a URL, and no cluster.yaml."""
-    pages = [README, ROOT / "raftcoord" / "__init__.py", *GUIDES.glob("*.md")]
-    assert [page.name for page in pages if "from_config(" in page.read_text()] == []

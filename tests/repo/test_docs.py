@@ -141,7 +141,7 @@ def test_index_lists_every_page_once() -> None:
 
 def typed(text: str) -> Iterator[list[str]]:
     """The arguments of every ``raftcoord ...`` that the docs tell the reader to type."""
-    lines = [line for block in blocks(text, "sh") for line in block.splitlines()]
+    lines = [line for block in blocks(text, "sh") for line in block.replace("\\\n", "").splitlines()]
     lines += re.findall(r"^    (raftcoord .*)$", text, re.MULTILINE)
     lines += re.findall(r"`(raftcoord [^`]+)`", text)
     lines += [line.partition("=")[2] for line in text.splitlines() if line.startswith("ExecStart=")]

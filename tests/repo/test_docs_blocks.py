@@ -87,3 +87,8 @@ def test_code_block_has_valid_syntax(path: Path, line: int, language: str, text:
             assert not PYTHON_WORDS.search(text), "say python"
         case _:
             raise AssertionError(f"{language} is a language that nobody checks")
+
+
+def test_code_in_guides_fits_the_column() -> None:
+    guides = [(path, line, text) for path, line, _, text in BLOCKS if path.parent.name == "guides"]
+    assert [f"{path.name}:{line}" for path, line, text in guides if max(map(len, text.splitlines())) > 88] == []

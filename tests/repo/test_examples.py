@@ -24,6 +24,10 @@ EXAMPLES = ROOT / "docs" / "examples"
 ENVIRONMENT = {**os.environ, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
 
 
+def environment_for(cluster: testing.OneNodeCluster) -> dict[str, str]:
+    return ENVIRONMENT | {"RAFTCOORD_CONFIG": str(cluster.config.path)}
+
+
 @pytest.mark.nightly
 def test_checkout_passes_its_tests(tmp_path: Path) -> None:
     if not shutil.which("node"):
@@ -42,10 +46,9 @@ def test_checkout_passes_its_tests(tmp_path: Path) -> None:
 
 def test_inventory_does_not_oversell(tmp_path: Path) -> None:
     with testing.cluster() as cluster, cluster.client() as client:
-        shutil.copy(cluster.config.path or "", tmp_path / "cluster.yaml")
-        command = [sys.executable, str(EXAMPLES / "inventory.py")]
+        command, env = [sys.executable, str(EXAMPLES / "inventory.py")], environment_for(cluster)
         with subprocess.Popen(
-            command, cwd=tmp_path, env=ENVIRONMENT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            command, cwd=tmp_path, env=env, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as inventory:
             try:
                 assert inventory.stdout is not None
@@ -72,11 +75,9 @@ def test_transfer_balances_match_reported_commits(tmp_path: Path) -> None:
         for name, bank in banks.items():
             bank.open_accounts({f"customer-{number}": 1000 for number in range(50)})
             cluster.serve(bank, name)
-        assert cluster.config.path is not None
         done = subprocess.run(
             [sys.executable, str(EXAMPLES / "transfers.py")],
-            cwd=Path(cluster.config.path).parent,
-            env=ENVIRONMENT,
+            env=environment_for(cluster),
             capture_output=True,
             text=True,
             timeout=400,
@@ -96,8 +97,8 @@ def test_votes_example_commits_only_if_unanimous(tmp_path: Path) -> None:
     with testing.cluster() as cluster:
         for votes, outcome in ((["ready"] * 3, "COMMITTED"), (["ready", "full", "ready"], "ABORTED")):
             sites = [f"site{number}={vote}" for number, vote in enumerate(votes)]
-            command = [sys.executable, str(EXAMPLES / "votes.py"), str(cluster.config.path), *sites]
-            done = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=60, check=False)
+            command, env = [sys.executable, str(EXAMPLES / "votes.py"), *sites], environment_for(cluster)
+            done = subprocess.run(command, env=env, capture_output=True, text=True, timeout=60, check=False)
             assert done.stdout.splitlines()[1:] == [str([outcome] * 3)], done.stdout + done.stderr
             assert ("reason='full'" in done.stdout) == (outcome == "ABORTED")
 

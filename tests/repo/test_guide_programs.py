@@ -11,6 +11,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, redirect_stdout
 from pathlib import Path
+from textwrap import indent
 from types import ModuleType
 from unittest.mock import Mock
 
@@ -18,7 +19,7 @@ import psycopg
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, Declined, Participant, testing
+from raftcoord import Client, Participant, Refused, testing
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord_cli.main import main
 from tests.support.pages import block, blocks
@@ -85,15 +86,15 @@ def run_command(arguments: str) -> None:
     assert result.exit_code == 0, result.output
 
 
-def test_transactions_guide_orders_parcels(project: Project) -> None:
-    files = project.start("transactions", "orders")
-    project.run(files["warehouse"])
-    assert project.run(files["shop"]) == "ordered, parcel 1\n"
-    assert project.run("\n".join([*files["shop"].splitlines()[:-5], block("python retry")])) == "ordered, parcel 2\n"
-    assert project.run(block("python services only")) == "ordered\n"
-    with pytest.raises(Declined) as declined:
-        project.run(files["shop"].replace('"tea"', '"coffee"'))
-    assert declined.value.code == "sold-out"
+def test_transactions_guide_sells_its_stock(project: Project) -> None:
+    shop = project.start("transactions", "stock", "orders")["shop"]
+    assert project.run(shop) == "order 1\n"
+    with_block = shop.rpartition("    print(")[0] + indent(block("python block") + "print(order_id)", "    ")
+    assert project.run(with_block) == "2\n"
+    with pytest.raises(Refused, match="sold out"):
+        project.run(shop)
+    with closing(sqlite3.connect("orders.db")) as orders:
+        assert orders.execute("SELECT count(*) FROM orders").fetchone() == (2,)
 
 
 def test_participants_guide_books_seat_once(project: Project) -> None:
@@ -101,6 +102,8 @@ def test_participants_guide_books_seat_once(project: Project) -> None:
     for name in "seats", "run_seats":
         project.run(files[name], name)
     assert [project.run(files["book"]) for _ in range(2)] == ["booked\n", "seat A1 is taken\n"]
+    call = block("python call").replace("A1", "A2") + "with raftcoord.Client.from_env() as c: print(c.run(book))"
+    assert [project.run(f"import raftcoord\n{call}") for _ in range(2)] == ["booked\n", "seat A2 is taken\n"]
 
 
 def test_saga_guide_books_flight_once(project: Project) -> None:
@@ -191,9 +194,10 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("guide", ["locks", "snapshots", "outbox"])
+@pytest.mark.parametrize("guide", ["transactions", "locks", "snapshots", "outbox"])
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands, output = {
+        "transactions": ("python shop.py; python shop.py", "order 1\norder 2"),
         "locks": ("python ship.py", "shipped 4711"),
         "snapshots": (block("sh snapshot"), "total: 200"),
         "outbox": ("python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),

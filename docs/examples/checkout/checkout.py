@@ -1,7 +1,8 @@
 """A checkout over two databases and a service: the customer pays, the order is stored and a parcel leaves, or
 nothing happens.
 
-BILLING_URL=postgresql+psycopg://... SHOP_URL=mysql+pymysql://... uvicorn --factory checkout:app_of_the_environment
+export RAFTCOORD_URL=raftcoord://... BILLING_URL=postgresql+psycopg://... SHOP_URL=mysql+pymysql://...
+uvicorn --factory checkout:create_app
 
 The service is ../stock.mjs, in Node.js. It takes part as the participant "stock":
 
@@ -13,14 +14,11 @@ import os
 from contextlib import asynccontextmanager
 from typing import Annotated
 
-from fastapi import Depends, FastAPI, HTTPException, Request
-from fastapi.responses import JSONResponse
+from fastapi import Depends, FastAPI, Request
 from sqlalchemy import String, create_engine, update
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column, sessionmaker
 
-from raftcoord import Client
-from raftcoord.integrations.http import NOT_COMMITTED, answer
-from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.fastapi import Client, Refused, Session, atomic, attach
 
 PRICES = {"tea": 300, "coffee": 400}
 
@@ -42,44 +40,40 @@ class Order(Base):
     item: Mapped[str] = mapped_column(String(40))
 
 
-def transaction(request: Request):
-    with request.app.state.sessions.begin() as session:
+class CannotPay(Refused):
+    status = 402
+
+
+def get_session(request: Request):
+    with request.app.state.sessions() as session:
         yield session
 
 
-def checkout(customer: str, item: str, session: Annotated[Session, Depends(transaction, scope="function")]):
+@atomic()
+def checkout(customer: str, item: str, session: Annotated[Session, Depends(get_session)]):
     if item not in PRICES:
-        raise HTTPException(404, "there is no such item")
+        raise Refused("this item is not for sale")
     can_pay = (Account.name == customer) & (Account.cents >= PRICES[item])
     if not session.execute(update(Account).where(can_pay).values(cents=Account.cents - PRICES[item])).rowcount:
-        raise HTTPException(402, "not enough money")
+        raise CannotPay("not enough money")
     parcel = session.call("stock", {"name": item, "amount": 1})["parcel"]
     session.add(Order(parcel=parcel, customer=customer, item=item))
     return {"paid": PRICES[item], "parcel": parcel}
 
 
-def outcome(txid: str, request: Request):
-    """Where a customer is sent whose order is in doubt."""
-    return {"state": str(request.app.state.client.status(txid).state)}
+@asynccontextmanager
+async def lifespan(app: FastAPI):
+    urls = {"billing": os.environ["BILLING_URL"], "shop": os.environ["SHOP_URL"]}
+    billing, shop = (attach(create_engine(url), name) for name, url in urls.items())
+    binds = {Account: billing, Order: shop}
+    with Client.from_env(resources=urls, worker=True) as client:
+        app.state.sessions = sessionmaker(class_=Session, client=client, timeout=10, binds=binds)
+        yield
+    for engine in binds.values():
+        engine.dispose()
 
 
-def create_app(cluster: str, billing_url: str, shop_url: str) -> FastAPI:
-    @asynccontextmanager
-    async def lifespan(app: FastAPI):
-        binds = {Account: attach(create_engine(billing_url), "billing"), Order: attach(create_engine(shop_url), "shop")}
-        with Client.from_config(cluster) as app.state.client:
-            app.state.sessions = sessionmaker(class_=Session, client=app.state.client, timeout=10, binds=binds)
-            yield
-        for engine in binds.values():
-            engine.dispose()
-
+def create_app() -> FastAPI:
     app = FastAPI(lifespan=lifespan)
     app.post("/checkout", status_code=201)(checkout)
-    app.get("/transactions/{txid}")(outcome)
-    for kind in NOT_COMMITTED:
-        app.add_exception_handler(kind, lambda request, error: JSONResponse(*answer(error, ask="/transactions/")))
     return app
-
-
-def app_of_the_environment() -> FastAPI:
-    return create_app("cluster.yaml", os.environ["BILLING_URL"], os.environ["SHOP_URL"])

@@ -1,6 +1,4 @@
-"""The page that a customer of the checkout sees after a purchase, after an abort, and while the outcome is
-not known yet.
-"""
+"""The checkout's responses after a commit, after an abort, and after a node's response was lost."""
 
 import json
 import socket
@@ -18,7 +16,7 @@ from sqlalchemy.orm import Session
 
 @pytest.fixture(scope="session")
 def raftcoord_resources(tmp_path_factory):
-    """The databases of the tests, by their names in cluster.yaml."""
+    """The test databases, keyed by resource name."""
     directory = tmp_path_factory.mktemp("databases")
     urls = {name: f"sqlite:///{directory / name}" for name in ("billing", "shop")}
     for name, model in {"billing": Account, "shop": Order}.items():
@@ -70,9 +68,12 @@ class Shop:
 
 
 @pytest.fixture
-def shop(raftcoord_cluster, raftcoord_resources, stock):
-    app = create_app(raftcoord_cluster.config.path, *raftcoord_resources.values())
-    with TestClient(app) as http:
+def shop(raftcoord_cluster, raftcoord_resources, stock, monkeypatch):
+    monkeypatch.delenv("RAFTCOORD_URL", raising=False)
+    monkeypatch.setenv("RAFTCOORD_CONFIG", str(raftcoord_cluster.config.path))
+    for name, url in raftcoord_resources.items():
+        monkeypatch.setenv(f"{name.upper()}_URL", url)
+    with TestClient(create_app()) as http:
         made = Shop(raftcoord_resources, http, stock)
         made.fill(cents=1000)
         yield made
@@ -96,12 +97,14 @@ def test_order_is_paid_and_sent(shop):
     assert (shop.cents(), shop.orders()) == (700, before + 1)
 
 
-@pytest.mark.parametrize(("cents", "item", "status"), [(1000, "coffee", 409), (200, "tea", 402)])
-def test_refused_order_changes_nothing(shop, cents, item, status):
+@pytest.mark.parametrize(
+    ("cents", "item", "status", "code"), [(1000, "coffee", 409, "sold-out"), (200, "tea", 402, "CannotPay")]
+)
+def test_refused_order_changes_nothing(shop, cents, item, status, code):
     shop.fill(cents)
     before = shop.orders()
     refused = shop.buy(item)
-    assert (refused.status_code, refused.json().get("code")) == (status, "sold-out" if item == "coffee" else None)
+    assert (refused.status_code, refused.json()["code"]) == (status, code)
     assert (shop.cents(), shop.orders()) == (cents, before)
 
 
@@ -117,10 +120,8 @@ def test_aborted_order_can_be_retried(shop, raftcoord_cluster):
     assert shop.buy().status_code == 201
 
 
-def test_in_doubt_order_links_to_its_outcome(shop, raftcoord_cluster):
+def test_order_commits_despite_lost_response(shop, raftcoord_cluster):
     raftcoord_cluster.fail_next("after-decision")
-    answer = shop.buy()
-    assert answer.status_code == 202
-    assert shop.http.get(answer.headers["Location"]).json() == {"state": "COMMITTED"}
-    raftcoord_cluster.settle()  # the resolver carries it out in both databases
+    assert shop.buy().status_code == 201  # the decorator resolves the outcome
+    raftcoord_cluster.settle()
     assert shop.cents() == 700

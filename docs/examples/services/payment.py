@@ -1,10 +1,13 @@
 """The payment service. Every item costs one credit."""
 
 from common import Database, Order, app
-from fastapi import HTTPException
 from sqlalchemy import text
 
-from raftcoord.fastapi import atomic
+from raftcoord.fastapi import Refused, atomic
+
+
+class CannotPay(Refused):
+    status = 402
 
 
 @app.post("/")
@@ -12,5 +15,5 @@ from raftcoord.fastapi import atomic
 def pay(order: Order, session: Database):
     update = text("UPDATE accounts SET amount = amount - :count WHERE name = :customer AND amount >= :count")
     if not session.execute(update, order.model_dump()).rowcount:
-        raise HTTPException(402, f"{order.customer} cannot pay")
+        raise CannotPay(f"{order.customer} cannot pay")
     session.execute(text("INSERT INTO payments VALUES (:id, :count)"), order.model_dump())

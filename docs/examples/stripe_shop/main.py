@@ -6,14 +6,14 @@ from typing import Annotated
 
 import sqlmodel
 import stripe
-from fastapi import Depends, FastAPI, HTTPException
+from fastapi import Depends, FastAPI
 from payments import charge
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.orm import sessionmaker
 from sqlmodel import Field, SQLModel
 
 import raftcoord.fastapi
-from raftcoord.fastapi import Client, atomic, attach
+from raftcoord.fastapi import Client, Refused, atomic, attach
 
 stripe.api_key = os.environ["STRIPE_API_KEY"]
 stripe.api_base = os.environ["STRIPE_API_BASE"]
@@ -63,5 +63,5 @@ def buy(purchase: Purchase, session: Annotated[Session, Depends(get_session)]) -
     try:
         session.flush()
     except IntegrityError:
-        raise HTTPException(409, "this seat is taken") from None
+        raise Refused("this seat is taken") from None
     return ticket

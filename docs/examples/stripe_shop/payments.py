@@ -5,7 +5,8 @@ import stripe
 import raftcoord
 
 stripe.max_network_retries = 0  # the request is retried as a whole
-stripe.default_http_client = stripe.RequestsClient(timeout=20)  # less than the transaction's timeout
+# Use a shorter timeout than the transaction's.
+stripe.default_http_client = stripe.RequestsClient(timeout=20)
 
 
 class CardDeclined(raftcoord.Refused):
@@ -32,9 +33,9 @@ def charge(key, payment_method, cents):
             raise
         raise CardDeclined("this payment method is not valid") from error
     except (stripe.RateLimitError, stripe.APIConnectionError, stripe.APIError) as error:
-        raise raftcoord.Unavailable(f"Stripe has not confirmed the payment: {error}") from error
+        raise raftcoord.Unavailable(f"the payment is unconfirmed: {error}") from error
     if intent.status != "succeeded":
-        raise raftcoord.Unavailable(f"the payment {intent.id} has the status {intent.status}")
+        raise raftcoord.Unavailable(f"{intent.id} has the status {intent.status}")
     return intent.id
 
 
@@ -47,7 +48,8 @@ def find_charge(key, payment_method, cents):
 @charge.undo
 def refund(key, intent_id):
     try:
-        # Stripe refunds a payment in full only once. With the key, it would return a stored error to every retry.
+        # Stripe refunds a payment in full only once. With the key, it would return a
+        # stored error to every retry.
         stripe.Refund.create(payment_intent=intent_id)
     except stripe.InvalidRequestError as error:
         if error.code != "charge_already_refunded":

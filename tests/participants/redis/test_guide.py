@@ -38,6 +38,7 @@ def test_workers_survive_redis_restart(option: str, tmp_path: Path) -> None:
                 list(buyers.map(buy, range(60)))
             until(lambda: server.db.get("sold") == b"60")
             assert client.submit({"stock": {"item": "tea", "amount": 1}}).reason == "sold out"
+            assert client.submit({"stock": {"item": "tea", "amount": -1}}).reason == "invalid amount"
             with urlopen(f"http://{address}/stock/tea", timeout=20) as response:
                 assert response.read().strip() == b'{"available":0}'
         finally:

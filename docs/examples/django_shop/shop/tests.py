@@ -18,15 +18,19 @@ class ShopTest(TransactionTestCase):
         Item(name="tea", amount=5).save(using="stock")
 
     def buy(self, key="k", card="visa"):
-        return self.client.post("/orders", {"item": "tea", "card": card}, headers={"Idempotency-Key": key})
+        form = {"item": "tea", "card": card}
+        return self.client.post("/orders", form, headers={"Idempotency-Key": key})
 
     def check_books(self):
-        orders, sold = Order.objects.count(), 5 - Item.objects.using("stock").get().amount
-        paid, mails = len(self.provider.charges) - len(self.provider.refunds), len(self.provider.mails)
-        assert orders == sold == paid == mails <= 1, f"{orders=} {sold=} {paid=} {mails=}"
+        orders, mails = Order.objects.count(), len(self.provider.mails)
+        sold = 5 - Item.objects.using("stock").get().amount
+        paid = len(self.provider.charges) - len(self.provider.refunds)
+        counts = f"{orders=} {sold=} {paid=} {mails=}"
+        assert orders == sold == paid == mails <= 1, counts
 
     def test_retry_gets_the_same_order(self):
-        assert self.buy().json() == self.buy().json() == {"order": Order.objects.get().id}
+        first, second = self.buy().json(), self.buy().json()
+        assert first == second == {"order": Order.objects.get().id}
         self.cluster.settle()
         self.check_books()
 

@@ -34,7 +34,8 @@ def confirm(key, order):
 @atomic(key="Idempotency-Key")
 def buy(request):
     item, card = request.POST["item"], request.POST["card"]
-    if not Item.objects.using("stock").filter(name=item, amount__gt=0).update(amount=F("amount") - 1):
+    in_stock = Item.objects.using("stock").filter(name=item, amount__gt=0)
+    if not in_stock.update(amount=F("amount") - 1):
         raise SoldOut("this item is sold out")
     order = Order.objects.create(item=item, charge=tx.step(charge, card, 950))
     tx.after_commit(confirm, order.id)
