@@ -80,6 +80,7 @@ def test_database_participant_branches_are_finished_once(releases: tuple[Path, P
         assert [call for (call,) in store.sql("SELECT call FROM calls ORDER BY rowid")] == CALLS
 
 
+@pytest.mark.slow("it starts a node and four programs")
 def test_interrupted_commit_is_finished_and_its_message_sent(
     releases: tuple[Path, Path], pg: Bank, tmp_path: Path
 ) -> None:
@@ -114,6 +115,7 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
             connect("client.leaked.pem")
 
 
+@pytest.mark.slow("it starts a node, a service and a caller")
 @pytest.mark.parametrize(
     "old",
     [
