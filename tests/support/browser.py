@@ -103,7 +103,9 @@ def browser() -> Iterator[Browser]:
     from_browser, back = os.pipe()
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile:
         flags = (
-            f"--headless --no-sandbox --disable-gpu --no-first-run --remote-debugging-pipe --user-data-dir={profile}"
+            f"--headless --disable-gpu --no-first-run --remote-debugging-pipe --user-data-dir={profile} "
+            "--disable-background-networking --disable-component-update --disable-sync --disable-quic"
+            + (" --no-sandbox" if os.geteuid() == 0 else "")  # its sandbox does not start as root
         )
         pipes = f'exec 3<&{there} 4>&{back}; exec "$0" "$@"'  # the protocol's numbers
         with subprocess.Popen(
