@@ -119,9 +119,8 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
 @pytest.mark.parametrize(
     "old",
     [
-        "caller",
         "service",
-        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("node", "node caller", "node service")),
+        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("caller", "node", "node caller", "node service")),
     ],
 )
 def test_caller_and_service_commit_together(
