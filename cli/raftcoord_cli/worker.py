@@ -41,7 +41,7 @@ if TYPE_CHECKING:
     help="Run the jobs and send the messages that are due, delete expired rows, and exit. No resolver runs.",
 )
 @click.option(
-    "--resolver", is_flag=True, help="Also run the resolver. This is the default if RAFTCOORD_URL lists nodes."
+    "--resolver", is_flag=True, help="Also run the resolver. This is the default unless cluster.yaml lists databases."
 )
 @click.option(
     "--participant",
@@ -76,6 +76,7 @@ def worker(
     With --once, the exit code is 0 even if a job fails, and 5 if the database cannot be reached.
     """
     from raftcoord._internal import no_nodes
+    from raftcoord.config import Config
     from raftcoord.errors import ConfigError
     from raftcoord.rpc.http_service import read_secret
     from raftcoord.steps.home import Home
@@ -121,7 +122,8 @@ def worker(
     added = parse_header_options(headers, by_topic)
     warn_unused_webhook_options(by_topic)
     relays = Relays(by_topic, read_secret(secret_file) if targets else b"", timeout, added)
-    resolver = resolver or bool(config.url and config.resources and config.has_nodes and not once)
+    if config.resources and config.has_nodes and not once:  # only the databases in cluster.yaml have a resolver process
+        resolver = resolver or bool(config.url) or not (config.path and Config.load(config.path).resources)
     chosen = Home(config.resources, home, has_nodes=config.has_nodes)
     serve(
         config,
