@@ -102,7 +102,7 @@ def test_participants_guide_books_seat_once(project: Project) -> None:
     for name in "seats", "run_seats":
         project.run(files[name], name)
     assert [project.run(files["book"]) for _ in range(2)] == ["booked\n", "seat A1 is taken\n"]
-    call = block("python call").replace("A1", "A2") + "with raftcoord.Client.from_env() as c: print(c.run(book))"
+    call = block("python call").replace("A1", "A2")
     assert [project.run(f"import raftcoord\n{call}") for _ in range(2)] == ["booked\n", "seat A2 is taken\n"]
 
 
@@ -151,12 +151,7 @@ def test_locks_guide_ships_once(project: Project) -> None:
     plain = project.start("locks", "orders")["ship"]
     run_command("lock init orders")
     fenced = plain.partition("with client,")[0] + block("python fence").replace("4711", "4712")
-    assert [project.run(code) for code in (plain, plain, fenced, fenced)] == [
-        "shipped 4711\n",
-        "",
-        "shipped 4712\n",
-        "",
-    ]
+    assert [project.run(code) for code in (plain, plain, fenced, fenced)] == ["shipped\n", "already shipped\n"] * 2
 
 
 def test_snapshots_guide_prints_total(project: Project) -> None:
@@ -198,7 +193,7 @@ def test_consumer_guide_pays_once(project: Project, postgresql: DatabaseServer) 
 def test_first_program_runs_on_local_node(guide: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     commands, output = {
         "transactions": ("python shop.py; python shop.py", "order 1\norder 2"),
-        "locks": ("python ship.py", "shipped 4711"),
+        "locks": ("python ship.py", "shipped"),
         "snapshots": (block("sh snapshot"), "total: 200"),
         "outbox": ("python publish.py; raftcoord outbox ls shop -c raftcoord-data", "orders"),
     }[guide]
