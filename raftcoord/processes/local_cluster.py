@@ -220,12 +220,13 @@ class LocalCluster:
         )
 
     def stop_all(self) -> list[str]:
-        """Stop the resolver, all participants and all nodes.
+        """Stop the resolver and all participants, and then all nodes.
 
         Returns the labels of those that were running, such as ``node n1`` and ``participant bank-a``.
         """
         participants = [self._participant_process(name) for name in self.participants()]
-        return _stop_without_restart([self.resolver, *participants, *self._nodes.values()])
+        first = _stop_without_restart([self.resolver, *participants])  # they need the nodes to finish their branches
+        return first + self.stop_nodes(self._nodes)
 
     def _participant_process(self, name: str) -> LocalProcess:
         validate_name(name, "participant")

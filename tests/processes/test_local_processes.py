@@ -444,3 +444,20 @@ def test_regular_cluster_outlives_parent(tmp_path: Path) -> None:
     cluster = LocalCluster(config)
     assert cluster.pid("n1") is not None
     assert cluster.stop("n1")
+
+
+def test_nodes_run_until_the_resolver_has_stopped(room: Room, tmp_path: Path) -> None:
+    """A stopping resolver needs the nodes to finish its branches, and would wait for them until it is killed."""
+    cluster = LocalCluster(write_local_config(tmp_path, nodes=1))
+    for process, name, delay_s in (cluster.resolver, "resolver", 0.5), (cluster.process("n1"), "node", 0):
+        program = (
+            "import signal, time; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM]);"
+            f"print('raftcoord {name} x ready: here', flush=True); signal.sigwait([signal.SIGTERM]);"
+            f"time.sleep({delay_s}); print({name!r}, file=open({str(tmp_path / 'stopped')!r}, 'a'), flush=True)"
+        )
+        started = LocalProcess(process.what, [sys.executable, "-c", program], process.log_path, process.pid_path)
+        room.made.append(started)
+        started.start()
+        started.wait_ready()
+    assert cluster.stop_all() == ["resolver", "node n1"]
+    assert (tmp_path / "stopped").read_text() == "resolver\nnode\n"
