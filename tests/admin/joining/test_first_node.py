@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import ssl
 import time
 from pathlib import Path
 
@@ -58,7 +59,8 @@ def test_corrected_address_options_are_applied(tmp_path: Path) -> None:
     with running(tmp_path) as site:
         run(*site.invite("--address", "127.0.0.9", "--minutes", "0.01"), ok=False)
         certificates = [Keyring(path).held for path in site.first.glob("certs/*.*.pem")]
-        assert {each.expires_s for each in certificates} == {certificates[0].authority_expires_s}
+        (authority,) = certificates[0].dialing.get_ca_certs()
+        assert {each.expires_s for each in certificates} == {ssl.cert_time_to_seconds(authority["notAfter"])}
 
         inviter = site.start(site.invite("--days", "40"))
         join = site.join("second", "-d", token_of(inviter))
