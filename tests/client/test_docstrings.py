@@ -10,6 +10,7 @@ import textwrap
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from functools import partial
 from operator import attrgetter
 from pathlib import Path
 from types import SimpleNamespace
@@ -84,6 +85,14 @@ def run_example(name: str, cluster: OneNodeCluster, **names: Any) -> dict[str, A
     return names
 
 
+def sync_buy(shop: sqlite3.Connection, tx: Any) -> Any:
+    return tx.enlist(shop, "shop").execute("INSERT INTO orders VALUES (1)").lastrowid
+
+
+async def async_buy(shop: sqlite3.Connection, tx: Any) -> Any:
+    return (await tx.enlist(shop, "shop")).execute("INSERT INTO orders VALUES (1)").lastrowid
+
+
 @pytest.mark.parametrize("name", EXAMPLES)
 def test_docstring_example_runs(
     name: str, cluster: OneNodeCluster, directory: Path, monkeypatch: pytest.MonkeyPatch
@@ -94,7 +103,8 @@ def test_docstring_example_runs(
     cluster.reset()
     order = SimpleNamespace(id=1, created_ms=TxId.new().ms)
     with closing(sqlite3.connect(directory / "shop")) as shop, closing(sqlite3.connect(directory / "billing")) as other:
-        names = run_example(name, cluster, shop=shop, billing=other, order=order)
+        buy = partial(async_buy if name.startswith("Async") else sync_buy, shop)
+        names = run_example(name, cluster, shop=shop, billing=other, order=order, buy=buy)
     assert all(names[each].committed for each in ("outcome", "result") if each in names)
 
 
