@@ -127,6 +127,13 @@ SELECT md5(string_agg(found, ' ' ORDER BY found)) FROM (
     UNION ALL SELECT concat_ws(' ', nspname, nspacl) FROM pg_namespace WHERE nspname !~ '^pg_'
     UNION ALL SELECT rolname::text FROM pg_roles WHERE strpos(rolname, current_database()) > 0
     UNION ALL SELECT gid FROM pg_prepared_xacts WHERE database = current_database()
+    UNION ALL SELECT pubname::text FROM pg_publication
+    UNION ALL SELECT evtname::text FROM pg_event_trigger
+    UNION ALL SELECT tgname::text FROM pg_trigger
+    UNION ALL SELECT conname::text FROM pg_constraint WHERE oid >= 16384
+    UNION ALL SELECT defaclacl::text FROM pg_default_acl
+    UNION ALL SELECT concat_ws(' ', datacl, datconnlimit, setconfig)
+        FROM pg_database LEFT JOIN pg_db_role_setting ON setdatabase = oid WHERE datname = current_database()
 ) AS objects (found)
 """
 """A digest of everything in a database except the rows of its tables.
