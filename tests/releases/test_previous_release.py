@@ -45,7 +45,7 @@ def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return unpack(LATEST, tmp_path_factory.mktemp("previous-release"), "cli")
 
 
-@pytest.fixture(params=["upgrade", pytest.param("rollback", marks=pytest.mark.nightly)])
+@pytest.fixture(params=["upgrade", "rollback"])
 def releases(request: pytest.FixtureRequest, previous: Path) -> tuple[Path, Path]:
     """The release that writes the data, and the one that reads it."""
     return (previous, ROOT) if request.param == "upgrade" else (ROOT, previous)
@@ -120,7 +120,8 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
     "old",
     [
         "service",
-        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("caller", "node", "node caller", "node service")),
+        "caller",
+        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("node", "node caller", "node service")),
     ],
 )
 def test_caller_and_service_commit_together(
