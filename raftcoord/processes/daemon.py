@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import logging
+import math
 import os
 import signal
 import stat
@@ -31,6 +32,31 @@ _RETRY_DELAY_S: Final = 1.0
 """Seconds between attempts in ``retry_until_success``."""
 _LOG_INTERVAL_S: Final = 60.0
 """Seconds between log messages in ``retry_until_success``."""
+_SIGNAL_POLL_S: Final = 0.1
+"""The longest time for which a thread that waits for the stop event can miss a signal."""
+
+
+class _StopEvent(threading.Event):
+    """An event that a signal handler can set.
+
+    Python runs a handler in the main thread, between two instructions. That thread may hold the event's lock, so the
+    handler takes no lock. The thread may also be entering a wait when the signal arrives. The handler then runs only
+    after that wait, so each wait is short.
+    """
+
+    _has_signal = False
+
+    def record_signal(self, *_: object) -> None:
+        self._has_signal = True
+
+    def is_set(self) -> bool:
+        return self._has_signal or super().is_set()
+
+    def wait(self, timeout: float | None = None) -> bool:
+        until_s = time.monotonic() + (math.inf if timeout is None else timeout)
+        while not self.is_set() and (left_s := until_s - time.monotonic()) > 0:
+            super().wait(min(left_s, _SIGNAL_POLL_S))
+        return self.is_set()
 
 
 def set_up_process() -> threading.Event:
@@ -49,10 +75,10 @@ def set_up_process() -> threading.Event:
 
 def install_stop_handlers() -> threading.Event:
     """Install the signal handlers and return the stop event, without changing logging or the umask."""
-    stop = threading.Event()
+    stop = _StopEvent()
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, lambda *_: stop.set())
-    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(stop.set))
+        signal.signal(number, stop.record_signal)
+    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(stop.record_signal))
     return stop
 
 

@@ -48,5 +48,7 @@ def test_workers_leave_listed_databases_to_the_resolver_process(
         try:
             assert worker.stdout is not None
             assert worker.stdout.readline() == f"raftcoord worker ready: task mail{'' if is_listed else ', resolver'}\n"
-        finally:
             worker.terminate()
+            assert worker.wait(30) == 0
+        finally:
+            worker.kill()

@@ -1,0 +1,61 @@
+"""A daemon stops at whichever moment the signal arrives."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+pytestmark = pytest.mark.real_start
+
+# A signal does not interrupt a wait if another thread receives it, or if it arrives just before the system call.
+WITHOUT_INTERRUPTION = """
+import signal, sys, threading, time
+from raftcoord.processes import daemon
+
+def receive():
+    time.sleep(0.2)
+    signal.pthread_kill(threading.get_ident(), signal.Signals[sys.argv[1]])
+
+stop = daemon.install_stop_handlers()
+threading.Thread(target=receive).start()
+assert not stop.wait(0) and not stop.wait(0.01)
+assert stop.wait()
+"""
+
+# Python can run the handler while the main thread is inside a method of the event, and holds its lock.
+AT_EACH_LINE = """
+import itertools, signal, sys, threading
+from raftcoord.processes import daemon
+
+def signal_at_line(frame, event, argument):
+    if event == "line" and next(lines) == chosen:
+        signal.raise_signal(signal.SIGTERM)
+    return signal_at_line
+
+for chosen in itertools.count():
+    stop, lines = daemon.install_stop_handlers(), itertools.count()
+    other = threading.Thread(target=stop.wait, daemon=True)
+    other.start()
+    sys.settrace(signal_at_line)
+    {call}
+    sys.settrace(None)
+    if next(lines) <= chosen:
+        break
+    assert stop.is_set()
+    stop.set()
+    other.join()
+assert chosen > 5
+"""
+
+
+@pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
+def test_signal_that_interrupts_no_system_call_ends_the_wait(name: str) -> None:
+    assert subprocess.run([sys.executable, "-c", WITHOUT_INTERRUPTION, name], timeout=20, check=False).returncode == 0
+
+
+@pytest.mark.parametrize("call", ["stop.wait(0.001)", "stop.set()"])
+def test_signal_inside_the_stop_event_does_not_deadlock(call: str) -> None:
+    program = AT_EACH_LINE.format(call=call)
+    assert subprocess.run([sys.executable, "-c", program], timeout=20, check=False).returncode == 0
