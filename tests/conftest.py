@@ -33,8 +33,8 @@ from tests.support.servers import SharedServers, initialized_once
 pytest_plugins = ["tests.support.effort", "tests.support.fork_server", "tests.support.markers", "tests.support.shards"]
 
 NOT_TESTED = "NOT TESTED: "
-LEFT_OUT = pytest.StashKey[int]()
-"""The number of nightly tests that were deselected."""
+LEFT_OUT = pytest.StashKey[set[str]]()
+"""The ids of the nightly tests that were deselected."""
 
 
 def pytest_configure() -> None:
@@ -47,6 +47,9 @@ def pytest_configure() -> None:
     # one, and its key was thrown away. No test connects to another host.
     os.environ["SSL_CERT_FILE"] = str(ROOT / "tests" / "support" / "unused_ca.pem")
     os.environ["PGGSSENCMODE"] = "disable"  # or libpq looks for Kerberos credentials at every connection
+    # pytest imports readline, which exports a width of 80 to child processes, including the workers of pytest-xdist.
+    os.environ.pop("COLUMNS", None)
+    os.unsetenv("COLUMNS")  # readline bypasses os.environ
     # A shell starts background jobs with SIGINT ignored, and child processes inherit that: Ctrl-C could not be tested.
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -123,25 +126,24 @@ def pytest_runtest_call() -> Iterator[Any]:
 
 
 def pytest_deselected(items: list[pytest.Item]) -> None:
-    """Count the nightly tests that this run leaves out."""
+    """Record the nightly tests that this run leaves out."""
     config = items[0].config
-    left_out = sum(item.get_closest_marker("nightly") is not None for item in items)
-    config.stash[LEFT_OUT] = config.stash.get(LEFT_OUT, 0) + left_out
+    left_out = config.stash.setdefault(LEFT_OUT, set())
+    left_out.update(item.nodeid for item in items if item.get_closest_marker("nightly"))
     if hasattr(config, "workeroutput"):
-        config.workeroutput["left_out"] = config.stash[LEFT_OUT]
+        config.workeroutput["left_out"] = left_out
 
 
 @pytest.hookimpl(optionalhook=True)
 def pytest_testnodedown(node: Any) -> None:
-    """Take the count of a worker of pytest-xdist. All workers have the same, unless each has its own files."""
-    others = node.config.stash.get(LEFT_OUT, 0) if node.workerinput["is_shard"] else 0
-    node.config.stash[LEFT_OUT] = others + getattr(node, "workeroutput", {}).get("left_out", 0)
+    """Add those of a worker of pytest-xdist. Several workers may have collected the same test."""
+    node.config.stash.setdefault(LEFT_OUT, set()).update(getattr(node, "workeroutput", {}).get("left_out", ()))
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Print one line before the summary for each kind of test that did not run."""
     config = terminalreporter.config
-    if (left_out := config.stash.get(LEFT_OUT, 0)) and not config.option.keyword:
+    if (left_out := len(config.stash.get(LEFT_OUT, ()))) and not config.option.keyword:
         terminalreporter.write_line(f"{NOT_TESTED}nightly tests ({left_out}). scripts/nightly runs them", yellow=True)
     reasons = [str(report.longrepr[2]) for report in terminalreporter.stats.get("skipped", ())]
     found = [reason.removeprefix("Skipped: ") for reason in reasons]

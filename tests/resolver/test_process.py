@@ -141,8 +141,7 @@ def test_resolver_hides_credentials_in_argv_and_log(shop: Shop) -> None:
     assert "://" not in shop.cluster.resolver.log_path.read_text()
 
 
-def test_resource_init_sets_up_marker_table_and_ls_lists_branches(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("COLUMNS", "400")  # a narrow table omits the column with the cluster
+def test_resource_init_sets_up_marker_table_and_ls_lists_branches(shop: Shop) -> None:
     assert [each["name"] for each in shop.json("resource", "init")["resources"]] == ["ledger", "orders"]
     assert "the marker table is ready\n" in shop.run("resource", "init", "ledger")[1]
     refused = shop.json("resource", "init", "stock", code=2)["error"]["message"]

@@ -27,6 +27,13 @@ def test_subprocesses_write_bytecode_cache(tmp_path: Path) -> None:
     assert "PYTHONDONTWRITEBYTECODE" not in os.environ
 
 
+@pytest.mark.real_start
+def test_no_terminal_width_is_inherited() -> None:
+    """Otherwise a table would have other columns with several workers than with one."""
+    program = "import os; assert 'COLUMNS' not in os.environ"
+    assert subprocess.run([sys.executable, "-c", program], check=False).returncode == 0
+
+
 def test_ast_parse_succeeds_while_finalizer_formats_traceback() -> None:
     """Python 3.11 fails at that if the garbage collector runs the finalizer in the middle of the parsing."""
 
@@ -71,8 +78,9 @@ def test_hung_test_prints_stack_and_ends_run(pytester: pytest.Pytester) -> None:
 
 
 @pytest.mark.nightly
+@pytest.mark.parametrize("dist", ["loadgroup", "each"])
 def test_summary_counts_nightly_tests_that_did_not_run(
-    pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+    dist: str, pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     pytester.makeconftest((ROOT / "tests" / "conftest.py").read_text("utf-8"))
@@ -88,5 +96,5 @@ def test_summary_counts_nightly_tests_that_did_not_run(
         """
     )
     options = ("-c", str(PYPROJECT), "--rootdir", ".", "-p", "no:cacheprovider", ".")
-    result = pytester.runpytest_subprocess(*options, "-n1")
-    result.stdout.fnmatch_lines(["NOT TESTED: nightly tests (3). scripts/nightly runs them", "1 passed*"])
+    result = pytester.runpytest_subprocess(*options, "-n2", "--dist", dist)
+    result.stdout.fnmatch_lines(["NOT TESTED: nightly tests (3). scripts/nightly runs them", "? passed*"])
