@@ -92,7 +92,7 @@ with connections["default"].schema_editor() as editor:
 class Stock(MongoParticipant):
     def reserve(self, db, name):
         Item.objects.create(name=name)
-        if Item.objects.filter(name="refused").count():
+        if Item.objects.filter(name="refused").exists():
             raise VoteNo("refused")
     def confirm(self, db, name): pass
     def cancel(self, db, name): pass
