@@ -18,6 +18,7 @@ from raftcoord.config import Config
 from raftcoord.node.health import check_node
 from raftcoord.processes.ports import find_free_ports
 from raftcoord_cli.main import main
+from tests.support.until import until
 
 pytestmark = pytest.mark.real_start
 
@@ -60,6 +61,11 @@ class Nodes:
         done = CliRunner().invoke(main, [*arguments, "-c", str(self.path), "-o", "json"])
         return done.exit_code, json.loads(done.stdout)
 
+    def wait_for_ledger(self) -> None:
+        """``found`` returns as soon as one node has the cluster id. Wait until all have it."""
+        with Client.from_config(Config.load(self.path)) as client:
+            until(lambda: all(isinstance(each, dict) and each["cluster"] for each in client.nodes().values()))
+
     def awaiting(self) -> list[str]:
         with Client.from_config(Config.load(self.path)) as client:
             return [name for name, each in client.nodes().items() if isinstance(each, dict) and each["awaits_founding"]]
@@ -97,6 +103,7 @@ def test_found_needs_every_node_and_never_creates_a_second_ledger(nodes: Nodes) 
     nodes.start("n3")
     code, first = nodes.run("found")
     assert (code, first["created"]) == (0, True)
+    nodes.wait_for_ledger()
     nodes.wipe("n3")
     nodes.start("n3")
     assert nodes.run("found") == (0, {**first, "created": False})

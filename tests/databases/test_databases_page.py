@@ -6,10 +6,11 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 
 import pytest
 
-from raftcoord import Client
+from raftcoord import testing
 from raftcoord.config import Config
 from raftcoord.databases import registry
 from raftcoord.databases.postgresql import checks
@@ -23,9 +24,16 @@ PAGE = (ROOT / "docs" / "reference" / "databases.md").read_text()
 YES = {True: "yes", False: "no"}
 
 
+@pytest.fixture
+def config() -> Iterator[Config]:
+    """A new cluster, because the program's resolver warns of the branches that other tests of its cluster have left."""
+    with testing.cluster() as cluster:
+        yield cluster.config
+
+
 @pytest.mark.parametrize("kind", ["transfer", "async transfer"])
 def test_documented_transfer_commits(
-    kind: str, config: Config, client: Client, postgresql: DatabaseServer, mariadb: DatabaseServer
+    kind: str, config: Config, postgresql: DatabaseServer, mariadb: DatabaseServer
 ) -> None:
     ledger, orders = PostgreSqlBank(postgresql), MariaDbBank(mariadb)
     program = block(f"python {kind}")
