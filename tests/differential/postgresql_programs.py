@@ -9,6 +9,7 @@ from decimal import Decimal
 from typing import Any
 
 import psycopg
+import pytest
 
 from raftcoord import Aborted, LocalProtocolError
 from tests.databases.connections import import_or_skip, maybe_await
@@ -30,9 +31,16 @@ LISTED = {
     "timeouts_in_block": "Timeouts",
     "swallowed_failure": "Swallowed error",
     "reset_all": "RESET ALL",
+    "deallocate_all": "DEALLOCATE ALL",
     "read_only_transaction": "Read-only transaction",
 }
 _WRITES = {"key", "step", "task", "message"}
+_PSYCOPG_VERSION = tuple(map(int, psycopg.__version__.split(".")[:3]))
+
+
+def _require_psycopg_3_2(db: Db) -> None:
+    if str(db.driver) in PSYCOPG and _PSYCOPG_VERSION < (3, 2):
+        pytest.skip("NOT TESTED: programs that need psycopg 3.2")
 
 
 def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Observed, ours: Observed) -> bool:
@@ -45,6 +53,10 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
     if name in ("last_sequence_value", "lock_before_snapshot"):
         differs = ("message" if name == "last_sequence_value" else "key") in extras
         assert not differs or ours.result != plain.result
+        return differs
+    if name == "deallocate_all":
+        differs = isinstance(ours.result, psycopg.errors.InvalidSqlStatementName) and _PSYCOPG_VERSION < (3, 3, 6)
+        assert ours.data == plain.data
         return differs
     refusals = {
         "Unfinished result": (LocalProtocolError, extras & {"step", "task", "message", "savepoint"}),
@@ -424,6 +436,7 @@ async def finished_stream(db: Db) -> Any:
 
 @programs(*PSYCOPG)
 async def copy_in(db: Db) -> Any:
+    _require_psycopg_3_2(db)  # earlier versions replace an exception in the block with QueryCanceled
     async with entered((await db.cursor()).copy("COPY lines FROM STDIN")) as copy:
         await maybe_await(copy.write_row((1, 5)))
         await db.extra()
@@ -472,6 +485,7 @@ async def several_results(db: Db) -> Any:
 
 @programs(*PSYCOPG)
 async def factories_set_in_block(db: Db) -> Any:
+    _require_psycopg_3_2(db)
     conn, before = db.conn, (db.conn.row_factory, db.conn.cursor_factory)
     conn.row_factory = psycopg.rows.dict_row
     conn.cursor_factory = psycopg.AsyncRawCursor if db.driver.is_async else psycopg.RawCursor
@@ -482,6 +496,7 @@ async def factories_set_in_block(db: Db) -> Any:
 
 
 async def _replace_adapters(db: Db) -> None:
+    _require_psycopg_3_2(db)
     db.conn.adapters.register_loader("numeric", psycopg.types.numeric.FloatLoader)
     db.conn.adapters.register_dumper(dict, psycopg.types.json.JsonbDumper)
     db.conn.prepare_threshold = 0
@@ -502,6 +517,7 @@ async def notice_handler(db: Db) -> Any:
 
 
 async def _set_characteristics(db: Db) -> None:
+    _require_psycopg_3_2(db)
     if db.driver.name == "psycopg2":
         db.conn.set_session(isolation_level="SERIALIZABLE")
     else:

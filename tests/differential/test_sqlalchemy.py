@@ -167,7 +167,9 @@ class Side(ExitStack):
 
     def _create_engine(self, name: str, scheme: str) -> Any:
         create: Any = sa_asyncio.create_async_engine if self.is_async else sa.create_engine
-        engine = create(self._world.url(name, scheme), pool_size=1, max_overflow=0, pool_timeout=10, logging_name=name)
+        pool = sa.AsyncAdaptedQueuePool if self.is_async else sa.QueuePool  # older releases have no pool for aiosqlite
+        url = self._world.url(name, scheme)
+        engine = create(url, poolclass=pool, pool_size=1, max_overflow=0, pool_timeout=10, logging_name=name)
         self.callback((inner := _sync_engine(engine)).dispose)
         with inner.connect() as connection:
             if scheme.startswith("sqlite"):
