@@ -8,6 +8,7 @@ from typing import Any
 from raftcoord.api.operations import TICKET_KEY, EmptyRequest
 from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.tls.principals import Role
+from tests.node.world import Caller, serving_one
 
 
 def test_key_rotates_hourly_and_expires_after_two_hours() -> None:
@@ -26,3 +27,12 @@ def test_key_rotates_hourly_and_expires_after_two_hours() -> None:
 
 def test_only_clients_and_operators_get_keys() -> None:
     assert {role for role in Role if TICKET_KEY.method_for(role)} == {Role.CLIENT, Role.OPERATOR}
+
+
+async def test_stopping_node_still_provides_its_keys() -> None:
+    """Callers sign with its key until it closes their connections."""
+    async with serving_one() as served:
+        caller = await Caller.of(served)
+        key = (await caller.ask("ticket_key"))["key"]
+        served.node._port.start_draining()
+        assert (await caller.ask("ticket_key"))["key"] == key

@@ -19,8 +19,8 @@ LANES_MAX: Final = 16
 CLUSTER_SIZES: Final = (1, 3, 5, 7)
 PROGRAM, SERVER = "program", "server"
 EVENT_NAMES: Final = (
-    *("slow-request", "burst", "deploy-caller", "deploy-service", "deploy-participant"),
-    *("migrate", "restart-nodes", "throttle", "cut-off-store"),
+    *("slow-request", "burst", "deploy-caller", "restart-nodes", "deploy-service"),
+    *("deploy-participant", "migrate", "throttle", "cut-off-store"),
 )
 """The keys of the table in traffic/events.py, which imports this module indirectly."""
 

@@ -122,7 +122,7 @@ class World(ExitStack):
         self.stores = [home.open() for home in self.homes.values()]
         self.hooks = [get_join_state(client._services()).hooks for client in self.clients.values()]
         self.callback(lambda: [each.close() for idle in self._idle.values() for each in idle])
-        self.has_old_keys = False
+        self.has_restarted_node = False
         self._set_up_frameworks()
 
     def _set_up_frameworks(self) -> None:
@@ -158,7 +158,7 @@ class World(ExitStack):
         with self._killing:
             until(lambda: self.operator.node_info()["leader"], "there is a leader")
             name = self.operator.node_info()["leader"] or "n1"
-            self.has_old_keys = True
+            self.has_restarted_node = True
             self.cluster.kill(name)
             self.cluster.start(name)
 
@@ -179,10 +179,8 @@ class World(ExitStack):
             store.delete_all()
         for bank in self.banks.values():
             bank.sql("DELETE FROM accounts")
-        if self.has_old_keys:  # they would cost the next story an attempt
-            self.has_old_keys = False
-            for client in self.clients.values():
-                get_join_state(client._services()).keys.discard_signing_key()
+        if self.has_restarted_node:
+            self.has_restarted_node = False
             until(
                 lambda: {each["branch"] for each in self.operator.node_info().get("reports", ())} == set(self.banks),
                 "the resolvers have reported",

@@ -10,6 +10,7 @@ from typing import Any, Final
 from raftcoord._internal.env import monotonic
 from raftcoord.api import operations
 from raftcoord.client.transport.cluster_requests import ClusterRequests
+from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import ConfigError, LocalProtocolError
 
@@ -26,6 +27,8 @@ class TicketKeys:
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
         self._signing = "", ""
+        self._connections: set[object] = set()
+        """The connections that were open when the signing key was fetched."""
         self._unknown_id = ""
         self._signing_until = self._fetched_at = -math.inf
         self._valid: dict[str, tuple[str, float]] = {}
@@ -33,8 +36,12 @@ class TicketKeys:
         self._fetching = threading.Lock()
 
     async def get_signing_key(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
-        """Return the id and the key for a new ticket. Raises ConfigError or Unavailable."""
-        if monotonic() >= self._signing_until:
+        """Return the id and the key for a new ticket. Raises ConfigError or Unavailable.
+
+        The key is replaced after a connection has closed, because no service can fetch the key of a stopped node.
+        """
+        has_lost_node = self._connections - await requests.send(RequestExecutor.list_connections)
+        if has_lost_node or monotonic() >= self._signing_until:
             try:
                 found = await requests.ask(operations.TICKET_KEY, seconds=seconds)
             except LocalProtocolError as error:
@@ -46,15 +53,16 @@ class TicketKeys:
                 each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
                 another = await requests.send(lambda nodes: nodes.send_to_other_node(operations.TICKET_KEY, each_s))
                 found = another or found
+            self._connections = await requests.send(RequestExecutor.list_connections)
             self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_KEY_TTL_S
         return self._signing
 
-    def discard_signing_key(self, key_id: str = "") -> None:
+    def discard_signing_key(self, key_id: str) -> None:
         """Discard the current signing key if it has this id, because a service may have failed to fetch it.
 
         This happens if the node that issued the key is down, has restarted, or is unreachable.
         """
-        if key_id in ("", self._signing[0]):
+        if key_id == self._signing[0]:
             self._unknown_id, self._signing_until = key_id, -math.inf
 
     def get_cached(self, key_id: str) -> str | None:

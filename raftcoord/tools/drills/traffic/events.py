@@ -102,10 +102,11 @@ EVENTS: Final = {
     "slow-request": EverydayEvent(_slow_request),
     "burst": EverydayEvent(_burst),
     "deploy-caller": EverydayEvent(partial(_deploy, "orders"), is_free=True),
+    # As in an upgrade, the new instances of the service then get calls from callers that knew the old nodes.
+    "restart-nodes": EverydayEvent(lambda site, customers, cluster: rolling_restart(cluster), is_free=True),
     "deploy-service": EverydayEvent(partial(_deploy, "stock"), is_free=True),
     "deploy-participant": EverydayEvent(partial(_deploy, PARTICIPANT), is_free=True),
     "migrate": EverydayEvent(_migrate),
-    "restart-nodes": EverydayEvent(lambda site, customers, cluster: rolling_restart(cluster), is_free=True),
     "throttle": EverydayEvent(_throttle),
     "cut-off-store": EverydayEvent(_cut_off_store),
 }
