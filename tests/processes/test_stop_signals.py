@@ -4,8 +4,11 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
+
+from raftcoord.processes.ports import find_free_ports
 
 pytestmark = pytest.mark.real_start
 
@@ -49,6 +52,23 @@ for chosen in itertools.count():
 assert chosen > 5
 """
 
+# The wait for a database has handlers of its own, which do not see an earlier signal.
+BEFORE_WAIT_FOR_DATABASE = """
+import os, signal, sys
+from raftcoord.processes import daemon
+from raftcoord_cli.entry import main
+
+def install_and_signal(install=daemon.install_stop_handlers):
+    stop = install()
+    signal.raise_signal(signal.SIGTERM)
+    return stop
+
+daemon.install_stop_handlers = install_and_signal
+os.environ.update(RAFTCOORD_URL="none", RAFTCOORD_RESOURCES=f"shop=postgresql://127.0.0.1:{sys.argv[1]}/shop")
+sys.argv[1:] = ["worker", "mail"]
+main()
+"""
+
 
 @pytest.mark.parametrize("name", ["SIGTERM", "SIGINT"])
 def test_signal_that_interrupts_no_system_call_ends_the_wait(name: str) -> None:
@@ -59,3 +79,9 @@ def test_signal_that_interrupts_no_system_call_ends_the_wait(name: str) -> None:
 def test_signal_inside_the_stop_event_does_not_deadlock(call: str) -> None:
     program = AT_EACH_LINE.format(call=call)
     assert subprocess.run([sys.executable, "-c", program], timeout=20, check=False).returncode == 0
+
+
+def test_worker_with_unreachable_database_stops_after_early_signal(tmp_path: Path) -> None:
+    (tmp_path / "mail.py").write_text("import raftcoord\n@raftcoord.task\ndef mail(key): pass\n")
+    command = [sys.executable, "-c", BEFORE_WAIT_FOR_DATABASE, str(find_free_ports(1)[0])]
+    assert subprocess.run(command, cwd=tmp_path, timeout=20, check=False).returncode == 0
