@@ -127,6 +127,7 @@ class Node:
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUpRelay(self._timers, self.sessions.resources)
+        self._ticket_keys = TicketKeys(self._timers.time)
         add_routes(
             self.handlers,
             self._pauses,
@@ -136,7 +137,7 @@ class Node:
             locks,
             look_ups,
             RevocationHandlers(trust),
-            TicketKeys(self._timers.time),
+            self._ticket_keys,
             self._handoff,
         )
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
@@ -215,6 +216,7 @@ class Node:
         their undecided transactions would abort.
         """
         self._port.start_draining()
+        self._ticket_keys.is_stopping = True
         self._pauses.end()
         end = self._loop.time() + DRAIN_TIMEOUT_S
         while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - no single event

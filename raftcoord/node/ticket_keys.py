@@ -35,6 +35,8 @@ class TicketKeys:
         self._time = time
         self._keys: list[_SigningKey] = []
         """The valid keys, newest first."""
+        self.is_stopping = False
+        """Whether the node is stopping. Services still need its keys, but a caller should take another node's."""
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         now = self._time()
@@ -44,4 +46,4 @@ class TicketKeys:
         valid = [
             {"id": each.id, "key": each.key, "left_ms": int(1000 * (VALID_S - (now - each.made_at)))} for each in keys
         ]
-        answer({"id": keys[0].id, "key": keys[0].key, "valid": valid})
+        answer({"id": keys[0].id, "key": keys[0].key, "valid": valid, "stopping": self.is_stopping})

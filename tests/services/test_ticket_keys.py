@@ -11,6 +11,9 @@ import pytest
 
 from raftcoord import AsyncClient, Client, Declined
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
+from raftcoord.client.transport import thread_requests
+from raftcoord.client.transport.requests import RequestExecutor
+from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -66,3 +69,14 @@ def test_deploy_after_restart_of_node_fails_no_asynchronous_call(stage: Stage) -
                 await asyncio.to_thread(between)
 
     asyncio.run(run())
+
+
+def test_closed_connection_of_unused_node_is_noticed_at_once(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a change of the leader, the key is from a node that gets no requests."""
+    monkeypatch.setattr(thread_requests.ThreadRequests, "_poll_notifications", lambda _: None)
+    with Client.from_config(stage.config) as caller:
+        caller.cluster_id(timeout=60)
+        caller.node_info()
+        assert run_now(caller._services().requests.send(RequestExecutor.list_connections))
+        stage.cluster.stop("n1")
+        assert not run_now(caller._services().requests.send(RequestExecutor.list_connections))

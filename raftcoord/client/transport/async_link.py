@@ -41,6 +41,9 @@ class AsyncLink(Link):
         finally:
             self._deadlines.discard(exchange)
 
+    def poll_input(self) -> None:
+        """Do nothing, because the event loop reads the connection."""
+
     async def dial(self, until: float) -> None:
         if self.conn is not None or self.closed:
             return

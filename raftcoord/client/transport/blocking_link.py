@@ -70,7 +70,6 @@ class BlockingLink(Link):
         return await super().open(until, any_cluster=any_cluster)
 
     def poll_input(self) -> None:
-        """Detect a closed connection without a round trip."""
         if self.conn is not None:
             self.conn.poll_input()
 

@@ -233,6 +233,10 @@ class Link(ABC):
         self.why = why
 
     @abstractmethod
+    def poll_input(self) -> None:
+        """Detect a closed connection without a round trip."""
+
+    @abstractmethod
     async def send_request(
         self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
     ) -> Any:

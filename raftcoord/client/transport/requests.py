@@ -221,7 +221,9 @@ class RequestExecutor:
 
     async def list_connections(self) -> set[object]:
         """Return the open connections, without a round trip. A node that has restarted has a different one, or none."""
-        return {link.ready for link in self._nodes.links} - {None}
+        for link in (links := self._nodes.links):
+            link.poll_input()
+        return {link.ready for link in links} - {None}
 
     async def send_to_other_node(self, operation: Operation[R, A], seconds: float) -> A | None:
         """Try ``operation`` on the nodes other than the one that the client is currently using.

@@ -49,7 +49,7 @@ class TicketKeys:
                     f"the service was not called, because a node did not issue a ticket key ({error}). Upgrade any "
                     "node that runs raftcoord 0.4 or earlier"
                 ) from None
-            if found["id"] == self._unknown_id:
+            if found["id"] == self._unknown_id or found.get("stopping"):
                 each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
                 another = await requests.send(lambda nodes: nodes.send_to_other_node(operations.TICKET_KEY, each_s))
                 found = another or found
