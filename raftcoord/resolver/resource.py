@@ -203,6 +203,8 @@ class Resource:
             time.sleep(_ONCE_DELAY_S_MAX)
         if prepared:
             log.warning("%s: stopping with %d prepared branches; the next resolver finishes them", self.label, prepared)
+        elif not self.trouble and self._now() <= self._busy_at + _SUCCESSOR_WAIT_S:
+            log.warning("%s: stopping although callers are still committing; start another resolver", self.label)
 
     def _fetch_reports(self) -> Any:
         return self._ledger.node_info().get("reports", ())

@@ -76,6 +76,24 @@ def test_last_resolver_waits_for_its_caller(client: Client, start: Start, name: 
     assert (pg.balance(), pg.prepared()) == (99, [])
 
 
+def test_last_resolver_warns_if_it_ends_between_two_calls(
+    client: Client,
+    start: Start,
+    name: str,
+    pg: PostgreSqlBank,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    monkeypatch.setattr(resource, "_SUCCESSOR_WAIT_S", 3600)
+    monkeypatch.setattr(limits, "STOP_DRAIN_MS", 300)
+    service = start(resolver=True)
+    for _ in range(5):  # a sweep may finish a branch before the node sends its outcome
+        with client.transaction(timeout=20) as tx:
+            tx.http(name, serve, service, name, pg.url, [])
+    service.close()
+    until(lambda: "callers are still committing" in caplog.text, seconds=10)
+
+
 def test_failing_orders_do_not_delay_a_stop(
     client: Client, start: Start, name: str, pg: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
