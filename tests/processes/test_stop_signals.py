@@ -22,8 +22,8 @@ def receive():
     signal.pthread_kill(threading.get_ident(), signal.Signals[sys.argv[1]])
 
 stop = daemon.install_stop_handlers()
-threading.Thread(target=receive).start()
 assert not stop.wait(0) and not stop.wait(0.01)
+threading.Thread(target=receive).start()
 assert stop.wait()
 """
 

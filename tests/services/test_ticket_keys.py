@@ -31,9 +31,11 @@ class Stage:
         self.cluster.start("n1")
 
     def respond(self, *, headers: dict[str, str]) -> Any:
+        key_id = Ticket.parse(headers[TICKET_HEADER]).key_id
         with Client.from_config(self.config) as service:
-            key = get_join_state(service._services()).keys.fetch(Ticket.parse(headers[TICKET_HEADER]).key_id)
-        return mock("declined" if key else "unknown-key", headers=headers)
+            keys = get_join_state(service._services()).keys
+            is_known = any(keys.fetch(key_id) for _ in range(5))  # one fetch can time out on a busy machine
+        return mock("declined" if is_known else "unknown-key", headers=headers)
 
 
 @pytest.fixture
