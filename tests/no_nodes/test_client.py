@@ -249,3 +249,16 @@ def test_no_process_port_or_file(shop: Shop) -> None:
     command = [sys.executable, "-B", "-c", AUDITED, shop.url]
     output = subprocess.check_output(command, env=program_environment(), text=True, timeout=120)
     assert output == "['tea'] ['charge-2']\n"
+
+
+@pytest.mark.parametrize("shop", ["sqlite"], indirect=True)
+def test_first_transaction_of_a_file_that_has_a_reader_blocks_no_other_reader(shop: Shop) -> None:
+    """It creates triggers and tries to commit them. A commit that a reader prevents keeps SQLite's pending lock."""
+    with Client.from_env() as client, client.transaction() as tx:
+        reader = shop.connect()
+        reader.execute("BEGIN")
+        reader.execute("SELECT * FROM orders").fetchall()
+        tx.enlist(shop.connect(), "shop").execute("INSERT INTO orders VALUES ('tea')")
+        reader.rollback()
+        assert shop.orders == []
+    assert shop.orders == ["tea"]
