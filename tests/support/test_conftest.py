@@ -78,9 +78,9 @@ def test_hung_test_prints_stack_and_ends_run(pytester: pytest.Pytester) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("dist", ["loadgroup", "each"])
+@pytest.mark.parametrize(("dist", "passed"), [("loadgroup", 1), ("each", 2)])
 def test_summary_counts_nightly_tests_that_did_not_run(
-    dist: str, pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
+    dist: str, passed: int, pytester: pytest.Pytester, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT))
     pytester.makeconftest((ROOT / "tests" / "conftest.py").read_text("utf-8"))
@@ -97,4 +97,4 @@ def test_summary_counts_nightly_tests_that_did_not_run(
     )
     options = ("-c", str(PYPROJECT), "--rootdir", ".", "-p", "no:cacheprovider", ".")
     result = pytester.runpytest_subprocess(*options, "-n2", "--dist", dist)
-    result.stdout.fnmatch_lines(["NOT TESTED: nightly tests (3). scripts/nightly runs them", "? passed*"])
+    result.stdout.fnmatch_lines(["NOT TESTED: nightly tests (3). scripts/nightly runs them", f"{passed} passed*"])
