@@ -121,7 +121,8 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
     [
         "service",
         "caller",
-        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("node", "node caller", "node service")),
+        "node service",  # callers are upgraded first
+        *(pytest.param(old, marks=pytest.mark.nightly) for old in ("node", "node caller")),
     ],
 )
 def test_caller_and_service_commit_together(
