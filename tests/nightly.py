@@ -297,7 +297,7 @@ def lowest(night: Night) -> None:
 
 
 def newest(night: Night) -> None:
-    """The default tests pass with the newest Python and the newest versions of the dependencies."""
+    """The default tests pass with the newest Python, the newest dependencies and the frameworks' pre-releases."""
     night.tests_with("newest")
 
 

@@ -33,9 +33,7 @@ def program(path: Path, text: str) -> None:
     path.chmod(0o755)
 
 
-@pytest.mark.parametrize(
-    ("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 14), True), ((3, 15), False)]
-)
+@pytest.mark.parametrize(("version", "is_taken"), [((3, 10), False), ((3, 11), True), ((3, 99), True)])
 def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int], is_taken: bool) -> None:
     python = tmp_path / "python"
     program(python, f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = {version}; $2"\n')
@@ -47,9 +45,9 @@ def test_unsupported_python_is_skipped(tmp_path: Path, version: tuple[int, int],
         env={**os.environ, "PYTHON": str(python)},
     )
     assert done.stdout.strip() == (str(python) if is_taken else "")
-    assert ("Python 3.11 to 3.14 is needed" in done.stderr) is not is_taken
+    assert ("Python 3.11 or later is needed" in done.stderr) is not is_taken
     allowed = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"]
-    assert allowed == ">=3.11,<3.15"
+    assert allowed == ">=3.11"
 
 
 @pytest.mark.parametrize(
@@ -106,9 +104,14 @@ def test_missing_python_is_installed(tmp_path: Path, working: list[str], found: 
     }
     for name, text in programs.items():
         program(tmp_path / "bin" / name, text if name in working else "#!/bin/sh\nexit 1\n")
-    for name in ("dirname", "ln", "mkdir", "rm"):
+    assert obtain(tmp_path, "obtain_python 3.14") == found
+
+
+def obtain(tmp_path: Path, command: str) -> str:
+    """Return the Python that a function of the script chooses, if PATH is ``tmp_path / "bin"``."""
+    for name in ("dirname", "grep", "ln", "mkdir", "mv", "rm", "sort"):
         (tmp_path / "bin" / name).symlink_to(str(shutil.which(name)))
-    script = f". {ROOT}/scripts/environment; obtain_python 3.14 && echo $python || echo none"
+    script = f". {ROOT}/scripts/environment; {command} && echo $python || echo none"
     done = subprocess.run(
         [str(shutil.which("bash")), "-euc", script],
         capture_output=True,
@@ -116,7 +119,31 @@ def test_missing_python_is_installed(tmp_path: Path, working: list[str], found: 
         check=True,
         env={"RAFTCOORD_VENV": str(tmp_path / "venv"), "PATH": str(tmp_path / "bin")},
     )
-    assert done.stdout.strip().removeprefix(f"{tmp_path}/") == found
+    return done.stdout.strip().removeprefix(f"{tmp_path}/")
+
+
+@pytest.mark.parametrize(
+    ("on_path", "available", "found"),
+    [
+        (15, 16, "venv/python-3/bin/python3.16"),
+        (17, 16, "bin/python3.17"),
+        (15, None, "bin/python3.15"),
+        (9, 14, "none"),
+    ],
+    ids=["a new release", "a newer one on PATH", "no installer", "only older ones"],
+)
+def test_newest_python_can_be_newer_than_the_tested_ones(
+    tmp_path: Path, on_path: int, available: int | None, found: str
+) -> None:
+    program(tmp_path / f"bin/python3.{on_path}", "#!/bin/sh\n")
+    program(tmp_path / "bin/uv", "#!/bin/sh\nexit 1\n")
+    program(tmp_path / "venv/python-3/bin/python3", "#!/bin/sh\necho python3.15\n")  # from an earlier night
+    if available:
+        python = f'#!/bin/sh\nexec {sys.executable} -c "import sys; sys.version_info = (3, {available}); $2"\n'
+        for name in ("python3", f"python3.{available}"):
+            program(tmp_path / "release/bin" / name, python)
+        program(tmp_path / "bin/micromamba", f'#!/bin/sh\nmv {tmp_path}/release "$5"\n')
+    assert obtain(tmp_path, "obtain_newest_python 3.15") == found
 
 
 def test_sourced_scripts_have_no_duplicate_functions() -> None:

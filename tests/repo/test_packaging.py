@@ -15,6 +15,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
 SOURCES = (".ci", ".github", "cli", "docs", "raftcoord", "scripts", "tests")
@@ -51,6 +53,28 @@ def test_each_dependency_is_explained_with_its_licence() -> None:
     assert {(extra, package) for extra, package, _ in found} == names
     for _, package, licence in found:
         assert licence in licence_of(package), package
+
+
+def requirements() -> list[Requirement]:
+    """The dependencies of the package and of all its extras."""
+    about = project()["project"]
+    groups = [about["dependencies"], *about["optional-dependencies"].values()]
+    return [each for group in groups for each in map(Requirement, group) if each.name != "raftcoord"]
+
+
+def test_only_known_breaks_are_capped() -> None:
+    capped = {each.name for each in requirements() for bound in each.specifier if bound.operator not in (">=", "!=")}
+    assert capped == {"pysyncobj", "mkdocs"}
+
+
+def test_lock_file_has_an_allowed_version_of_every_dependency() -> None:
+    pins = re.findall(r"^(\S+)==(\S+)", (ROOT / "scripts" / "constraints.txt").read_text(), re.MULTILINE)
+    stale = []
+    for each in requirements():
+        versions = [version for name, version in pins if name == canonicalize_name(each.name)]
+        if not versions or not all(version in each.specifier for version in versions):
+            stale.append(str(each))
+    assert not stale, "run `scripts/versions lock`"
 
 
 def run(*command: str | Path, cwd: Path) -> str:
