@@ -16,6 +16,7 @@ from typing import Any
 
 import pytest
 from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 from packaging.utils import canonicalize_name
 
 ROOT = Path(__file__).parents[2]
@@ -75,6 +76,14 @@ def test_lock_file_has_an_allowed_version_of_every_dependency() -> None:
         if not versions or not all(version in each.specifier for version in versions):
             stale.append(str(each))
     assert not stale, "run `scripts/versions lock`"
+
+
+def test_installed_dependencies_accept_this_python() -> None:
+    """uv ignores a package's upper limit, but pip would refuse the whole installation."""
+    for each in requirements():
+        if not each.marker or each.marker.evaluate():
+            accepted = SpecifierSet(metadata(each.name).get("Requires-Python", ""))
+            assert "{}.{}.{}".format(*sys.version_info) in accepted, each.name
 
 
 def run(*command: str | Path, cwd: Path) -> str:

@@ -22,6 +22,7 @@ from raftcoord.types import TxId, Vote
 from tests.outbox.brokers import Broker
 from tests.support.until import until
 
+NO_BEANIE = "NOT TESTED: Beanie, which has no release for this Python"
 URL = "RAFTCOORD_TEST_MONGODB"
 APP = "participant"
 """The ``appName`` of the clients that ``Server.failing`` affects."""

@@ -11,7 +11,7 @@ import pytest
 
 from raftcoord import Client, testing
 from raftcoord.participants.serve import serve_in_thread
-from tests.participants.mongodb.support import Seats, Server
+from tests.participants.mongodb.support import NO_BEANIE, Seats, Server
 from tests.support.pages import block
 from tests.support.until import until
 
@@ -159,6 +159,8 @@ def test_service_sells_refuses_and_cancels(
 def test_models_commit_and_roll_back(
     server: Server, client: Client, tmp_path: Path, library: str, program: str, first_line: str
 ) -> None:
+    if library == "beanie":
+        pytest.importorskip(library, reason=NO_BEANIE)
     with service(tmp_path, IMPORTS + program.replace("GUIDE", block("python", first_line))):
         until(lambda: client.submit({"stock": "refused"}).reason == "refused")
         assert client.submit({"stock": "tea"}, wait="completed")

@@ -1,25 +1,21 @@
-"""Unchanged MongoEngine, Beanie and Django models join the participant's transactions."""
+"""Unchanged MongoEngine and Django models, and asynchronous functions, join the participant's transactions."""
 
 import asyncio
 import subprocess
 import sys
-import threading
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing
-from typing import Annotated, Any
+from typing import Any
 
-import beanie
 import mongoengine
 import pymongo
 import pytest
 
-from raftcoord import LocalProtocolError, StorageError, TxId, testing
+from raftcoord import StorageError, TxId
 from raftcoord._internal.user_code import start_in_thread
-from raftcoord.participants.mongodb import VoteNo, sessions
-from raftcoord.participants.serve import serve_in_thread
+from raftcoord.participants.mongodb import VoteNo
 from raftcoord.types import Vote
 from tests.participants.mongodb.support import ModelShop, Scripted, Server, check_models
-from tests.support.until import async_until, until
 
 
 @pytest.fixture
@@ -72,78 +68,12 @@ def test_django(server: Server) -> None:
     subprocess.run([sys.executable, "-m", "tests.participants.mongodb.django_models", server.url], check=True)
 
 
-class Product(beanie.Document):
-    left: int
-
-    class Settings:
-        name = "products"
-
-
-class Order(beanie.Document):
-    number: Annotated[int, beanie.Indexed(unique=True)]
-
-    class Settings:
-        name = "beanie_orders"
-
-
 class AsyncShop(ModelShop):
-    async def reserve(self, db: Any, number: int) -> None:  # type: ignore[override]
-        (product,) = await Product.find_all().to_list()
-        self.after_read()
-        product.left -= 1
-        await product.save()
-        await Order(number=number).save()
-        self.after_write()
-
     async def confirm(self, db: Any, number: int) -> None:  # type: ignore[override]
         await db.sales.insert_one({"number": number})
 
     async def cancel(self, db: Any, number: int) -> None:  # type: ignore[override]
-        await Product.find_all().inc({Product.left: 1})
-        await Order.find(Order.number == number).delete()
-
-
-def test_beanie(server: Server) -> None:
-    async def application() -> None:
-        loop = asyncio.get_running_loop()
-        async with pymongo.AsyncMongoClient[Any](server.url) as client:
-            await beanie.init_beanie(client.shop, document_models=[Product, Order])
-            with pytest.raises(LocalProtocolError, match="create the participant in another thread"):
-                AsyncShop("shop", client.shop, loop=loop)
-            with closing(await asyncio.to_thread(AsyncShop, "shop", client.shop, loop=loop)) as shop:
-                await asyncio.to_thread(check_models, shop, server.db, "beanie_orders")
-            assert await Order.count() == 2
-
-    asyncio.run(application())
-
-
-@pytest.mark.parametrize(
-    "stops", ["in a thread", pytest.param("in the loop", marks=pytest.mark.nightly), "after the loop"]
-)
-def test_beanie_is_served_from_the_application_loop(
-    stops: str, server: Server, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(sessions, "_HEARTBEAT_S", 0.1)
-    server.db.products.insert_one({"left": 100})
-
-    async def application() -> Any:
-        loop = asyncio.get_running_loop()
-        async with pymongo.AsyncMongoClient[Any](server.url) as mongo:
-            await beanie.init_beanie(mongo.shop, document_models=[Product, Order])
-            stop = serve_in_thread(lambda: AsyncShop("shop", mongo.shop, loop=loop), "shop", cluster.config)
-            await async_until(lambda: asyncio.to_thread(lambda: client.admin.participants()))
-            assert await asyncio.to_thread(client.submit, {"shop": 1}, wait="completed")
-            await async_until(lambda: mongo.shop.raftcoord_instances.find_one({"beats": {"$gt": 1}}))
-            if stops == "in a thread":
-                await asyncio.to_thread(stop)
-            elif stops == "in the loop":
-                stop()
-        return stop
-
-    with testing.cluster() as cluster, cluster.client() as client:
-        asyncio.run(application())()
-    until(lambda: not [each for each in threading.enumerate() if "shop" in each.name])
-    assert (server.db.sales.distinct("number"), caplog.text) == ([1], "")
+        await db.audit.delete_many({})
 
 
 def test_loop_that_ends_during_reserve_gives_no_vote(server: Server) -> None:
