@@ -38,6 +38,15 @@ _CATCH_UP_TIMEOUT_S: Final = 600.0
 
 _TIMEOUT_S: Final = 15.0
 
+_ROLES: Final = ("leader", "follower")
+
+
+def _complete_name_or_role(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    if ctx.params.get("config") is None:
+        return []
+    names = complete_node_name(ctx, parameter, incomplete)
+    return names + [role for role in _ROLES if role.startswith(incomplete) and role not in names]
+
 
 @click.group(cls=CommandGroup)
 def node() -> None:
@@ -56,13 +65,16 @@ def start(name: str, config: Config, output: Output) -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node_name)
+@click.argument("name", shell_complete=_complete_name_or_role)
 @with_cluster
 def stop(name: str, config: Config, output: Output) -> None:
     """Stop node NAME (SIGTERM). Does nothing if it is not running.
 
     This also works for a node that was removed from cluster.yaml.
+
+    NAME can also be 'leader' or 'follower', unless a node has that name.
     """
+    name = _select_node(config, name)
     was_running = _make_local_cluster(config).stop(name)
     output.print_result(
         {"node": name, "was_running": was_running}, f"node {name} {'is stopped' if was_running else 'was not running'}"
@@ -70,25 +82,29 @@ def stop(name: str, config: Config, output: Output) -> None:
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node_name)
+@click.argument("name", shell_complete=_complete_name_or_role)
 @with_cluster
 def kill(name: str, config: Config, output: Output) -> None:
     """Kill node NAME at once (kill -9).
 
     This simulates a crash of the process, not a power failure: the system still writes data that it has accepted.
+
+    NAME can also be 'leader' or 'follower', unless a node has that name.
     """
-    _signal_node(name, config, output, lambda cluster, name: cluster.kill(name), "killed")
+    _signal_node(_select_node(config, name), config, output, lambda cluster, name: cluster.kill(name), "killed")
 
 
 @node.command()
-@click.argument("name", shell_complete=complete_node_name)
+@click.argument("name", shell_complete=_complete_name_or_role)
 @with_cluster
 def pause(name: str, config: Config, output: Output) -> None:
     """Pause node NAME (SIGSTOP), as if its machine hung.
 
     To resume it, run: raftcoord node resume NAME.
+
+    NAME can also be 'leader' or 'follower', unless a node has that name. Resume the node by the name that is printed.
     """
-    _signal_node(name, config, output, lambda cluster, name: cluster.pause(name), "paused")
+    _signal_node(_select_node(config, name), config, output, lambda cluster, name: cluster.pause(name), "paused")
 
 
 @node.command()
@@ -301,6 +317,48 @@ def _check_upgraded(client: Client, version: int) -> None:
         f"{who} {'run' if len(earlier) > 1 else 'runs'} an earlier release, which does not support cluster version "
         f"{NEWEST}. Nothing was changed. Restart the nodes one at a time with this release, and then run `raftcoord "
         "upgrade` again"
+    )
+
+
+def _select_node(config: Config, name: str) -> str:
+    """Return ``name``, or the name of a local node with that role if it is "leader" or "follower".
+
+    Raises Unavailable if there is no leader or no node has the role, and ConfigError if no such node is local.
+    """
+    if name not in _ROLES:
+        return name
+    from raftcoord.api.leader import find_leader, find_voters
+    from raftcoord.errors import ConfigError, Unavailable
+    from raftcoord.rpc.dial import shorten_dial_error
+
+    cluster, listed = _make_local_cluster(config), {str(each.name) for each in config.nodes}
+    if name in listed or name in cluster.former_nodes():
+        return name
+    with connect(config, "node", prefer="any") as client:
+        answers = client.nodes()
+    if name in answers:  # a member that cluster.yaml does not list
+        return name
+    roles = {each: status["role"] for each, status in answers.items() if isinstance(status, dict)}
+    leader = find_leader(answers)
+    if leader is None:
+        found = []
+    elif name == "leader":
+        found = [leader.name]
+    else:
+        found = sorted(each for each in find_voters(answers) if roles.get(each) == "follower")
+    if not found:
+        states = "; ".join(f"{each}: {roles.get(each) or shorten_dial_error(str(answers[each]))}" for each in answers)
+        raise Unavailable(
+            f"no {name if leader else 'leader'} was found ({states}). Nothing was changed. Name the node instead, or "
+            "check `raftcoord status` and try again"
+        )
+    for each in found:
+        if each in listed and cluster.pid(each) is not None:
+            return each
+    raise ConfigError(
+        f"the {name} {found[0]} runs on another machine, or was not started with `raftcoord up` or `raftcoord node "
+        f"start` from {config.path}. Nothing was changed. Run this command where the node was started, or use its "
+        "service manager"
     )
 
 

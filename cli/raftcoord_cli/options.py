@@ -341,6 +341,14 @@ def complete_node_name(ctx: click.Context, parameter: click.Parameter, incomplet
     return [] if config is None else [node.name for node in local_nodes(config) if node.name.startswith(incomplete)]
 
 
+def complete_member_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
+    """Return the names of all members for shell completion, including those on other machines."""
+    from raftcoord.storage.known_members import load_members
+
+    config: Config | None = ctx.params.get("config")
+    return [] if config is None else [node.name for node in load_members(config) if node.name.startswith(incomplete)]
+
+
 def complete_resource_name(ctx: click.Context, parameter: click.Parameter, incomplete: str) -> list[str]:
     """Return the resource names in cluster.yaml for shell completion."""
     config: Config | None = ctx.params.get("config")

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from raftcoord_cli.errors import ABORTED, IN_DOUBT
+from raftcoord_cli.errors import ABORTED, IN_DOUBT, UNAVAILABLE
 from raftcoord_cli.job import explain_key, explain_txid
 from raftcoord_cli.options import (
     CommandGroup,
     FiniteFloatRange,
     Output,
+    complete_member_name,
     confirm,
     connect,
+    connect_async,
     format_count,
     format_time,
     with_cluster,
@@ -25,8 +27,9 @@ from raftcoord_cli.reports import format_explanation, sanitize_line
 from raftcoord_cli.tables import Column, PrintedTable
 
 if TYPE_CHECKING:
-    from raftcoord.api.answers import DamagePage, DamageRow
+    from raftcoord.api.answers import DamagePage, DamageRow, Row
     from raftcoord.api.explain import Why
+    from raftcoord.api.tracing import BranchVote
     from raftcoord.api.watches import OutcomesMissed, WatchedOutcome
     from raftcoord.client.synchronous import Client
     from raftcoord.config import Config
@@ -37,6 +40,9 @@ _PAGE_ROWS: Final = 500
 
 _MARKERS_TIMEOUT_S: Final = 3.0
 """How long a command without --timeout waits for the databases."""
+
+_NODE_TIMEOUT_S: Final = 3.0
+"""How long ``show`` waits for a particular node. The node may first need a leader election to catch up."""
 
 _LONG_POLL_S: Final = 600.0
 """Timeout for each long-poll request when the command itself has no timeout."""
@@ -84,46 +90,151 @@ def ls(state: str | None, limit: int, before: str | None, heuristic: bool, confi
 
 @txn.command()
 @click.argument("txid")
+@click.option("--node", metavar="NAME", shell_complete=complete_member_name, help="Ask only this node.")
+@click.option("--all-nodes", is_flag=True, help="Print one row for each node, including nodes that are down.")
 @with_cluster
-def show(txid: str, config: Config, output: Output) -> int:
+def show(txid: str, node: str | None, all_nodes: bool, config: Config, output: Output) -> int:
     """Show the outcome of a transaction, its votes, and missing acknowledgements.
 
     The node that ran the transaction keeps the votes until it is restarted or has run a few thousand more. After that,
     only the recorded decision is available.
-    """
-    from raftcoord.types import State
 
+    The command decides nothing. A node that has the decision returns it even without a majority. Any other node must
+    first catch up with a majority, and returns no state if it cannot.
+
+    Exit code 0: a node returned the state, whichever it is; 5: no node that was asked returned it.
+    """
+    if all_nodes:
+        if node is not None:
+            raise click.UsageError("--node cannot be combined with --all-nodes")
+        return _show_on_all_nodes(txid, config, output)
+    if node is not None:
+        _show_on_node(txid, node, config, output)
+        return 0
     with connect(config, "txn") as client:
         row = client.show(txid)
         damages = client.damages(txid).shown
-        answer = client.status(txid) if row is None else None
+        found = row or client.status(txid)
         details = client.why(txid)
-    votes = details.votes
-    more: dict[str, Any] = {"votes": [vote._asdict() for vote in votes]}
+    _print_transaction(found, details.votes, damages, output, hint=_other_cluster_hint(details))
+    return 0
+
+
+def _show_on_node(given: str, node: str, config: Config, output: Output) -> None:
+    from raftcoord.api import fields, operations
+    from raftcoord.api.tracing import collect_votes
+    from raftcoord.client.transport.requests import as_answer
+    from raftcoord.errors import Unavailable
+    from raftcoord.types import State
+
+    txid = fields.validate_txid(given)
+    with connect(config, "txn", prefer="any") as client:
+        if all(each.name != node for each in config.nodes):
+            client.nodes()  # finds the other members first, so that a paused one does not use up the timeout
+        problem = "is unavailable"
+        try:
+            trace = client.ask_node(node, operations.TRACE, txid, timeout=_NODE_TIMEOUT_S)
+            found: Row | Answer | None = trace.row
+            if trace.row is None or trace.row["state"] is State.UNDECIDED:
+                # The node may be behind. STATUS makes it catch up, and fails if it cannot.
+                problem = "has no decision, and could not confirm that it is up to date"
+                status = client.ask_node(node, operations.STATUS, txid, timeout=_NODE_TIMEOUT_S)
+                trace = client.ask_node(node, operations.TRACE, txid, timeout=_NODE_TIMEOUT_S)
+                found = trace.row or as_answer(txid, status)
+        except Unavailable as error:
+            raise Unavailable(
+                f"node {node} {problem} ({error}). To ask the other nodes, use --all-nodes instead of --node"
+            ) from None
+    assert found is not None
+    _print_transaction(found, collect_votes(trace.row, [trace]), trace.damages, output, node=node)
+
+
+def _show_on_all_nodes(given: str, config: Config, output: Output) -> int:
+    """Print each node's state of the transaction. Returns the exit code."""
+    import asyncio
+
+    from raftcoord.api import fields
+
+    txid = fields.validate_txid(given)
+    rows = asyncio.run(_ask_all_nodes(txid, config))
+    output.print_result({"txid": str(txid), "nodes": rows}, lambda: _nodes_table(rows))
+    return 0 if any(row["state"] for row in rows) else UNAVAILABLE
+
+
+async def _ask_all_nodes(txid: TxId, config: Config) -> list[dict[str, Any]]:
+    """Return one JSON row for each node."""
+    import asyncio
+
+    from raftcoord.api import operations
+    from raftcoord.rpc.dial import shorten_dial_error
+    from raftcoord.types import TxnStatus
+    from raftcoord_cli.view import fetch_view
+
+    async with connect_async(config, "txn") as client:
+        view, answers = await asyncio.gather(
+            fetch_view(client, config), client.ask_each(operations.STATUS, txid, timeout=_NODE_TIMEOUT_S)
+        )
+    rows = []
+    for name, answer in answers.items():
+        status = view.answers.get(name)
+        role = status["role"] if isinstance(status, dict) else None
+        row: dict[str, Any] = {"name": name, "reachable": bool(role) or isinstance(answer, TxnStatus), "role": role}
+        row |= dict.fromkeys(("state", "term", "index", "reason", "why"))
+        if isinstance(answer, TxnStatus):
+            row.update(state=str(answer.state), term=answer.term, index=answer.index, reason=answer.reason)
+        elif role:
+            row["why"] = f"could not confirm that it is up to date ({answer})"
+        else:
+            row["why"] = shorten_dial_error(view.unreachable_reason(name, answer))
+        rows.append(row)
+    return rows
+
+
+def _nodes_table(rows: list[dict[str, Any]]) -> PrintedTable:
+    numbers = [Column(name, drop=1, right=True) for name in ("term", "index")]
+    table = PrintedTable([Column("node"), Column("role"), Column("state"), *numbers, Column("", wrap=True)])
+    for row in rows:
+        role = (row["role"] or "-") if row["reachable"] else "unreachable"
+        if row["state"]:
+            table.add(row["name"], role, row["state"], row["term"], row["index"], sanitize_line(row["reason"]))
+        else:
+            table.add(row["name"], role, "unknown", "-", "-", sanitize_line(row["why"]), style="red")
+    return table
+
+
+def _print_transaction(
+    found: Row | Answer,
+    votes: Sequence[BranchVote],
+    damages: Sequence[DamageRow],
+    output: Output,
+    *,
+    node: str = "",
+    hint: str = "",
+) -> None:
+    """Print a transaction's row, or its state if it has no row. ``node`` is set if only that node was asked."""
+    from raftcoord.types import Answer, State
+
+    asked = {"node": node} if node else {}
+    more: dict[str, Any] = {**asked, "votes": [vote._asdict() for vote in votes]}
     if damages:
         more["damages"] = [_damage_to_json(damage) for damage in damages]
     below = "".join(f"\n{'vote':>12}  {vote.branch}: {sanitize_line(vote.text())}" for vote in votes)
     below += "".join(f"\n{'damage':>12}  {_format_damage(damage)}" for damage in damages)
-    if row is not None:
-        shown = "\n".join(
-            f"{name:>12}  {sanitize_line(value)}" for name, value in _format_transaction_fields(row).items()
-        )
-        output.print_result({**_row_to_json(row), **more}, shown + below)
-        return 0
-    assert answer is not None
+    if not isinstance(found, Answer):
+        fields = asked | _format_transaction_fields(found)
+        shown = "\n".join(f"{name:>12}  {sanitize_line(value)}" for name, value in fields.items())
+        output.print_result({**_row_to_json(found), **more}, shown + below)
+        return
     unknown = (
-        answer.reason
-        if answer.state is State.FORGOTTEN
-        else (
-            "no outcome is recorded. For the next step, run `raftcoord txn why "
-            f"{answer.txid}`{_other_cluster_hint(details)}"
-        )
+        found.reason
+        if found.state is State.FORGOTTEN
+        else f"no outcome is recorded. For the next step, run `raftcoord txn why {found.txid}`{hint}"
     )
+    where = f" on {node}" if node else ""
     output.print_result(
-        {"txid": str(answer.txid), "state": str(answer.state), "term": answer.term, "index": answer.index, **more},
-        f"{answer.state} {answer.txid} as of term {answer.term}, index {answer.index}: {unknown}{below}",
+        {"txid": str(found.txid), "state": str(found.state), "term": found.term, "index": found.index, **more},
+        f"{found.state} {found.txid}{where} as of term {found.term}, index {found.index}: {unknown}{below}",
     )
-    return 0
 
 
 @txn.command()

@@ -74,7 +74,7 @@ class ClusterView:
                         "name": name,
                         "reachable": False,
                         "member": self._is_member(name),
-                        "why": self._unreachable_reason(name, status),
+                        "why": self.unreachable_reason(name, status),
                     }
                 )
         value = {
@@ -94,7 +94,7 @@ class ClusterView:
         from rich.text import Text
 
         unreachable = [
-            (name, self._unreachable_reason(name, status))
+            (name, self.unreachable_reason(name, status))
             for name, status in self.answers.items()
             if not isinstance(status, dict)
         ]
@@ -277,7 +277,8 @@ class ClusterView:
         reachable = f"no leader, {len(self._reachable_nodes())} of {len(self.answers)} nodes reachable"
         return f"{reachable}; {sanitize(awaited, _LINE_LENGTH_MAX)}" if awaited and not self.is_grown else reachable
 
-    def _unreachable_reason(self, name: str, error: object) -> str:
+    def unreachable_reason(self, name: str, error: object) -> str:
+        """Explain why a request to node ``name`` failed with ``error``."""
         return f"paused; to resume: raftcoord node resume {name}" if name in self.held else str(error)
 
 

@@ -48,6 +48,22 @@ class AsyncAdmin:
         """
         return await self._requests.send(lambda executor: executor.ask(operation, args, timeout))
 
+    async def ask_node(self, node_name: str, operation: Operation[R, A], *args: Any, timeout: float = TIMEOUT_S) -> A:
+        """For integrations: send an operation to the named node only, and return the response.
+
+        Raises LocalProtocolError if the name is unknown, and Unavailable if the request fails.
+        """
+        seconds = fields.validate_seconds(timeout)
+        loop = self._requests.bind()
+        deadline = loop.time() + seconds
+        if self._requests.nodes.find_link(node_name) is None:
+            await self.nodes(timeout=seconds)  # names are learned from hellos
+        link = self._requests.nodes.find_link(node_name)
+        if link is None:
+            names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
+            raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
+        return await self._requests.executor().ask_node(link, deadline, operation, *args)
+
     async def ask_each(
         self, operation: Operation[R, A], *args: Any, timeout: float = 2.0
     ) -> dict[str, A | RaftcoordError]:
@@ -117,16 +133,7 @@ class AsyncAdmin:
         """
         if node_name is None:
             return await self.ask(operations.NODE, timeout=timeout)
-        seconds = fields.validate_seconds(timeout)
-        loop = self._requests.bind()
-        deadline = loop.time() + seconds
-        if self._requests.nodes.find_link(node_name) is None:
-            await self.nodes(timeout=seconds)  # names are learned from hellos
-        link = self._requests.nodes.find_link(node_name)
-        if link is None:
-            names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
-            raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
-        return await self._requests.executor().ask_node(link, deadline, operations.NODE)
+        return await self.ask_node(node_name, operations.NODE, timeout=timeout)
 
     async def nodes(self, *, timeout: float = 2.0) -> dict[str, NodeStatus | RaftcoordError]:
         """Return the status of every node.
@@ -487,6 +494,7 @@ class Admin:
         self._background = background
 
     ask = make_blocking(AsyncAdmin.ask, in_calling_thread=True)
+    ask_node = make_blocking(AsyncAdmin.ask_node)
     ask_each = make_blocking(AsyncAdmin.ask_each)
     transactions = make_blocking(AsyncAdmin.transactions)
     show = make_blocking(AsyncAdmin.show)

@@ -418,7 +418,9 @@ def test_shell_completes_nodes_resources_and_drills(config: str) -> None:
     path = Path(config)
     path.write_text(path.read_text() + "resources:\n  - name: ledger\n    url: postgresql://localhost/ledger\n")
     for words, found in (
-        (["node", "stop", "-c", config, ""], ["n1", "n2", "n3"]),
+        (["node", "stop", "-c", config, ""], ["n1", "n2", "n3", "leader", "follower"]),
+        (["node", "resume", "-c", config, ""], ["n1", "n2", "n3"]),
+        (["txn", "show", "-c", config, "--node", ""], ["n1", "n2", "n3"]),
         (["node", "stop", "-c", config, "x"], []),
         (["node", "stop", "-c", f"{config}.no", ""], []),
         (["resource", "init", "-c", config, "l"], ["ledger"]),
