@@ -1,17 +1,25 @@
-"""The tested versions of the packages whose private names raftcoord uses."""
+"""The tested versions of the packages whose private names raftcoord uses, and the check for those names.
+
+An untested version gets a warning. A missing name is an error, which each integration raises before its first effect.
+"""
 
 from __future__ import annotations
 
+import platform
 import re
 from contextlib import suppress
 from importlib import metadata
 from typing import Final
 
+from raftcoord.errors import ConfigError
+
 TESTED: Final = {
+    "Python": ("3.11", "3.16"),
     "Django": ("4.2", "6.2"),
     "fastapi": ("0.121", "0.171"),
     "SQLAlchemy": ("2.0", "2.2"),
     "psycopg": ("3.1.8", "3.4"),
+    "pymongo": ("4.17", "4.21"),
 }
 """The tested range of each package: lower bound (inclusive) and upper bound (exclusive)."""
 
@@ -22,10 +30,33 @@ def find_untested(*names: str) -> list[str]:
     for name in names or TESTED:
         first, end = TESTED[name]
         with suppress(metadata.PackageNotFoundError):
-            installed = metadata.version(name)
+            installed = _get_version(name)
             if not _parse_version(first) <= _parse_version(installed) < _parse_version(end):
                 found.append(f"{name} {installed} is installed, but raftcoord is tested with {name}>={first},<{end}")
     return found
+
+
+def require_names(package: str, owner: object, names: str) -> None:
+    """Raise ConfigError unless ``owner`` has all of the space-separated attributes. No property is evaluated."""
+    for name in names.split():
+        if not (hasattr(type(owner), name) or hasattr(owner, name)):
+            raise make_unsupported_error(package, f"{getattr(owner, '__name__', type(owner).__name__)}.{name}")
+
+
+def make_unsupported_error(package: str, missing: str) -> ConfigError:
+    """Return the error for an installed package that lacks something that raftcoord needs."""
+    installed = f"this version of {package}"
+    with suppress(metadata.PackageNotFoundError):
+        installed = f"{package} {_get_version(package)}"
+    wanted = "{}>={},<{}".format(package, *TESTED[package]) if package in TESTED else f"another version of {package}"
+    return ConfigError(
+        f"raftcoord needs {missing}, which {installed} does not have. Nothing was changed. Upgrade raftcoord, or "
+        f"install {wanted}"
+    )
+
+
+def _get_version(name: str) -> str:
+    return platform.python_version() if name == "Python" else metadata.version(name)
 
 
 def _parse_version(version: str) -> list[int]:

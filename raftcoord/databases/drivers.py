@@ -13,6 +13,7 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal import versions
 from raftcoord._internal.log_once import warn_once
 from raftcoord.databases import registry
 from raftcoord.databases.database import Database, Driver
@@ -32,6 +33,9 @@ _WRONG_TYPE_ADVICE: Final = {
 """Advice for framework objects that are enlisted by mistake, keyed by top-level package."""
 _USE_ASYNC_ADVICE: Final = "Client requires a synchronous connection; use AsyncClient and `await tx.enlist(...)`"
 _USE_SYNC_ADVICE: Final = "AsyncClient requires an asynchronous or sqlite3 connection; use Client"
+
+_checked_types: Final[set[type]] = set()
+"""The connection classes that have all of their session's private names."""
 
 
 def session(connection: Any, branch: Branch) -> DriverSession:
@@ -151,6 +155,9 @@ def _unwrap_proxy(connection: Any) -> Any:
 
 def _new_session(driver: Driver, connection: Any, branch: Branch) -> Any:
     made = driver.session_class()(_unwrap_proxy(connection), branch)
+    if type(made.connection) not in _checked_types and made.physical_connection is not None:  # None: back in its pool
+        versions.require_names(driver.display_name, made.physical_connection, made.private_names)
+        _checked_types.add(type(made.connection))
     made.given = connection  # the application keeps its proxy, so that its statements are traced
     return made
 

@@ -53,6 +53,8 @@ class BaseSession(abc.ABC):
     """The level at which a branch begins, or None for the connection's own."""
     lock_wait_s = 0.0
     """How long a branch waits to begin if another transaction has locked the whole database (s)."""
+    private_names = ""
+    """The undocumented attributes that the driver's connections must have, separated by spaces."""
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         self.connection = connection

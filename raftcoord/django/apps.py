@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import closing
 from contextvars import ContextVar
 from datetime import datetime, timedelta
@@ -16,6 +17,7 @@ from django.db import connections
 from django.db.models.signals import post_migrate, pre_migrate
 from django.utils import timezone, translation
 
+from raftcoord._internal import versions
 from raftcoord.django import checks, conf, handover, joins, private, rendering, runtime, servers
 from raftcoord.errors import RaftcoordError
 from raftcoord.steps import setup
@@ -35,6 +37,8 @@ class RaftcoordConfig(AppConfig):  # type: ignore[misc]
     verbose_name = "raftcoord"
 
     def ready(self) -> None:
+        private.check_requests()
+        versions.require_names("Python", threading, "_register_atexit")  # it stops the worker
         self.real_names = {alias: entry["NAME"] for alias, entry in connections.settings.items()}
         """The names of the databases before a test run replaces them."""
         django_checks.register(checks.check_settings, "raftcoord")

@@ -129,6 +129,7 @@ def is_in_transaction(alias: str) -> bool:
 
 def register_with_ninja(view: Any) -> None:
     """If ``view`` becomes a handler of django-ninja, make its Operation available in each request."""
+    private.check_view_libraries()
     private.decorate_operation(view, _expose_operation)
 
 

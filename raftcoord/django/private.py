@@ -1,7 +1,7 @@
 """Every use of a private name of Django, Django REST framework and django-ninja.
 
-Any release of these packages may change such a name. A test reports the missing ones, and also checks the
-undocumented attributes without an underscore that the other modules use.
+Any release of these packages may change such a name. The checks at the end of this file refuse such a release before
+any transaction. They include the undocumented attributes without an underscore that the other modules use.
 """
 
 from __future__ import annotations
@@ -10,10 +10,20 @@ import functools
 import io
 import sys
 from collections.abc import Callable
+from importlib.util import find_spec
 from typing import IO, Any
 
+from django.conf import settings
 from django.core.handlers.base import BaseHandler
+from django.core.handlers.wsgi import WSGIRequest
+from django.db import transaction
+from django.db.backends import utils as backend_utils
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.dummy.base import DatabaseWrapper
+from django.http import HttpRequest
 from django.utils import timezone
+
+from raftcoord._internal.versions import require_names
 
 # -- Django -----------------------------------------------------------------------------------------------------------
 
@@ -36,7 +46,11 @@ def statement_method(public: str) -> str:
 
 def has_test_environment() -> bool:
     """Return whether ``setup_test_environment`` is in effect."""
-    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
+    utils = sys.modules.get("django.test.utils")
+    state = getattr(utils, "_TestState", None)
+    if state is None and hasattr(utils, "setup_test_environment"):  # otherwise it is not fully imported
+        require_names("Django", utils, "_TestState")
+    return hasattr(state, "saved_data")
 
 
 def activated_time_zone() -> Any:
@@ -165,3 +179,61 @@ def decorate_operation(view: Any, decorator: Callable[[Any], Any]) -> None:
         _apply_decorators((decorator,), operation)  # it is applied again to the copy of each mounted router
 
     view._ninja_contribute_to_operation = [contribute, *getattr(view, "_ninja_contribute_to_operation", ())]
+
+
+# -- checks -----------------------------------------------------------------------------------------------------------
+
+
+def check_django() -> None:
+    """Raise ConfigError if Django lacks a name. This check needs no settings, so it runs on import."""
+    require_names("Django", BaseDatabaseWrapper, "_commit _rollback _savepoint _savepoint_commit _savepoint_rollback")
+    require_names(
+        "Django",
+        DatabaseWrapper({}),
+        "atomic_blocks autocommit close commit connection create_cursor ensure_connection execute_wrappers "
+        "get_autocommit get_connection_params in_atomic_block needs_rollback on_commit rollback rollback_exc "
+        "run_and_clear_commit_hooks run_on_commit savepoint savepoint_commit savepoint_ids savepoint_rollback "
+        "set_autocommit set_rollback settings_dict validate_no_broken_transaction wrap_database_errors",
+    )
+    require_names("Django", transaction.Atomic(None, savepoint=True, durable=False), "_from_testcase")
+    require_names("Django", transaction.non_atomic_requests(lambda: None), "_non_atomic_requests")
+    require_names("Django", transaction, "mark_for_rollback_on_error")
+    require_names("Django", backend_utils, "debug_transaction")
+    require_names("Django", BaseHandler, "_template_response_middleware resolve_request get_response_async")
+    require_names("Django", timezone, "_active")
+
+
+def check_requests() -> None:
+    """Raise ConfigError if Django's requests lack a name. The settings must be configured."""
+    request = WSGIRequest({"REQUEST_METHOD": "GET", "wsgi.input": io.BytesIO()})
+    _ = request.body, request.FILES
+    require_names("Django", request, "_body _files _read_started _stream")
+
+
+def check_view_libraries() -> None:
+    """Raise ConfigError if REST framework or django-ninja is imported and lacks a name."""
+    if "rest_framework.request" in sys.modules and settings.configured:
+        _check_rest_framework()
+    if "ninja.operation" in sys.modules:
+        _check_ninja()
+
+
+@functools.cache
+def _check_rest_framework() -> None:
+    from rest_framework.request import Request
+
+    request = Request(HttpRequest(), negotiator=object())  # the default negotiator can import the project's views
+    require_names("djangorestframework", request, "_files _full_data _request _stream")
+
+
+@functools.cache
+def _check_ninja() -> None:
+    if find_spec("ninja.decorators"):  # a project can use an older release for its other views
+        from ninja import decorators, operation
+
+        require_names("django-ninja", operation.Operation, "_result_to_response _run_checks")
+        require_names("django-ninja", decorators, "_apply_decorators")
+        require_names("django-ninja", decorators.decorate_view()(lambda: None), "_ninja_contribute_to_operation")
+
+
+check_django()

@@ -11,6 +11,7 @@ from django import test
 from django.db import connections
 
 from raftcoord import testing
+from raftcoord._internal import versions
 from raftcoord.django import conf, runtime
 from raftcoord.django.rehearsal import STUBS
 from raftcoord.errors import ConfigError
@@ -19,6 +20,8 @@ if TYPE_CHECKING:
     from raftcoord.testing.one_node import OneNodeCluster
 
 __all__ = ["TransactionTestCase", "cluster", "stub"]
+
+versions.require_names("Python", test.TransactionTestCase, "_callSetUp")
 
 
 @contextmanager

@@ -5,13 +5,16 @@ from __future__ import annotations
 import copy
 import functools
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from typing import Any
 
-from fastapi import Request, Response
+from fastapi import APIRouter, Depends, Request, Response
+from fastapi.routing import APIRoute
 from starlette.applications import Starlette
 from starlette.datastructures import FormData
 from starlette.types import Receive, Scope, Send
+
+from raftcoord._internal.versions import make_unsupported_error, require_names
 
 
 def route_of(request: Request) -> Any:
@@ -67,6 +70,12 @@ def wrap_requests(block: Callable[[], AbstractContextManager[None]]) -> None:
     setattr(Starlette, "__call__", call)  # noqa: B010
 
 
+def check_request(request: Request) -> None:
+    """Raise ConfigError if ``call_after_dependencies`` would fail, which is first called after the prepare."""
+    if "fastapi_middleware_astack" not in request.scope:
+        raise make_unsupported_error("fastapi", "the scope entry 'fastapi_middleware_astack'")
+
+
 def call_after_dependencies(request: Request, callback: Callable[[], None]) -> None:
     """Call ``callback`` when the code after every dependency's ``yield`` has run."""
     request.scope["fastapi_middleware_astack"].callback(callback)
@@ -83,3 +92,37 @@ def copy_response(response: Response) -> Response:
 def parsed_form(request: Request) -> FormData | None:
     """Return the request's form data if Starlette has already parsed it, otherwise None."""
     return request._form
+
+
+def check_names() -> None:
+    """Raise ConfigError if FastAPI or Starlette lacks a name."""
+    response = Response()
+    _ = response.headers
+    require_names("starlette", response, "_headers raw_headers")
+    require_names("starlette", Request({"type": "http"}), "_form")
+    require_names("starlette", Starlette(), "user_middleware")
+    _check_included_routes()
+
+
+def _check_included_routes() -> None:
+    """Route one request, to check that ``route_of`` finds the dependencies that were passed to ``include_router``.
+
+    An API key among them separates the idempotency keys of different callers.
+    """
+
+    class Probe(APIRoute):
+        async def handle(self, scope: Scope, receive: Receive, send: Send) -> None:
+            require_names("fastapi", route_of(request := Request(scope)), "dependant")
+            if not any(dependencies_of(request)):
+                raise make_unsupported_error("fastapi", "the scope entry 'effective_route_context'")
+
+    inner = APIRouter(route_class=Probe)
+    inner.add_api_route("/", lambda: None)
+    outer: Any = APIRouter()
+    outer.include_router(inner, dependencies=[Depends(lambda: None)])
+    scope = {"type": "http", "method": "GET", "path": "/", "headers": [], "query_string": b""}
+    with suppress(StopIteration):  # routing does not wait, so it needs no event loop
+        outer(scope, None, None).send(None)
+
+
+check_names()

@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal import logs, loops, no_nodes, permissions
+from raftcoord._internal import logs, loops, no_nodes, permissions, versions
 from raftcoord._internal.env import Env
 from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.sanitize import sanitize
@@ -202,6 +202,7 @@ def serve_in_thread(
         stopping.set()
         thread.join(_STOP_TIMEOUT_S)
 
+    versions.require_names("Python", threading, "_register_atexit")
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
     threading.Thread(target=stop_in_reloader, name="raftcoord reloader check", daemon=True).start()

@@ -8,11 +8,14 @@ from typing import Any
 
 import ninja
 import ninja.decorators
+import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.handlers.base import BaseHandler
 from django.db import connections, transaction
 from django.db.backends import utils as backend_utils
 from django.db.backends.sqlite3.base import SQLiteCursorWrapper
+from django.http import HttpRequest
 from django.test import RequestFactory, utils
 from django.utils import timezone
 from ninja.operation import Operation
@@ -20,7 +23,8 @@ from rest_framework import viewsets
 from rest_framework.request import Request
 
 from raftcoord._internal import versions
-from raftcoord.django import private
+from raftcoord.django import atomic, private
+from raftcoord.errors import ConfigError
 
 
 def required_attributes() -> dict[str, tuple[Any, str]]:
@@ -58,7 +62,7 @@ def required_attributes() -> dict[str, tuple[Any, str]]:
 
 
 def private_names_in(path: Path) -> set[str]:
-    return set(re.findall(r'(?:(?<!self)\.|"|import )(_[A-Za-z]\w*)', path.read_text()))
+    return set(re.findall(r'(?:(?<!self)\.|"|import )(_(?!internal)[A-Za-z]\w*)', path.read_text()))
 
 
 def test_required_framework_attributes_exist() -> None:
@@ -84,3 +88,36 @@ def test_check_warns_about_untested_version(monkeypatch: Any) -> None:
     monkeypatch.setattr(versions, "TESTED", {"Django": ("1.0", "2.0")})
     (found,) = checks.run_checks(tags=["raftcoord"])
     assert (found.id, found.level, "Django>=1.0,<2.0" in found.msg) == ("raftcoord.W006", checks.WARNING, True)
+
+
+def test_app_does_not_start_without_name_of_request(monkeypatch: Any) -> None:
+    monkeypatch.setattr(HttpRequest, "body", b"")
+    with pytest.raises(ConfigError, match=r"WSGIRequest\._body"):
+        apps.get_app_config("raftcoord").ready()
+
+
+def test_test_run_is_not_mistaken_for_production(monkeypatch: Any) -> None:
+    with monkeypatch.context() as patch:
+        patch.delattr(utils, "_TestState")
+        with pytest.raises(ConfigError, match="_TestState"):
+            private.has_test_environment()
+
+
+def test_decorator_refuses_ninja_without_name(monkeypatch: Any) -> None:
+    private._check_ninja.cache_clear()
+    monkeypatch.delattr(Operation, "_result_to_response")
+    with pytest.raises(ConfigError, match="_result_to_response"):
+        atomic(lambda request: None)
+
+
+def test_decorator_refuses_rest_framework_without_name(monkeypatch: Any) -> None:
+    private._check_rest_framework.cache_clear()
+    monkeypatch.setattr(Request, "__init__", lambda self, request, **_: setattr(self, "_request", request))
+    with pytest.raises(ConfigError, match="djangorestframework"):
+        atomic(lambda request: None)
+
+
+def test_app_does_not_start_without_exit_hook_of_threads(monkeypatch: Any) -> None:
+    monkeypatch.delattr("threading._register_atexit")
+    with pytest.raises(ConfigError, match="_register_atexit"):
+        apps.get_app_config("raftcoord").ready()

@@ -90,7 +90,7 @@ async def test_fastapi_has_its_private_names() -> None:
 @pytest.mark.parametrize(("module", "names"), [(of_sqlalchemy, SQLALCHEMY), (of_fastapi, FASTAPI)])
 def test_private_names_are_listed_and_used_in_one_file(module: ModuleType, names: dict[str, str]) -> None:
     def used_in(path: Path) -> set[str]:
-        return set(re.findall(r'(?<!self)[."](_[a-z]\w*)', path.read_text()))
+        return set(re.findall(r'(?<!self)[."](_(?!internal)[a-z]\w*)', path.read_text()))
 
     listed, own = set(re.findall(r"\b_\w+", " ".join(names.values()))), Path(str(module.__file__))
     assert used_in(own) == listed

@@ -1,22 +1,38 @@
-"""The tested ranges are those of the extras, and other versions are reported."""
+"""Untested versions are reported, and a missing private name is refused before any effect."""
 
 from __future__ import annotations
 
+import platform
+import runpy
 import tomllib
+from contextlib import closing
+from importlib import import_module
 from pathlib import Path
+from urllib.parse import quote_plus
 
+import pymysql
 import pytest
+import sqlalchemy
+from fastapi import APIRouter, Request
+from pymongo.client_session import ClientSession
 
 from raftcoord._internal import versions
 from raftcoord.admin.doctor.runner import run_checks
+from raftcoord.databases import drivers
+from raftcoord.databases.mariadb.drivers import _tls_only_pymysql_class
+from raftcoord.errors import ConfigError
+from raftcoord.fastapi.internals import check_names, check_request
+from raftcoord.integrations.sqlalchemy import branches, internals
+from raftcoord.participants.mongodb.connection import MongoConnection
 from raftcoord.processes.local_cluster import write_local_config
+from raftcoord.types import Branch
 from tests.support.paths import ROOT
 
 
-@pytest.mark.parametrize("name", ["Django", "fastapi", "SQLAlchemy"])
-def test_extras_match_tested_version_ranges(name: str) -> None:
+@pytest.mark.parametrize("name", ["Django", "fastapi", "SQLAlchemy", "pymongo"])
+def test_extras_start_at_oldest_tested_version_and_have_no_cap(name: str) -> None:
     extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
-    assert extras[name.lower()][0].endswith(">={},<{}".format(*versions.TESTED[name]))
+    assert extras["mongodb" if name == "pymongo" else name.lower()][0].endswith(f">={versions.TESTED[name][0]}")
 
 
 def test_installed_versions_are_in_range() -> None:
@@ -32,3 +48,68 @@ def test_doctor_reports_untested_version(
     (installed / "METADATA").write_text(f"Name: Django\nVersion: {version}\n")
     monkeypatch.syspath_prepend(tmp_path)
     assert sum(f"Django {version} is" in row.what for row in run_checks(write_local_config(tmp_path, 1)).rows) == count
+
+
+@pytest.mark.parametrize(("version", "count"), [("3.11.0", 0), ("3.15.9+", 0), ("3.16.0a1", 1)])
+def test_newer_python_is_untested(version: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(platform, "python_version", lambda: version)
+    assert len(versions.find_untested("Python")) == count
+
+
+@pytest.mark.parametrize(
+    ("module", "name"),
+    [
+        ("django.private", "django.db.backends.base.base.BaseDatabaseWrapper._savepoint_rollback"),
+        ("django.testing", "unittest.TestCase._callSetUp"),
+        ("integrations.sqlalchemy.internals", "sqlalchemy.orm.Session._get_impl"),
+        ("integrations.sqlalchemy.internals", "sqlalchemy.orm.SessionTransaction._prepare_impl"),
+    ],
+)
+def test_import_fails_without_private_name(module: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    path = str(import_module(f"raftcoord.{module}").__file__)
+    monkeypatch.delattr(name)
+    with pytest.raises(ConfigError, match=rf"{name.rpartition('.')[2]}, which \w+ \d.* install \w+>="):
+        runpy.run_path(path)
+
+
+def test_fastapi_is_refused_if_included_dependencies_are_hidden(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(APIRouter, "include_router", lambda outer, inner, **_: outer.routes.extend(inner.routes))
+    with pytest.raises(ConfigError, match="effective_route_context"):
+        check_names()
+
+
+def test_fastapi_request_without_exit_stack_is_refused() -> None:
+    with pytest.raises(ConfigError, match="fastapi_middleware_astack"):
+        check_request(Request({"type": "http"}))
+
+
+def test_sqlalchemy_connection_without_private_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(internals, "_checked_dialects", set())
+    monkeypatch.delattr(sqlalchemy.Connection, "_handle_dbapi_exception")
+    engine = sqlalchemy.create_engine("sqlite://", poolclass=sqlalchemy.NullPool)
+    with engine.connect() as connection, pytest.raises(ConfigError, match="_handle_dbapi_exception"):
+        branches.session(connection, Branch("orders"))
+
+
+@pytest.mark.parametrize("name", ["autocommit_mode", "_result"])
+def test_driver_without_private_name_is_refused_each_time(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(drivers, "_checked_types", set())
+    delattr(connection := pymysql.connect(defer_connect=True), name)
+    for _ in range(2):
+        with pytest.raises(ConfigError, match=name):
+            drivers.session(connection, Branch("orders"))
+
+
+def test_pymysql_tls_check_is_not_skipped(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delattr(pymysql.connections.Connection, "_request_authentication")
+    with pytest.raises(ConfigError, match="_request_authentication"):
+        _tls_only_pymysql_class.__wrapped__()
+
+
+def test_pymongo_is_refused_if_session_state_is_not_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    states: dict[object, object] = {}
+    elsewhere = property(lambda session: states[session], states.__setitem__)
+    monkeypatch.setattr(ClientSession, "_transaction", elsewhere, raising=False)
+    url = f"mongodb://{quote_plus(str(tmp_path / 'unused.sock'))}/shop"
+    with closing(MongoConnection(url, None)) as connection, pytest.raises(ConfigError, match="can be copied"):
+        connection.start()

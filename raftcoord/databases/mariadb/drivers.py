@@ -17,6 +17,7 @@ from functools import cache
 from importlib import import_module
 from typing import Any, Final, Self
 
+from raftcoord._internal import versions
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.mariadb import DATABASE, MYSQL, results
 from raftcoord.databases.mariadb.options import CHARSET, SUPPORTED_OPTIONS, TIMEOUT_OPTIONS, parse_tls_options
@@ -228,6 +229,10 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
 class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
     """A PyMySQL session. ``send`` and ``read_result`` are the two halves of PyMySQL's ``query``."""
 
+    private_names = (
+        "autocommit_mode _sock _closed _execute_command _read_query_result _read_bytes _result _affected_rows"
+    )
+
     @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
         return name == "ssl_key_password" or super().supports_option(name, value)
@@ -248,6 +253,7 @@ class PyMySqlSession(_MariaDbSyncSession, OverlappingSession):
         elif tls is not None:
             connect, arguments["ssl"] = _tls_only_pymysql_class(), tls.create_ssl_context()
         made = connect(**arguments)
+        versions.require_names("PyMySQL", made, f"{cls.private_names} _read_timeout")
         made._read_timeout = given.get("read_timeout")  # the default was for connecting; statements may take longer
         return made
 
@@ -300,6 +306,7 @@ def _tls_only_pymysql_class() -> Any:
         base._request_authentication(connection)
 
     base: Any = pymysql.connections.Connection
+    versions.require_names("PyMySQL", base, "_request_authentication")
     return type("Connection", (base,), {"_request_authentication": log_in})
 
 
@@ -385,11 +392,14 @@ class MariaDbSession(_MariaDbSyncSession):
 class ConnectorSession(_MariaDbSyncSession):
     """A MySQL Connector/Python session. Supports the C extension and pooled connections."""
 
+    private_names = "_autocommit _handshake"
     _mode_attribute = "_autocommit"
     _may_have_unread_response = False
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
         self._inner = getattr(connection, "_cnx", connection)
+        if self._inner is connection and type(connection).__name__ == "PooledMySQLConnection":
+            versions.require_names("mysql-connector-python", connection, "_cnx")
         super().__init__(connection, branch)
 
     @property
@@ -562,6 +572,7 @@ class AsyncmySession(_AsyncSession):
     the session has the server echo a random value before it runs a protocol.
     """
 
+    private_names = "autocommit_mode _result _affected_rows"
     _is_released = False
     _is_exclusive = False
 
@@ -606,6 +617,8 @@ class AsyncmySession(_AsyncSession):
 
 
 class AiomysqlSession(_AsyncSession):
+    private_names = "autocommit_mode _read_bytes _result _affected_rows"
+
     def is_closed(self) -> bool:
         return bool(self.connection.closed)
 

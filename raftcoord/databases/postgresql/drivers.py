@@ -575,6 +575,8 @@ class Pg8000Session(_PostgreSqlSyncSession):
     the transaction.
     """
 
+    private_names = "_usock _transaction_status _backend_key_data"
+
     @classmethod
     def supports_option(cls, name: str, value: str) -> bool:
         import pg8000.dbapi

@@ -32,6 +32,7 @@ class AiosqliteSession(AsyncDriverSession):
     database = DATABASE
     freezes = True
     overlaps = False
+    private_names = "_conn _connection _running _execute"
     _must_check_work = False
 
     @cached_property

@@ -19,7 +19,7 @@ from raftcoord.databases.postgresql.drivers import forget_ended_transaction
 from raftcoord.databases.programs import ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import AsyncDriverSession, DriverSession, OverlappingSession
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.sqlalchemy.internals import await_only, forget_asyncpg_transaction
+from raftcoord.integrations.sqlalchemy.internals import await_only, check_connection, forget_asyncpg_transaction
 from raftcoord.types import Branch
 
 _T = TypeVar("_T")
@@ -53,6 +53,7 @@ def reject_open_branch(connection: object, record: ManagesConnection, state: Poo
 
 def session(connection: Connection, branch: Branch) -> DriverSession:
     """Return the driver session for ``connection``. Raises LocalProtocolError for an unsupported driver."""
+    check_connection(connection)
     driver_connection = connection.connection.driver_connection
     if not connection.dialect.is_async:
         direct = drivers.session(driver_connection, branch)

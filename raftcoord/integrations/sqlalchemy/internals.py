@@ -12,6 +12,10 @@ from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 
+from raftcoord._internal.versions import require_names
+
+_checked_dialects: set[type] = set()
+
 # -- sessions
 
 
@@ -224,3 +228,33 @@ def forget_asyncpg_transaction(adapted: Any, has_ended: Callable[[], bool]) -> N
         adapted._transaction = None
         if hasattr(adapted, "_started"):  # SQLAlchemy 2.0
             adapted._started = False
+
+
+# -- checks
+
+
+def check_names() -> None:
+    """Raise ConfigError if SQLAlchemy lacks a name of its sessions or statements."""
+    session = orm.Session()
+    require_names("SQLAlchemy", session, "_execute_internal _get_impl _autoflush _flushing _trans_context_manager")
+    # The application's listeners for all sessions must not run for this one.
+    with filter_listeners(session, ("after_transaction_create", "after_transaction_end"), lambda _: False), session:
+        require_names(
+            "SQLAlchemy",
+            session.begin(),
+            "_connections _connection_for_bind _new _dirty _deleted _prepare_impl _state _transaction_is_active",
+        )
+    require_names("SQLAlchemy", Select(), "_for_update_arg _propagate_attrs _independent_ctes _compile_options")
+    require_names("SQLAlchemy", orm.Query([])._compile_options, "_for_refresh_state")
+
+
+def check_connection(connection: Connection) -> None:
+    """Raise ConfigError if a connection lacks a name. Only the first connection of each dialect is examined."""
+    if (dialect := type(connection.dialect)) not in _checked_dialects:
+        require_names("SQLAlchemy", connection, "_transaction _handle_dbapi_exception")
+        if connection.dialect.driver == "asyncpg":
+            require_names("SQLAlchemy", connection.connection.dbapi_connection, "_transaction _handle_exception")
+        _checked_dialects.add(dialect)
+
+
+check_names()

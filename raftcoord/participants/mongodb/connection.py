@@ -16,6 +16,7 @@ from pymongo.database import Database
 from pymongo.errors import PyMongoError
 from pymongo.read_concern import ReadConcern
 
+from raftcoord._internal import versions
 from raftcoord._internal.user_code import await_result, call_in_new_loop
 from raftcoord.errors import ConfigError, LocalProtocolError, StorageError
 from raftcoord.participants.records import STATEMENT_TIMEOUT_S
@@ -98,6 +99,20 @@ class MongoConnection:
         finally:
             vars(lent).update(vars(self._ended_session))
 
+    def _check_lending(self) -> None:
+        """Raise ConfigError if ``_lend`` does not work with this release of PyMongo. Nothing is sent."""
+        session = self.db.client.start_session()
+        try:
+            self.call(session.start_transaction)
+            session_id, is_shared = session.session_id, False
+            if hasattr(session, "__dict__"):
+                with self._lend(session) as lent:
+                    is_shared = lent.in_transaction and lent.session_id == session_id
+            if not is_shared or not lent.has_ended or session.has_ended:
+                raise versions.make_unsupported_error("pymongo", "sessions whose state can be copied")
+        finally:
+            self.call(session.end_session)
+
     def _run(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         if self._loop is None:
             return function(*arguments, **keywords)
@@ -126,6 +141,7 @@ class MongoConnection:
     def start(self) -> None:
         """Finish the set-up, and refuse a server without transactions."""
         self.call(self._ended_session.end_session)
+        self._check_lending()
         hello = self.call(self.durable.command, "hello")
         if "setName" not in hello and hello.get("msg") != "isdbgrid":
             raise ConfigError(
