@@ -1,0 +1,23 @@
+"""Keys and jobs that Python 3.11 has stored work under the Python that runs the tests."""
+
+import subprocess
+import sys
+from collections import Counter
+from pathlib import Path
+
+from tests.support.paths import program_environment
+
+
+def test_jobs_run_with_their_own_account_or_wait_with_reason(tmp_path: Path) -> None:
+    lines = subprocess.check_output(
+        [sys.executable, "-m", "tests.releases.jobs_of_a_python", "finish", str(tmp_path / "orders.db")],
+        input=Path(__file__).with_name("jobs-of-python-3.11.sql").read_text(),
+        env=program_environment() | {"RAFTCOORD_URL": "none"},
+        cwd=tmp_path,
+        text=True,
+        timeout=60,
+    ).splitlines()
+    left = [line for line in lines if line.startswith("left twin") and "with different captured values" in line]
+    assert len(left) in (0, 2)
+    ran = Counter(line for line in lines if line not in left)
+    assert ran == {"ran ann ann": 7 if left else 8, "ran bob bob": 6 if left else 7}
