@@ -21,6 +21,7 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import inspect
+import sys
 import threading
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, ThreadPoolExecutor
@@ -165,7 +166,7 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise _generator_error(function)
     try:
-        signature = inspect.signature(function)
+        signature = get_signature(function)
     except (TypeError, ValueError):  # some functions that are written in C have no signature
         return
     try:
@@ -175,6 +176,16 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
             f"raftcoord calls {name} with ({expected}), which does not match its parameters "
             f"({', '.join(signature.parameters)}): {error}"
         ) from None
+
+
+def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a function's signature, even if its annotations name a class that is not defined yet."""
+    options: dict[str, Any] = {}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        options["annotation_format"] = Format.FORWARDREF
+    return inspect.signature(function, **options)
 
 
 def name_of(function: object) -> str:

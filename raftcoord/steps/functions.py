@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Final, Generic, ParamSpec, P
 
 from raftcoord import limits
 from raftcoord._internal.log_once import warn_once
-from raftcoord._internal.user_code import check_signature
+from raftcoord._internal.user_code import check_signature, get_signature
 from raftcoord.errors import LocalProtocolError, Refused
 from raftcoord.steps import values
 from raftcoord.steps.captures import Captures, DecoratedFunction, build_source, check_schedulable, refresh_identity
@@ -76,7 +76,7 @@ class _Registered(DecoratedFunction):
                 raise LocalProtocolError(
                     f"former_names must contain names such as 'notify' or 'billing.notify', got {each!r:.120}"
                 )
-        self._signature = inspect.signature(function)
+        self._signature = get_signature(function)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise LocalProtocolError(
                 f"the {self._KIND} {self.name} must not be a generator; replace `yield` with `return`"
@@ -263,7 +263,7 @@ def _wrap_with_step_defaults(lookup: Callable[..., Any], signature: inspect.Sign
     @wraps(lookup)
     def call(*args: Any, **kwargs: Any) -> Any:
         try:
-            inspect.signature(lookup).bind(*args, **kwargs)
+            get_signature(lookup).bind(*args, **kwargs)
         except (TypeError, ValueError):
             bound = signature.bind(*args, **kwargs)
             bound.apply_defaults()

@@ -334,3 +334,12 @@ def test_refused_option_covering_timeout_errors_warns_once(
         for _ in range(2):
             raftcoord.step(refused=kind)(Gateway("").pay)
         assert caplog.text.count(f"refused={kind.__name__} includes") == warnings, kind
+
+
+@pytest.mark.skipif(sys.version_info < (3, 14), reason="earlier versions evaluate annotations at once")
+def test_annotations_can_name_undefined_class() -> None:
+    names: dict[str, Any] = {}
+    exec(compile("def pay(key, order: Order = 7): return order", "shop.py", "exec", dont_inherit=True), names)
+    step: Any = Step(names["pay"], None, 1)
+    step.undo(step.lookup(names["pay"]))
+    assert step._lookup("key") == 7
