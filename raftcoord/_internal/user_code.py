@@ -178,9 +178,8 @@ def check_signature(function: object, parameters: Sequence[str], keywords: Seque
         ) from None
 
 
-def get_signature(function: Callable[..., Any]) -> inspect.Signature:
+def get_signature(function: Callable[..., Any], **options: Any) -> inspect.Signature:
     """Return a function's signature, even if its annotations name a class that is not defined yet."""
-    options: dict[str, Any] = {}
     if sys.version_info >= (3, 14):
         from annotationlib import Format
 

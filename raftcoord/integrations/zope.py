@@ -37,6 +37,7 @@ from transaction.interfaces import IRetryDataManager, ISavepointDataManager
 from zope.interface import implementer
 
 from raftcoord._frameworks.common import require_sync_client, roll_back
+from raftcoord._internal.versions import require_names
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import Integration
@@ -56,6 +57,8 @@ SORT_KEY: Final = "~~raftcoord"
 """A key that sorts after all other keys, including those that begin with one ~."""
 _ONE_PHASE_SORT_PREFIX: Final = "~"
 _INITIAL_SAVEPOINT: Final = "raftcoord_0"
+
+require_names("transaction", transaction.Transaction(), "_resources _voted")
 
 
 def join(

@@ -6,7 +6,7 @@ import inspect
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from raftcoord._internal.user_code import check_signature
+from raftcoord._internal.user_code import check_signature, get_signature
 
 _POSITIONAL: Final = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -44,7 +44,7 @@ def result_arguments(function: Callable[..., Any], result: Any, *, always: bool)
 def _parameters(function: Callable[..., Any]) -> list[inspect.Parameter]:
     """Return the parameters of ``function``, or of the wrapped function if a decorator forwards ``*args``."""
     for follow_wrapped in False, True:
-        parameters = list(inspect.signature(function, follow_wrapped=follow_wrapped).parameters.values())
+        parameters = list(get_signature(function, follow_wrapped=follow_wrapped).parameters.values())
         at = next((at for at, each in enumerate(parameters) if each.kind is each.VAR_POSITIONAL), None)
         if at is None:
             return parameters

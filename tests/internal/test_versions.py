@@ -113,3 +113,10 @@ def test_pymongo_is_refused_if_session_state_is_not_copied(tmp_path: Path, monke
     url = f"mongodb://{quote_plus(str(tmp_path / 'unused.sock'))}/shop"
     with closing(MongoConnection(url, None)) as connection, pytest.raises(ConfigError, match="can be copied"):
         connection.start()
+
+
+def test_zope_transaction_without_private_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    path = str(import_module("raftcoord.integrations.zope").__file__)
+    monkeypatch.setattr("transaction.Transaction.__init__", lambda self: setattr(self, "_resources", []))
+    with pytest.raises(ConfigError, match="_voted"):
+        runpy.run_path(path)

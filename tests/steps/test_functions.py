@@ -15,6 +15,7 @@ import pytest
 
 import raftcoord
 from raftcoord.errors import LocalProtocolError
+from raftcoord.participants.functions import result_arguments
 from raftcoord.steps import captures, functions, registry, values
 from raftcoord.steps.functions import Step, Task, dump_step_arguments, dump_task_arguments
 
@@ -343,3 +344,4 @@ def test_annotations_can_name_undefined_class() -> None:
     step: Any = Step(names["pay"], None, 1)
     step.undo(step.lookup(names["pay"]))
     assert step._lookup("key") == 7
+    assert result_arguments(names["pay"], 1, always=False) == ([], {})  # as the function of a participant
