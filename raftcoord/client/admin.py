@@ -56,11 +56,13 @@ class AsyncAdmin:
         seconds = fields.validate_seconds(timeout)
         loop = self._requests.bind()
         deadline = loop.time() + seconds
-        if self._requests.nodes.find_link(node_name) is None:
+        nodes = self._requests.nodes
+        if nodes.find_link(node_name) is None:
             await self.nodes(timeout=seconds)  # names are learned from hellos
-        link = self._requests.nodes.find_link(node_name)
+        known = {nodes.get_node_name(each): each for each in nodes.links}  # includes the nodes that are down
+        link = nodes.find_link(node_name) or known.get(node_name)
         if link is None:
-            names = ", ".join(sorted(link.node or str(link) for link in self._requests.nodes.links))
+            names = ", ".join(sorted(known))
             raise LocalProtocolError(f"no reachable node is named {node_name!r}; the nodes are {names}")
         return await self._requests.executor().ask_node(link, deadline, operation, *args)
 

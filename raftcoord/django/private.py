@@ -50,7 +50,7 @@ def has_test_environment() -> bool:
     state = getattr(utils, "_TestState", None)
     if state is None and hasattr(utils, "setup_test_environment"):  # otherwise it is not fully imported
         require_names("Django", utils, "_TestState")
-    return hasattr(state, "saved_data")
+    return any(not name.startswith("__") for name in dir(state))  # the class is empty outside of tests
 
 
 def activated_time_zone() -> Any:
@@ -231,7 +231,8 @@ def _check_ninja() -> None:
     if find_spec("ninja.decorators"):  # a project can use an older release for its other views
         from ninja import decorators, operation
 
-        require_names("django-ninja", operation.Operation, "_result_to_response _run_checks")
+        probe = operation.Operation("/", ["GET"], lambda request: None)
+        require_names("django-ninja", probe, "_result_to_response _run_checks auth_callbacks")
         require_names("django-ninja", decorators, "_apply_decorators")
         require_names("django-ninja", decorators.decorate_view()(lambda: None), "_ninja_contribute_to_operation")
 

@@ -100,6 +100,10 @@ def test_lagging_node_shows_no_state_until_it_catches_up(path: Path, monkeypatch
         assert shell.json("node", "stop", "follower") == {"node": behind, "was_running": True}
         late = str(client.decide(TxId.new(), COMMIT).txid)
     assert f"node {behind} is unavailable" in shell.refusal("txn", "show", late, "--node", behind, code=5)
+    with monkeypatch.context() as patch:  # a URL has no names
+        patch.setenv("RAFTCOORD_URL", "raftcoord://" + ",".join(str(each.client) for each in shell.config.nodes))
+        patch.setenv("RAFTCOORD_CREDENTIALS", str(next(path.parent.glob("certs/operator*.pem"))))
+        assert f"node {behind} is unavailable" in raftcoord("txn", "show", late, "--node", behind).stderr
     assert shell.json("node", "kill", "leader") == {"node": leader, "done": "killed"}
     for role in ("leader", "follower"):
         assert "no leader was found" in shell.refusal("node", "kill", role, code=5)

@@ -121,3 +121,18 @@ def test_app_does_not_start_without_exit_hook_of_threads(monkeypatch: Any) -> No
     monkeypatch.delattr("threading._register_atexit")
     with pytest.raises(ConfigError, match="_register_atexit"):
         apps.get_app_config("raftcoord").ready()
+
+
+def test_decorator_refuses_ninja_without_its_list_of_authentications(monkeypatch: Any) -> None:
+    private._check_ninja.cache_clear()
+    monkeypatch.setattr(Operation, "__init__", lambda *_: None)
+    with pytest.raises(ConfigError, match="auth_callbacks"):
+        atomic(lambda request: None)
+
+
+def test_test_run_is_detected_if_its_state_is_renamed(monkeypatch: Any) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(utils, "_TestState", state := type("State", (), {}))
+        assert not private.has_test_environment()
+        state.renamed = object()
+        assert private.has_test_environment()

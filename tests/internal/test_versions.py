@@ -112,7 +112,7 @@ def test_pymongo_is_refused_if_session_state_is_not_copied(tmp_path: Path, monke
     monkeypatch.setattr(ClientSession, "_transaction", elsewhere, raising=False)
     url = f"mongodb://{quote_plus(str(tmp_path / 'unused.sock'))}/shop"
     with closing(MongoConnection(url, None)) as connection, pytest.raises(ConfigError, match="can be copied"):
-        connection.start()
+        connection._check_lending()
 
 
 def test_zope_transaction_without_private_name_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -120,3 +120,9 @@ def test_zope_transaction_without_private_name_is_refused(monkeypatch: pytest.Mo
     monkeypatch.setattr("transaction.Transaction.__init__", lambda self: setattr(self, "_resources", []))
     with pytest.raises(ConfigError, match="_voted"):
         runpy.run_path(path)
+
+
+def test_sqlalchemy_is_refused_if_statements_hide_their_entity(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sqlalchemy.orm.Bundle.__clause_element__", lambda self: sqlalchemy.column("id"))
+    with pytest.raises(ConfigError, match="plugin_subject"):
+        internals.check_names()

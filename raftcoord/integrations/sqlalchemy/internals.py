@@ -6,13 +6,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
 
-from sqlalchemy import Select, orm
+from sqlalchemy import Select, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
 
-from raftcoord._internal.versions import require_names
+from raftcoord._internal.versions import make_unsupported_error, require_names
 
 _checked_dialects: set[type] = set()
 
@@ -246,6 +246,8 @@ def check_names() -> None:
         )
     require_names("SQLAlchemy", Select(), "_for_update_arg _propagate_attrs _independent_ctes _compile_options")
     require_names("SQLAlchemy", orm.Query([])._compile_options, "_for_refresh_state")
+    if "plugin_subject" not in Select(orm.Bundle("probe", column("id")))._propagate_attrs:
+        raise make_unsupported_error("SQLAlchemy", "the statement attribute 'plugin_subject'")
 
 
 def check_connection(connection: Connection) -> None:

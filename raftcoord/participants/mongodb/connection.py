@@ -103,7 +103,7 @@ class MongoConnection:
         """Raise ConfigError if ``_lend`` does not work with this release of PyMongo. Nothing is sent."""
         session = self.db.client.start_session()
         try:
-            self.call(session.start_transaction)
+            self.call(session.start_transaction, **DURABLE)
             session_id, is_shared = session.session_id, False
             if hasattr(session, "__dict__"):
                 with self._lend(session) as lent:
@@ -141,8 +141,8 @@ class MongoConnection:
     def start(self) -> None:
         """Finish the set-up, and refuse a server without transactions."""
         self.call(self._ended_session.end_session)
-        self._check_lending()
         hello = self.call(self.durable.command, "hello")
+        self._check_lending()  # with an SRV URL, sessions have ids only after the first command
         if "setName" not in hello and hello.get("msg") != "isdbgrid":
             raise ConfigError(
                 "this MongoDB server is standalone, and has no transactions. Make it a replica set of one, which keeps "
