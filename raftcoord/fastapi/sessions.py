@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, Final
+from contextlib import suppress
+from typing import Any, Final, ForwardRef
 
 import sqlalchemy
 from fastapi import params
 from sqlalchemy import orm
 
-from raftcoord._internal.user_code import name_of
+from raftcoord._internal.user_code import get_signature, name_of
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations import sqlalchemy as integration
 
@@ -29,7 +30,7 @@ class SessionSource:
         self.name = name_of(endpoint)
         self._factory = factory
         self._kind: type = integration.AsyncSession if inspect.iscoroutinefunction(endpoint) else integration.Session
-        self._parameters = list(inspect.signature(endpoint, eval_str=True).parameters.values())
+        self._parameters = list(read_signature(endpoint).parameters.values())
         untyped = [each for each in self._parameters[:1] if factory is not None and _is_untyped_required(each)]
         self._parameter = next(iter(untyped or filter(_is_session_parameter, self._parameters)), None)
         self._is_declared = self._parameter is not None and _find_depends_marker(self._parameter) is not None
@@ -120,20 +121,39 @@ def _find_depends_marker(parameter: inspect.Parameter) -> params.Depends | None:
     return next((each for each in marks if isinstance(each, params.Depends)), None)
 
 
+def read_signature(function: Callable[..., Any]) -> inspect.Signature:
+    """Return a signature with evaluated annotations. As in FastAPI, those with undefined names stay unevaluated."""
+    with suppress(NameError):
+        return inspect.signature(function, eval_str=True)
+
+    def evaluate(parameter: inspect.Parameter) -> inspect.Parameter:
+        if isinstance(parameter.annotation, str):
+            with suppress(NameError):
+                return parameter.replace(annotation=eval(parameter.annotation, names))
+        return parameter
+
+    signature, names = get_signature(function), getattr(inspect.unwrap(function), "__globals__", {})
+    return signature.replace(parameters=list(map(evaluate, signature.parameters.values())))
+
+
+def _is_untyped(parameter: inspect.Parameter) -> bool:
+    return parameter.annotation in (parameter.empty, Any) or isinstance(parameter.annotation, str | ForwardRef)
+
+
 def _is_untyped_required(parameter: inspect.Parameter) -> bool:
-    return parameter.annotation in (parameter.empty, Any) and parameter.default is parameter.empty
+    return _is_untyped(parameter) and parameter.default is parameter.empty
 
 
 def _is_session_parameter(parameter: inspect.Parameter) -> bool:
-    if parameter.annotation in (parameter.empty, Any):
+    if _is_untyped(parameter):
         return parameter.name in _SESSION_PARAMETER_NAMES and _find_depends_marker(parameter) is not None
     return hasattr(_resolve_annotation(parameter), "expunge")
 
 
 def _session_dependencies(function: Callable[..., Any]) -> Iterator[params.Depends]:
     try:
-        parameters = inspect.signature(function, eval_str=True).parameters.values()
-    except (NameError, TypeError, ValueError):  # FastAPI accepts annotations that cannot be evaluated
+        parameters = read_signature(function).parameters.values()
+    except (TypeError, ValueError):  # it has no signature
         return
     for parameter in parameters:
         if (found := _find_depends_marker(parameter)) is None:
