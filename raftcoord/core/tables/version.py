@@ -36,8 +36,8 @@ from raftcoord.core.tables.table import (
 )
 
 OLDEST: Final = 3
-"""The lowest version that this release can run in. The previous release runs in 3 to 5, so both can share a cluster."""
-NEWEST: Final = 6
+"""The lowest version that this release can run in. The previous release runs in 3 to 6, so both can share a cluster."""
+NEWEST: Final = 7
 """The highest version that this release can write. No ``since`` may be above it."""
 
 DIGESTS_VERSION: Final = 4
@@ -49,6 +49,12 @@ CAUSES: Final = 6
 Nodes, clients and participants that announce this version in their hello exchange these fields regardless of the
 cluster version.
 """
+
+KEPT_LOCKS_VERSION: Final = 7
+"""The first cluster version in which a lock that is kept for a transaction admits that transaction's requests."""
+
+SHARED_KEYS_VERSION: Final = 7
+"""The first cluster version in which the ledger has the keys that sign tickets."""
 
 _DEFAULT_VERSION: Final = 3
 """The default version of a ledger that stores none. This value must never change."""
