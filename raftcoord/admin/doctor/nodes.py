@@ -18,6 +18,7 @@ from raftcoord.api.leader import find_leader, find_non_voting_nodes, find_voters
 from raftcoord.api.problems import WORK_PROBLEMS, ProblemKind, find_problems
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.config import Config
+from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, SHARED_KEYS_VERSION
 from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError, RaftcoordError
 from raftcoord.node.main import NO_TLS_WARNING
 from raftcoord.processes.local_cluster import LocalCluster
@@ -29,6 +30,11 @@ REQUEST_TIMEOUT_S: Final = 3.0
 
 CLOCK_SAMPLES: Final = 3
 """Number of samples taken of each clock. The fastest request gives the most precise result."""
+
+_UPGRADE_GAINS: Final = (
+    (SHARED_KEYS_VERSION, "calls of joined services survive a node's stop"),
+    (KEPT_LOCKS_VERSION, "a transaction can take the same lock in several joined services"),
+)
 
 STARTUP_GRACE_S: Final = 15.0
 """Seconds after a node starts during which missing participants are ignored. They reconnect within a few seconds."""
@@ -241,6 +247,10 @@ def _check_versions(answering: Mapping[str, NodeStatus]) -> Iterator[Row]:
             fix = "install the same release on every machine, and restart one node at a time, the leader last"
             yield Row(f"node {name}", "release", Severity.WARNING, what, fix)
     if what := describe_pending_upgrade(answering):
+        version = max(info["cluster_version"] for info in answering.values())
+        newest = min(info["newest_version"] for info in answering.values())
+        if gains := [gain for since, gain in _UPGRADE_GAINS if version < since <= newest]:
+            what += f". After the upgrade, {', and '.join(gains)}"
         yield Row(CLUSTER, "version", Severity.NOTE, what, "to make the upgrade permanent, run: raftcoord upgrade")
 
 

@@ -292,6 +292,15 @@ def test_upgrade_is_suggested_if_all_nodes_support_it() -> None:
     lacking(nodes.check_statuses({"n1": told("leader", cluster_version=4, newest_version=4)}), "every node reads")
 
 
+def test_gains_of_upgrade_are_named() -> None:
+    def check(version: int, newest: int) -> Any:
+        return nodes.check_statuses({"n1": told("leader", cluster_version=version, newest_version=newest)})
+
+    assert having(check(6, 7), "survive a node's stop", "the same lock").verdict is Severity.NOTE
+    lacking(check(5, 6), "After the upgrade")
+    lacking(check(7, 7), "After the upgrade")
+
+
 def test_release_mismatch_is_reported() -> None:
     row = having(nodes.check_statuses({"n1": told("leader", version="0.0.1")}), "release 0.0.1, but this command is")
     assert row.verdict is Severity.WARNING
