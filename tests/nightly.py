@@ -128,12 +128,14 @@ class Night:
         if self.call(*command, **environment).code:
             self.failed.append(shown(command, environment))
 
-    def tests(self, kind: str, *options: str, python: str = sys.executable, **environment: str) -> None:
+    def tests(
+        self, kind: str, *options: str, python: str = sys.executable, module: str = "pytest", **environment: str
+    ) -> None:
         """Run pytest with several workers, and count the tests that passed as ``kind``.
 
         No test starts after the end.
         """
-        pytest = [python, "-m", "pytest"]
+        pytest = [python, "-m", module]
         more = ["-n", str(CORES + 1), "-o", "faulthandler_timeout=14400"]
         end = str(time.time() + self.left_s)
         done = self.call(*pytest, *more, *options, **environment, RAFTCOORD_TESTS_END=end)
@@ -291,6 +293,11 @@ def tests(night: Night) -> None:
     night.tests("tests", *measured, "--cov", COVERAGE_FILE=str(night.scratch / "coverage"))
 
 
+def previous(night: Night) -> None:
+    """The previous release's own tests of the public API pass with this code."""
+    night.tests("tests of the previous release", module="tests.releases.previous_suite")
+
+
 def lowest(night: Night) -> None:
     """The default tests pass with the oldest Python and the lowest versions of the dependencies."""
     night.tests_with("lowest", "--ignore=tests/repo/test_packaging.py")  # old packages spell their licences differently
@@ -312,6 +319,7 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "databases": (databases, 60),
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 45),
+    "previous": (previous, 10),
     "lowest": (lowest, 12),
     "newest": (newest, 12),
 }

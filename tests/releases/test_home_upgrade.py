@@ -63,7 +63,12 @@ class Deployment:
 
 
 @pytest.mark.parametrize(
-    ("release", "tables_version"), [(BEFORE, 1), pytest.param("0701c22b", 2, marks=pytest.mark.nightly), (LATEST, 2)]
+    ("release", "tables_version"),
+    [
+        (BEFORE, 1),
+        *(pytest.param(each, 2, marks=pytest.mark.nightly) for each in ("0701c22b", "c087821b")),
+        (LATEST, 2),
+    ],
 )
 @pytest.mark.parametrize("count", [8, pytest.param(300, marks=pytest.mark.nightly)])
 @pytest.mark.parametrize(

@@ -1,4 +1,4 @@
-"""This release finishes the work of the previous one, and the reverse. Their callers and services work together."""
+"""This release finishes the work of the previous two, and the reverse. Their callers and services work together."""
 
 from __future__ import annotations
 
@@ -40,9 +40,14 @@ CALLS = [
 ]
 
 
+@pytest.fixture(scope="module", params=[LATEST, "c087821b"])
+def release(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
 @pytest.fixture(scope="module")
-def previous(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    return unpack(LATEST, tmp_path_factory.mktemp("previous-release"), "cli")
+def previous(release: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return unpack(release, tmp_path_factory.mktemp("previous-release"), "cli")
 
 
 @pytest.fixture(params=["upgrade", "rollback"])
@@ -126,7 +131,7 @@ def test_credentials_and_revocations_stay_valid(previous: Path, tmp_path: Path) 
     ],
 )
 def test_caller_and_service_commit_together(
-    previous: Path, old: str, pg: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    release: str, previous: Path, old: str, pg: Bank, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = write_local_config(tmp_path, nodes=1)
     monkeypatch.setenv("RAFTCOORD_URL", f"raftcoord://{config.nodes[0].client}")
@@ -145,5 +150,6 @@ def test_caller_and_service_commit_together(
         finally:
             process.kill()
         assert (orders.balance(), pg.balance()) == (101, 99)
-    nested = "Aborted refused" if service == previous else "Aborted no-answer"  # 0.5 reports it as invalid
+    is_0_5 = (service, release) == (previous, "c087821b")  # it reports the nested call as invalid
+    nested = "Aborted refused" if is_0_5 else "Aborted no-answer"
     assert results == ["rolled back", "Declined voted-no", "Aborted participant-failed", nested, "committed"]

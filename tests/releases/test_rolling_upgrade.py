@@ -31,12 +31,12 @@ from tests.support.shell import process
 
 pytestmark = [pytest.mark.real_start, pytest.mark.cluster]
 
-BEFORE = "c6556bf5"
+BEFORE = LATEST
 """The last release with an older cluster version."""
-VERSION_BEFORE = 5
+VERSION_BEFORE = 6
 """The version of a cluster that was founded with it."""
-EARLIER = ("6362dbdb", "0701c22b")
-"""The other releases that have the present cluster version."""
+EARLIER = ("c6556bf5", "6362dbdb", "0701c22b", "c087821b")
+"""The other releases that can share a cluster with this one."""
 
 
 @pytest.fixture(scope="session")
@@ -218,7 +218,7 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
         pytest.param(
             release, old, marks=() if release == LATEST and old in ("node", "service program") else pytest.mark.nightly
         )
-        for release in (BEFORE, *EARLIER, LATEST)
+        for release in (*EARLIER, LATEST)
         for old in ("node", "service", "program", "node service", "node program", "service program")
     ],
 )

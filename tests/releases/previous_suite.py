@@ -1,0 +1,48 @@
+"""Runs the previous release's own tests of the public API against this code.
+
+    python -m tests.releases.previous_suite [PYTEST_ARGUMENT ...]
+
+The tests come from git, so a test that was edited to accept a break still fails here.
+"""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from tests.releases.sources import LATEST, ROOT
+
+NOT_PUBLIC: Final = {
+    "They test the parts of a node, or private helpers.": "api consensus core fuzz internal node rpc storage tls",
+    "They test the operator's tools, mostly through private names.": "admin operations processes resolver tools",
+    "They test that release's files, figures or test helpers.": "comparison deploy footprint networks repo support",
+    "They compare that release with earlier ones.": "releases",
+}
+"""The folders of ``tests`` that do not run, keyed by the reason."""
+
+EXCLUDED: Final[dict[str, tuple[str, ...]]] = {}
+"""The files and tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
+
+
+def main() -> int:
+    with TemporaryDirectory(prefix="previous-") as directory:
+        packed = subprocess.run(["git", "archive", LATEST, ":!raftcoord", ":!cli"], cwd=ROOT, stdout=subprocess.PIPE)
+        if packed.returncode:
+            sys.exit(f"the previous release is commit {LATEST}, which is not here: git fetch --unshallow")
+        subprocess.run(["tar", "-x"], input=packed.stdout, cwd=directory, check=True)
+        for package in ("raftcoord", "cli"):
+            Path(directory, package).symlink_to(ROOT / package)
+        names = [*" ".join(NOT_PUBLIC.values()).split(), *(name for names in EXCLUDED.values() for name in names)]
+        options = [f"--{'deselect' if '::' in name else 'ignore'}=tests/{name}" for name in names]
+        with subprocess.Popen([sys.executable, "-m", "pytest", *options, *sys.argv[1:]], cwd=directory) as pytest:
+            try:
+                return pytest.wait()
+            except KeyboardInterrupt:  # pytest has received it too, and stops its servers
+                return pytest.wait()
+
+
+if __name__ == "__main__":
+    sys.exit(main())
