@@ -161,6 +161,9 @@ class Consensus:
         """Callbacks for a change of participant bindings in the ledger."""
         self.on_members_change: list[Callable[[], None]] = []
         """Callbacks for an applied membership change or a member's new addresses."""
+        self.on_keys_change: list[Callable[[], None]] = []
+        """Callbacks for a change of the ticket keys or the cluster version. They are also called after the start."""
+        self._reported_keys: object = None
         self._announced: object = None
         self._advertised = self._identities.advertised
         self._bound: object = self.ledger.participants
@@ -448,6 +451,10 @@ class Consensus:
         if (current := (group.ledger.members, self._advertised)) != self._announced:
             self._announced = current
             for listener in self.on_members_change:
+                listener()
+        if (keys := (group.ledger.version, group.ledger.ticket_keys.number)) != self._reported_keys:
+            self._reported_keys = keys
+            for listener in self.on_keys_change:
                 listener()
         leader, term = group.raft.leader, group.raft.term
         if (leader, term) != self._reported_leader:

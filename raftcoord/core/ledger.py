@@ -22,6 +22,7 @@ from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import ClusterMembers, Members
 from raftcoord.core.tables.participants import Binding, Participants
 from raftcoord.core.tables.table import EMPTY, Changes, Command, Table, TableContent
+from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import ClusterVersion
 from raftcoord.errors import broken
 from raftcoord.types import State, TxId
@@ -146,6 +147,11 @@ class Ledger:
         Releases without a membership table recorded an identity here when a node was replaced.
         """
         return self[ClusterIdTable].enrolled
+
+    @property
+    def ticket_keys(self) -> SetTicketKeys:
+        """The keys that sign tickets."""
+        return self[ClusterIdTable].ticket_keys
 
     @property
     def horizon_ms(self) -> int:

@@ -127,7 +127,7 @@ class Node:
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUpRelay(self._timers, self.sessions.resources)
-        self._ticket_keys = TicketKeys(self._timers.time)
+        self._ticket_keys = TicketKeys(self.consensus, self._timers)
         add_routes(
             self.handlers,
             self._pauses,
@@ -216,12 +216,16 @@ class Node:
         their undecided transactions would abort.
         """
         self._port.start_draining()
-        self._ticket_keys.is_stopping = True
+        self._ticket_keys.start_draining()
         self._pauses.end()
         end = self._loop.time() + DRAIN_TIMEOUT_S
-        while self.transactions.has_undecided and self._loop.time() < end:  # noqa: ASYNC110 - no single event
+        while self._has_work_to_finish and self._loop.time() < end:  # noqa: ASYNC110 - no single event
             await asyncio.sleep(_POLL_INTERVAL_S)
         await self.consensus.leave(max(0.0, end - self._loop.time()))
+
+    @property
+    def _has_work_to_finish(self) -> bool:
+        return self.transactions.has_undecided or self._ticket_keys.is_handing_over
 
     def _get_process_status(self) -> NodeStatus:
         about: NodeStatus = {

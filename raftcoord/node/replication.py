@@ -76,6 +76,10 @@ class ReplicatedLedger(Protocol):
         """Callbacks for a changed or removed participant binding."""
 
     @property
+    def on_keys_change(self) -> list[Callable[[], None]]:
+        """Callbacks for a change of the ticket keys or the cluster version. They are also called after the start."""
+
+    @property
     def events(self) -> Observers:
         """The observers of this node. The other modules of the node report their events here too."""
 

@@ -289,7 +289,9 @@ class NodeDb:
         process that ends waits for its threads.
         """
         check_free_space(path.parent, self._path.stat().st_size, "a copy of the ledger")
-        return write_snapshot(self._path, path, self.identity.cluster_name, lambda: not self._is_ending)
+        return write_snapshot(
+            self._path, path, self.identity.cluster_name, lambda: not self._is_ending, with_secrets=True
+        )
 
     # -- writing --------------------------------------------------------------------------------------------------
 

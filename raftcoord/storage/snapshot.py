@@ -26,6 +26,7 @@ from raftcoord.storage.errors import convert_snapshot_error, corruption_error, s
 from raftcoord.storage.integrity import IntegrityChecker, check_header
 from raftcoord.storage.records import (
     DECODE_ERRORS,
+    FIELDS,
     OWN_ROWS,
     SnapshotHead,
     meta_crc,
@@ -54,9 +55,16 @@ class SnapshotInfo(NamedTuple):
 
 
 def write_snapshot(
-    node_db: Path, target: Path, cluster_name: str, is_wanted: Callable[[], bool] = lambda: True
+    node_db: Path,
+    target: Path,
+    cluster_name: str,
+    is_wanted: Callable[[], bool] = lambda: True,
+    *,
+    with_secrets: bool = False,
 ) -> SnapshotInfo:
     """Copy the ledger from ``node_db`` to the new file ``target``. The node may be running.
+
+    Secret fields are written only if ``with_secrets`` is set, which is for a copy that goes to another node.
 
     If the disk fails or ``is_wanted`` returns False, the function deletes ``target`` and raises StorageError. It raises
     CorruptionError if node.db is damaged.
@@ -65,7 +73,7 @@ def write_snapshot(
     try:
         with closing(connect(target, "mode=rwc")) as copy:
             copy.set_progress_handler(lambda: not is_wanted(), _CANCEL_CHECK_INSTRUCTIONS)
-            head = _copy_ledger(copy, node_db, cluster_name)
+            head = _copy_ledger(copy, node_db, cluster_name, with_secrets=with_secrets)
         size, checksum = _compute_size_and_crc(target)
     except (sqlite3.Error, OSError) as error:
         target.unlink(missing_ok=True)
@@ -73,7 +81,7 @@ def write_snapshot(
     return SnapshotInfo(head.index, head.term, size, checksum)
 
 
-def _copy_ledger(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> SnapshotHead:
+def _copy_ledger(copy: sqlite3.Connection, node_db: Path, cluster_name: str, *, with_secrets: bool) -> SnapshotHead:
     # An unfinished copy is deleted, so it needs neither a journal nor a sync.
     for pragma in (f"page_size={PAGE_BYTES}", "journal_mode=OFF", "synchronous=OFF"):
         copy.execute(f"PRAGMA {pragma}").fetchall()
@@ -86,6 +94,8 @@ def _copy_ledger(copy: sqlite3.Connection, node_db: Path, cluster_name: str) -> 
     for name, field in OWN_ROWS.items():
         there = copy.execute("SELECT 1 FROM node.meta WHERE key = ?", (name,)).fetchall()
         fields[name] = _read_meta(copy, node_db, name, partial(read_field, name)) if there else field.default
+    if not with_secrets:
+        fields |= {name: field.default for name, field in FIELDS.items() if field.is_secret}
     head = SnapshotHead(cluster_name, state.applied_index, state.applied_term, fields)
     for name, rows in stored_tables(version).items():
         order = ", ".join(rows.columns[: rows.keys])

@@ -20,6 +20,7 @@ from raftcoord.core.tables.locks import Acquire, Break, Expire, Release, Renew
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.ticket_keys import SetTicketKeys
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
 from raftcoord.errors import Halt, LocalProtocolError
 from raftcoord.types import TxId, Verdict
@@ -88,6 +89,7 @@ def test_command_type_codes_are_stable() -> None:
         (22, Renew),
         (23, Expire),
         (24, Break),
+        (25, SetTicketKeys),
     ]
     assert msgpack.packb(FORMAT) == b"\x01"
 

@@ -14,6 +14,7 @@ from hypothesis.strategies import DrawFn, SearchStrategy
 
 from raftcoord.core.commands import KINDS, encode_command
 from raftcoord.core.tables.table import Command
+from raftcoord.core.tables.ticket_keys import TicketKey
 from raftcoord.types import TxId, Verdict
 
 EDGES: Final = (
@@ -176,6 +177,7 @@ def of_type(hint: Any) -> SearchStrategy[Any]:
 
 _OF_TYPE: Final[dict[Any, SearchStrategy[Any]]] = {
     TxId: txids,
+    TicketKey: st.builds(TicketKey, names, names, times | ints),
     Verdict: st.sampled_from(Verdict),
     str: names,
     str | None: st.none() | names,

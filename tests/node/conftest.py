@@ -30,9 +30,11 @@ def run_coroutine(pyfuncitem: pytest.Function, loop: Callable[[], asyncio.Abstra
     arguments = {name: pyfuncitem.funcargs[name] for name in inspect.signature(test).parameters}
     unseen: list[dict[str, Any]] = []
 
+    virtual_s = getattr(pyfuncitem.module, "VIRTUAL_TIMEOUT_S", 30)
+
     async def run() -> None:
         asyncio.get_running_loop().set_exception_handler(lambda _, context: unseen.append(context))
-        async with asyncio.timeout(30 if loop is MemoryLoop else 300):
+        async with asyncio.timeout(virtual_s if loop is MemoryLoop else 300):
             await test(**arguments)
 
     with asyncio.Runner(loop_factory=loop) as runner:

@@ -88,12 +88,13 @@ class LocalConsensus:
         self.on_leader_change: list[Callable[[], None]] = []
         self.on_members_change: list[Callable[[], None]] = []
         self.on_bound: list[Callable[[], None]] = []
+        self.on_keys_change: list[Callable[[], None]] = []
         self.events = Observers(time.monotonic)
         self._answers: dict[int, Callable[[Result | None], None]] = {}
 
     async def start(self) -> None:
         """Notify the listeners of the current leader."""
-        for listener in self.on_leader_change:
+        for listener in (*self.on_keys_change, *self.on_leader_change):
             listener()
 
     async def leave(self, patience_s: float) -> None:
@@ -243,12 +244,15 @@ class LocalConsensus:
         while not self.behind and self.applied_index < len(self.log.entries):
             index = self.applied_index + 1
             term, command = self.log.entries[index - 1]
-            bound = self.ledger.participants
+            bound, keys = self.ledger.participants, (self.ledger.version, self.ledger.ticket_keys)
             result = None if command is None else self.ledger.apply(command, term, index)
             self.applied_index, self.applied_term = index, term
             if self.ledger.participants is not bound:
                 for rebound in self.on_bound:
                     rebound()
+            if (self.ledger.version, self.ledger.ticket_keys) != keys:
+                for listener in self.on_keys_change:
+                    listener()
             answer = self._answers.pop(index, None)
             if answer is not None:
                 answer(result)

@@ -2,6 +2,7 @@
 
 serve    prints its port, and serves until its input is closed. Each request takes 1 from alice's account
 call     makes one call for each way in which a call can end, and prints the results
+order    places an order for each port on its input, and prints the key id and the result
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from typing import Any
 
-from raftcoord import Aborted, Client, Declined
+from raftcoord import Aborted, Client, Declined, RaftcoordError
 from raftcoord.databases import drivers
 
 
@@ -52,18 +53,19 @@ def serve(url: str) -> None:
         sys.stdin.read()
 
 
-def call(url: str, port: str) -> None:
-    def post(path: str, headers: dict[str, str]) -> Any:
-        with closing(HTTPConnection("127.0.0.1", int(port), timeout=60)) as connection:
-            connection.request("POST", f"/{path}", headers=headers)
-            response = connection.getresponse()
-            return SimpleNamespace(status_code=response.status, headers=response.headers)
+def _post(port: int, path: str, headers: dict[str, str]) -> Any:
+    with closing(HTTPConnection("127.0.0.1", port, timeout=60)) as connection:
+        connection.request("POST", f"/{path}", headers=headers)
+        response = connection.getresponse()
+        return SimpleNamespace(status_code=response.status, headers=response.headers)
 
+
+def call(url: str, port: str) -> None:
     def order(path: str, *, commits: bool = True) -> str:
         try:
             with client.transaction(timeout=60) as tx:
                 tx.enlist(own.connection, "orders").cursor().execute("UPDATE accounts SET amount = amount + 1")
-                tx.http("stock", post, path)
+                tx.http("stock", _post, int(port), path)
                 if not commits:
                     raise KeyError
         except (Aborted, Declined) as error:
@@ -75,6 +77,22 @@ def call(url: str, port: str) -> None:
     with Client.from_env(resources={"orders": url}) as client, closing(drivers.connect(url)) as own:
         for result in (order("200", commits=False), order("409"), order("503"), order("nested"), order("200")):
             print(result)
+
+
+def order(url: str) -> None:
+    def post(port: int, headers: dict[str, str]) -> Any:
+        print(headers["Raftcoord-Transaction"].split(".")[1], end="")
+        return _post(port, "200", headers)
+
+    with Client.from_env(resources={"orders": url}) as client, closing(drivers.connect(url)) as own:
+        for line in sys.stdin:
+            try:
+                with client.transaction() as tx:
+                    tx.enlist(own.connection, "orders").cursor().execute("UPDATE accounts SET amount = amount + 1")
+                    tx.http("stock", post, int(line))
+                print(" committed", flush=True)
+            except RaftcoordError as error:
+                print(f" {error!r}", flush=True)
 
 
 if __name__ == "__main__":

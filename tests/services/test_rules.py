@@ -37,7 +37,7 @@ from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
 from raftcoord.errors import RaftcoordError
-from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.steps.request import Request
 from raftcoord.testing import receipt
 from tests.databases.banks import Bank
@@ -187,18 +187,3 @@ def test_http_call_fails_early_on_old_node(tmp_path: Path) -> None:
         with pytest.raises(ConfigError, match="Upgrade any node"):
             caller.run(lambda tx: tx.http("stock", lambda **options: sent.append(options)), timeout=60)
     assert not sent
-
-
-@pytest.mark.nightly
-def test_retry_after_unknown_ticket_key_uses_key_of_another_node(tmp_path: Path) -> None:
-    def send(headers: dict[str, str]) -> Any:
-        ids.append(Ticket.parse(headers[TICKET_HEADER]).key_id)
-        return mock("unknown-key" if ids[-1] == ids[0] else "prepared", headers=headers)
-
-    ids, cluster = [], LocalCluster(three := write_local_config(tmp_path, nodes=3), throwaway=True)
-    with ExitStack() as stack:
-        stack.callback(cluster.stop_all)
-        cluster.start_all()
-        (caller := stack.enter_context(Client.from_config(three, prefer="any"))).cluster_id(timeout=60)
-        caller.run(lambda tx: tx.http("stock", send), attempts=2, timeout=60)
-    assert len(set(ids)) == 2

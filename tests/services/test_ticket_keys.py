@@ -1,23 +1,31 @@
-"""A caller signs only with a key that a newly started service can fetch."""
+"""A caller signs only with a key that a newly started service can fetch, and that no backup contains."""
 
 from __future__ import annotations
 
 import asyncio
+import shutil
+import zipfile
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftcoord import AsyncClient, Client, Declined
+from raftcoord.api.operations import TICKET_KEY
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.client.transport import thread_requests
 from raftcoord.client.transport.requests import RequestExecutor
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.client.txn.joined import keys as joined_keys
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
+from raftcoord.storage.node_db import NodeDb
 from tests.services.plain import mock
+from tests.support.shell import raftcoord
 
 
 class Stage:
@@ -29,6 +37,15 @@ class Stage:
     def restart_node(self) -> None:
         self.cluster.stop("n1")
         self.cluster.start("n1")
+
+    def fetch_keys(self) -> dict[str, str]:
+        with Client.from_config(self.config) as client:
+            return {each["id"]: each["key"] for each in client.ask(TICKET_KEY, timeout=60)["valid"]}
+
+    def command(self, *arguments: object) -> str:
+        done = raftcoord(*map(str, arguments), "-c", str(self.config.path))
+        assert done.code == 0, done
+        return done.stdout + done.stderr
 
     def respond(self, *, headers: dict[str, str]) -> Any:
         key_id = Ticket.parse(headers[TICKET_HEADER]).key_id
@@ -82,3 +99,43 @@ def test_closed_connection_of_unused_node_is_noticed_at_once(stage: Stage, monke
         assert run_now(caller._services().requests.send(RequestExecutor.list_connections))
         stage.cluster.stop("n1")
         assert not run_now(caller._services().requests.send(RequestExecutor.list_connections))
+
+
+def test_service_rejects_a_key_only_after_an_up_to_date_response(stage: Stage, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joined_keys, "_ELECTION_WAIT_S", 60)
+    [(key_id, key)] = stage.fetch_keys().items()
+    stage.cluster.kill("n1")
+    with Client.from_config(stage.config) as service, ThreadPoolExecutor() as threads:
+        keys = get_join_state(service._services()).keys
+        fetching = threads.submit(keys.fetch, key_id)
+        stage.cluster.start("n1")
+        assert fetching.result() == key
+        assert threads.submit(keys.fetch, "0" * 16).result(30) is None
+
+
+@pytest.mark.slow("starts a node three times")
+def test_keys_reach_other_nodes_but_no_backup_or_recovered_cluster(stage: Stage, tmp_path: Path) -> None:
+    [key], data = stage.fetch_keys().values(), stage.config.node("n1").data_dir
+    assert key not in stage.command("backup", tmp_path / "online") + stage.command("status", "-o", "json")
+    stage.cluster.stop("n1")
+    stage.command("backup", tmp_path / "offline")
+    for name in ("online", "offline"):
+        with zipfile.ZipFile(tmp_path / name) as backup:
+            assert key.encode() not in b"".join(map(backup.read, backup.namelist()))
+    assert {key in each.read_text() for each in tmp_path.rglob("*.log")} == {False}
+
+    with (
+        closing(NodeDb.open(data, cluster_name=stage.config.cluster, node="n1")) as db,
+        closing(NodeDb.open(tmp_path / "n2", cluster_name=stage.config.cluster, node="n2")) as other,
+    ):
+        other.install(tmp_path / "snapshot", db.snapshot_to(tmp_path / "snapshot"))
+        assert [each.key for each in other.load().tables["founding"].fields["ticket_keys"].keys] == [key]
+        assert key not in repr(other.load().tables)
+
+    for command in (["recover"], ["restore", tmp_path / "offline"]):
+        stage.command(*command, "-y", "--ahead", 0)
+        assert not [each for each in data.iterdir() if key.encode() in each.read_bytes()]
+        stage.cluster.start("n1")
+        assert key not in stage.fetch_keys().values()
+        stage.cluster.stop("n1")
+        shutil.rmtree(data)

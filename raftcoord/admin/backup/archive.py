@@ -1,7 +1,7 @@
 """Backup files. A backup is a ZIP archive that holds a ledger snapshot.
 
     backup.json   the Manifest: cluster, log entry, time
-    ledger.db     the snapshot, in the format that is sent to a lagging node (storage/snapshot.py)
+    ledger.db     the snapshot, in the format that is sent to a lagging node (storage/snapshot.py), without ticket keys
 
 A backup gets its final name only when it is complete and synced. Opening a backup validates all of it, and rejects
 files that ``write`` did not create.

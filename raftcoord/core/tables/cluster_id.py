@@ -1,4 +1,4 @@
-"""The ledger table that stores the cluster id and legacy node identities."""
+"""The ledger table that stores the cluster id, its ticket keys and legacy node identities."""
 
 from __future__ import annotations
 
@@ -17,6 +17,8 @@ from raftcoord.core.tables.table import (
     TableField,
     Tables,
 )
+from raftcoord.core.tables.ticket_keys import TICKET_KEYS_FIELD, SetTicketKeys
+from raftcoord.core.tables.version import SHARED_KEYS_VERSION
 from raftcoord.errors import check
 from raftcoord.types import is_identity
 
@@ -55,15 +57,20 @@ class ReplaceIdentity(NamedTuple):
 
 
 class ClusterIdTable(Table):
-    """Stores the cluster id ("" before bootstrap) and the enrolled node identities, keyed by node name."""
+    """Stores the cluster id ("" before bootstrap), the ticket keys, and the enrolled identities by node name."""
 
     name = "founding"
-    fields: ClassVar[dict[str, TableField]] = {"cluster": TableField(""), "enrolled": TableField({})}
+    fields: ClassVar[dict[str, TableField]] = {
+        "cluster": TableField(""),
+        "enrolled": TableField({}),
+        "ticket_keys": TICKET_KEYS_FIELD,
+    }
 
     def __init__(self, ledger: Tables, stored: TableContent) -> None:
         super().__init__(ledger, stored)
         self.cluster: str = stored.fields.get("cluster", "")
         self.enrolled: Mapping[str, str] = dict(stored.fields.get("enrolled", {}))
+        self.ticket_keys: SetTicketKeys = stored.fields.get("ticket_keys", TICKET_KEYS_FIELD.default)
 
     def _set_cluster_id(self, command: SetClusterId, term: int, index: int) -> ApplyResult:
         if self.cluster:
@@ -78,6 +85,12 @@ class ClusterIdTable(Table):
         self.enrolled = self.pending.fields["enrolled"] = {**self.enrolled, command.name: command.identity}
         return CHANGED
 
+    def _set_ticket_keys(self, command: SetTicketKeys, term: int, index: int) -> ApplyResult:
+        if command.number != self.ticket_keys.number + 1:
+            return UNCHANGED
+        self.ticket_keys = self.pending.fields["ticket_keys"] = command
+        return CHANGED
+
     @classmethod
     def check_change(cls, before: Mapping[str, Any], change: TableChange) -> None:
         """Raise Halt if the change would overwrite the cluster id."""
@@ -88,4 +101,5 @@ class ClusterIdTable(Table):
     commands: ClassVar[dict[int, CommandKind]] = {
         4: CommandKind(SetClusterId, _set_cluster_id),
         7: CommandKind(ReplaceIdentity, _replace_identity),
+        25: CommandKind(SetTicketKeys, _set_ticket_keys, since=SHARED_KEYS_VERSION),
     }

@@ -227,12 +227,15 @@ class TableField(NamedTuple):
     Fields are normally written with every commit. A large field that rarely changes can define ``epoch``, a function
     that returns the value's version number, starting at 1. Such a value gets its own row in node.db. Each commit stores
     only the version number, which is enough to detect a lost or outdated row.
+
+    A field with ``is_secret`` is sent to the other nodes, but a backup or a recovered ledger has only its default.
     """
 
     default: Any
     epoch: Callable[[Any], int] | None = None
     write: Callable[[Any], Any] = _identity
     read: Callable[[Any], Any] = _identity
+    is_secret: bool = False
 
 
 def _no_older_row(key: Any) -> Any:

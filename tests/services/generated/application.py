@@ -291,6 +291,8 @@ class View(Exchange):
                 self.visit.end()
         response.headers, response.visit = self.join.headers(response.status_code), self.visit
         play.note(f"  {self.call.service} responds with {response}")
+        if self.join._is_key_unknown:
+            play.problems.append(f"a ticket's key is unknown: {self.call.service}")
         return response
 
     def build_key_options(self) -> request.KeyOptions:

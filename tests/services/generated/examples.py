@@ -73,5 +73,5 @@ EXAMPLES = {
     "caller-crash": _story(Step(), Call(_ALL), Fault("crash")),
     "caller-crash-after-decision": _story(*_ALL, Call(_ALL), Fault("crash", "after decision")),
     "resolver-crash": _story(Call(_ALL), Fault("resolver", "after decision")),
-    "node-crash": _story(Task(), Call(_ALL), Fault("node", "after decision")),
+    "node-crash": _story(Task(), Call(_ALL, network="late-copy"), Fault("node", "after decision")),
 }

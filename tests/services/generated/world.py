@@ -16,6 +16,7 @@ from django.conf import settings
 from sqlalchemy import create_engine, make_url
 
 from raftcoord import Client, TxId, limits
+from raftcoord.client.txn.joined import keys
 from raftcoord.client.txn.joined import service as joined_service
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config, Timing
@@ -95,6 +96,7 @@ class World(ExitStack):
         self.nodes = nodes
         self.enter_context(mock.patch.object(limits, "CLAIM_WAIT_MS", 100))
         self.enter_context(mock.patch.object(joined_service, "_LOOKUP_TIMEOUT_S", 5))
+        self.enter_context(mock.patch.object(keys, "_ELECTION_WAIT_S", 20))  # the only node may be restarting
         self.enter_context(mock.patch.object(request, "DUPLICATE_WAIT_S", 0.2))
         directory = Path(self.enter_context(tempfile.TemporaryDirectory()))
         resources = tuple(ResourceConfig.from_url(name, bank.url) for name, bank in self.banks.items())
@@ -160,6 +162,8 @@ class World(ExitStack):
             name = self.operator.node_info()["leader"] or "n1"
             self.has_restarted_node = True
             self.cluster.kill(name)
+            for client in self.clients.values():  # as in a new process of the service
+                get_join_state(client._services()).keys._valid.clear()
             self.cluster.start(name)
 
     def rows(self) -> set[tuple[str, str]]:

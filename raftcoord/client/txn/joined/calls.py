@@ -280,7 +280,7 @@ class ServiceCalls(CallRules):
         return self.add(name, others, left(), key_id, key)
 
     def _discard_key(self, call: ServiceCall) -> None:
-        """Sign the next ticket with another key. A gateway or a retrying client can hide ``unknown-key``."""
+        """Fetch the key again for the next ticket. A gateway or a retrying client can hide ``unknown-key``."""
         get_join_state(self._services).keys.discard_signing_key(call.ticket.key_id)
 
     async def finish(self, seconds: float) -> None:

@@ -1,4 +1,4 @@
-"""A client's copies of the keys that sign tickets. Each node has its own keys, and only in memory."""
+"""A client's copies of the keys that sign tickets."""
 
 from __future__ import annotations
 
@@ -15,10 +15,12 @@ from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import ConfigError, LocalProtocolError
 
 _SIGNING_KEY_TTL_S: Final = 300.0
-"""How long a caller signs with one key (s). The issuing node keeps the key valid for at least another hour."""
+"""How long a caller signs with one key (s). The nodes issue only keys that stay valid for longer."""
 _FETCH_INTERVAL_S_MIN: Final = 0.2
 """The minimum interval between key fetches, so that forged key ids cannot flood the nodes (s)."""
 _REQUEST_TIMEOUT_S: Final = 1.0
+_ELECTION_WAIT_S: Final = 3.0
+"""How long a service repeats a fetch while no node can confirm that its keys are up to date (s)."""
 
 
 class TicketKeys:
@@ -31,6 +33,8 @@ class TicketKeys:
         """The connections that were open when the signing key was fetched."""
         self._unknown_id = ""
         self._signing_until = self._fetched_at = -math.inf
+        self._confirmed_at = -math.inf
+        """The start of the last fetch that received up-to-date keys."""
         self._valid: dict[str, tuple[str, float]] = {}
         """(key, expiry time) pairs, keyed by key id."""
         self._fetching = threading.Lock()
@@ -38,7 +42,8 @@ class TicketKeys:
     async def get_signing_key(self, requests: ClusterRequests, seconds: float) -> tuple[str, str]:
         """Return the id and the key for a new ticket. Raises ConfigError or Unavailable.
 
-        The key is replaced after a connection has closed, because no service can fetch the key of a stopped node.
+        The key is replaced after a connection has closed, because a recovered cluster has new keys, and an unshared
+        key is lost with its node.
         """
         has_lost_node = self._connections - await requests.send(RequestExecutor.list_connections)
         if has_lost_node or monotonic() >= self._signing_until:
@@ -49,19 +54,24 @@ class TicketKeys:
                     f"the service was not called, because a node did not issue a ticket key ({error}). Upgrade any "
                     "node that runs raftcoord 0.4 or earlier"
                 ) from None
-            if found["id"] == self._unknown_id or found.get("stopping"):
-                each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
-                another = await requests.send(lambda nodes: nodes.send_to_other_node(operations.TICKET_KEY, each_s))
-                found = another or found
+            if "stale" not in found:
+                found = await self._choose_unshared_key(found, requests, seconds)
             self._connections = await requests.send(RequestExecutor.list_connections)
             self._signing, self._signing_until = (found["id"], found["key"]), monotonic() + _SIGNING_KEY_TTL_S
         return self._signing
 
-    def discard_signing_key(self, key_id: str) -> None:
-        """Discard the current signing key if it has this id, because a service may have failed to fetch it.
+    async def _choose_unshared_key(self, found: Any, requests: ClusterRequests, seconds: float) -> Any:
+        """Return the response ``found``, or another node's if services may be unable to reach its node.
 
-        This happens if the node that issued the key is down, has restarted, or is unreachable.
+        Below cluster version 7, only the node that issued a key has it, and responses lack the field ``stale``.
         """
+        if found["id"] != self._unknown_id and not found.get("stopping"):
+            return found
+        each_s = min(_REQUEST_TIMEOUT_S, seconds / 4)
+        return await requests.send(lambda nodes: nodes.send_to_other_node(operations.TICKET_KEY, each_s)) or found
+
+    def discard_signing_key(self, key_id: str) -> None:
+        """Discard the current signing key if it has this id, because a service may have failed to fetch it."""
         if key_id == self._signing[0]:
             self._unknown_id, self._signing_until = key_id, -math.inf
 
@@ -74,19 +84,28 @@ class TicketKeys:
 
         This method blocks. The request is skipped if another thread has just fetched the keys.
         """
+        needed_at = monotonic()
 
+        def is_pending() -> bool:
+            is_in_time = monotonic() < needed_at + _ELECTION_WAIT_S or self._fetched_at < needed_at
+            return self.get_cached(key_id) is None and self._confirmed_at < needed_at and is_in_time
+
+        with self._fetching:
+            while is_pending():
+                self._ask_all_nodes(key_id)
+        return self.get_cached(key_id)
+
+    def _ask_all_nodes(self, key_id: str) -> None:
         def cache_keys(answer: Any) -> bool:
             now = monotonic()
             for each in answer["valid"]:
                 self._valid[each["id"]] = each["key"], now + each["left_ms"] / 1000
+            if not answer.get("stale"):
+                self._confirmed_at = max(self._confirmed_at, started_at)
             return key_id in self._valid
 
-        needed_at = monotonic()
-        with self._fetching:
-            if self.get_cached(key_id) is None and self._fetched_at < needed_at:
-                sleep(max(0.0, self._fetched_at + _FETCH_INTERVAL_S_MIN - monotonic()))
-                for expired in [each for each in self._valid.copy() if self.get_cached(each) is None]:
-                    del self._valid[expired]
-                self._fetched_at = monotonic()
-                self._side_channel.broadcast_until(operations.TICKET_KEY, cache_keys, _REQUEST_TIMEOUT_S)
-        return self.get_cached(key_id)
+        sleep(max(0.0, self._fetched_at + _FETCH_INTERVAL_S_MIN - monotonic()))
+        for expired in [each for each in self._valid.copy() if self.get_cached(each) is None]:
+            self._valid.pop(expired, None)
+        started_at = self._fetched_at = monotonic()
+        self._side_channel.broadcast_until(operations.TICKET_KEY, cache_keys, _REQUEST_TIMEOUT_S)
