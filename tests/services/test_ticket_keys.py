@@ -9,12 +9,13 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftcoord import AsyncClient, Client, Declined
-from raftcoord.api.operations import TICKET_KEY
+from raftcoord.api.operations import TICKET_KEY, EmptyRequest
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
 from raftcoord.client.transport import thread_requests
 from raftcoord.client.transport.requests import RequestExecutor
@@ -22,10 +23,15 @@ from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.joined import keys as joined_keys
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
+from raftcoord.core.tables.version import SHARED_KEYS_VERSION, RaiseVersion
+from raftcoord.node.ticket_keys import TicketKeys
+from raftcoord.node.timers import TimerQueue
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.storage.node_db import NodeDb
+from tests.consensus.cluster import Cluster, config_in
 from tests.services.plain import mock
 from tests.support.shell import raftcoord
+from tests.support.until import async_until
 
 
 class Stage:
@@ -139,3 +145,25 @@ def test_keys_reach_other_nodes_but_no_backup_or_recovered_cluster(stage: Stage,
         assert key not in stage.fetch_keys().values()
         stage.cluster.stop("n1")
         shutil.rmtree(data)
+
+
+def test_service_asks_again_after_a_stale_response() -> None:
+    answers = iter([{"stale": True, "valid": []}, {"valid": [{"id": "new", "key": "k", "left_ms": 60_000}]}])
+    nodes: Any = SimpleNamespace(broadcast_until=lambda operation, receive, seconds: receive(next(answers)))
+    assert joined_keys.TicketKeys(nodes).fetch("new") == "k"
+
+
+def test_raising_the_version_shares_keys_without_a_request_or_a_graceful_stop(tmp_path: Path) -> None:
+    async def run() -> None:
+        async with Cluster(config_in(tmp_path)) as cluster:
+            await cluster.start("n1", "n2", "n3")
+            caller: Any = None
+            leader, answers, nodes = await cluster.leader(), list[Any](), cluster.nodes.values()
+            for node in nodes:
+                TicketKeys(node, TimerQueue()).describe(EmptyRequest(), caller, answers.append)
+            await cluster.propose(leader, RaiseVersion(SHARED_KEYS_VERSION))
+            held = {each["key"] for each in answers}
+            assert len(held) == 3
+            await async_until(lambda: all({key.key for key in each.ledger.ticket_keys.keys} == held for each in nodes))
+
+    asyncio.run(run())
