@@ -15,7 +15,7 @@ these hex digits:
      3    a hash of the PostgreSQL user, or random
      4    random
 
-A resolver that is stopping reports that, so that a paused one replaces it before it ends.
+A resolver that is stopping reports that, so that a paused one replaces it without waiting for its reports to expire.
 """
 
 from __future__ import annotations

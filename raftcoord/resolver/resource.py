@@ -51,6 +51,7 @@ log: Final = logging.getLogger("raftcoord.resolver")
 _RANDOM: Final = random.SystemRandom().random
 _SWEEP_DELAY_S_MIN: Final = 0.02
 _ONCE_DELAY_S_MAX: Final = 0.25
+_RESUME_DELAY_S: Final = 0.1
 _SUCCESSOR_WAIT_S: Final = 1.25 * limits.REPORT_EVERY_MS / 1000
 
 
@@ -83,6 +84,7 @@ class Resource:
         label: The name in logs and metrics. Defaults to the resource name.
         may_pause: Whether to pause while other resolvers are active (see pausing.py).
         has_joined: Returns whether this process may have prepared branches for its callers.
+        is_embedded: Whether the process has other duties, such as web requests, which a slow stop would delay.
 
     Raises:
         ConfigError: The URL is invalid.
@@ -104,6 +106,7 @@ class Resource:
         label: str = "",
         may_pause: bool = False,
         has_joined: Callable[[], bool] = lambda: False,
+        is_embedded: bool = False,
     ) -> None:
         self.name = config.name
         self.label = label or config.name
@@ -123,6 +126,7 @@ class Resource:
         self._namesakes = NameConflictDetector(self.name)
         self._is_running = self._is_stopping = self._is_joined_database = False
         self._has_joined = has_joined
+        self._is_embedded = is_embedded
         self._busy_at = -math.inf
         """When the resolver last committed a joined branch."""
         self._url = config.url()
@@ -179,17 +183,25 @@ class Resource:
 
         ``run`` must be running in another thread. ``announce`` sends a report. Each resolver announces its stop before
         it looks for a successor, so the last of several that stop together finds none.
+
+        An embedded resolver waits only for the branches that are already prepared, because a web server may start the
+        next process only after this one has ended. A separate resolver works for as long as callers commit.
         """
         self._is_stopping = True
         self.pause.end()
         announce()
         prepared, announced_at = 0, self._now()
+        awaited: set[TxId] | None = None
         while self._now() < until and not self.trouble:
             with self.sweeping:
                 report = self.look()
             if report is None:
                 return
-            prepared = len(report.prepared)
+            listed = set(report.prepared)
+            awaited = awaited & listed if awaited and self._is_embedded else listed
+            prepared = len(awaited)
+            if not prepared and not self._expects_commits():
+                return
             # An older report may be from a resolver that has since ended without announcing it.
             within_s = self._now() - announced_at if prepared else math.inf
             try:
@@ -197,14 +209,14 @@ class Resource:
                     return
             except RaftcoordError:
                 return
-            # While commits arrive, paused resolvers may have callers. They resume within one report interval.
-            if not prepared and self._now() > self._busy_at + _SUCCESSOR_WAIT_S:
-                return
-            time.sleep(_ONCE_DELAY_S_MAX)
+            time.sleep(min(_SWEEP_DELAY_S_MIN + (self._now() - announced_at) / 4, _ONCE_DELAY_S_MAX))
         if prepared:
             log.warning("%s: stopping with %d prepared branches; the next resolver finishes them", self.label, prepared)
-        elif not self.trouble and self._now() <= self._busy_at + _SUCCESSOR_WAIT_S:
+        elif not self.trouble and self._expects_commits():
             log.warning("%s: stopping although callers are still committing; start another resolver", self.label)
+
+    def _expects_commits(self) -> bool:
+        return not self._is_embedded and self._now() <= self._busy_at + _SUCCESSOR_WAIT_S
 
     def _fetch_reports(self) -> Any:
         return self._ledger.node_info().get("reports", ())
@@ -235,7 +247,7 @@ class Resource:
         self._tracker, self._latest = BranchTracker(self._bounds), SweepReport()
         self.trouble, self._trouble_kind = "", None
         self.close()
-        return self._bounds.every_ms / 1000
+        return _RESUME_DELAY_S if self.serves_callers else self._bounds.every_ms / 1000
 
     def once(self, deadline: float) -> SweepReport | None:
         """Sweep repeatedly until the branches found by the first sweep are handled, or until ``deadline``.

@@ -16,11 +16,12 @@ from sqlalchemy import create_engine
 from raftcoord import COMMIT, Aborted, Client, TxId, Unavailable, limits
 from raftcoord.api.operations import FINISH
 from raftcoord.api.problems import is_stopping
+from raftcoord.client.own_resolver import start_resolver
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
 from raftcoord.databases import gid as gids
 from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
-from raftcoord.resolver import pausing, resource
+from raftcoord.resolver import pausing, resource, threads
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.conftest import pg
@@ -76,7 +77,7 @@ def test_last_resolver_waits_for_its_caller(client: Client, start: Start, name: 
     assert (pg.balance(), pg.prepared()) == (99, [])
 
 
-def test_last_resolver_warns_if_it_ends_between_two_calls(
+def test_separate_resolver_warns_if_it_ends_between_two_calls(
     client: Client,
     start: Start,
     name: str,
@@ -86,12 +87,31 @@ def test_last_resolver_warns_if_it_ends_between_two_calls(
 ) -> None:
     monkeypatch.setattr(resource, "_SUCCESSOR_WAIT_S", 3600)
     monkeypatch.setattr(limits, "STOP_DRAIN_MS", 300)
-    service = start(resolver=True)
+    start_resolver((service := start())._settings, is_embedded=False)
     for _ in range(5):  # a sweep may finish a branch before the node sends its outcome
         with client.transaction(timeout=20) as tx:
             tx.http(name, serve, service, name, pg.url, [])
     service.close()
     until(lambda: "callers are still committing" in caplog.text, seconds=10)
+
+
+def test_branch_that_is_prepared_later_does_not_delay_a_stop(
+    client: Client, start: Start, name: str, pg: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "STOP_DRAIN_MS", 40_000)
+    monkeypatch.setattr(limits, "RESOLVER_SAFETY_MS", 60_000)
+    monkeypatch.setattr(resource, "has_successor", lambda *_: has_looked.set())
+    service, has_looked = start(resolver=True), threading.Event()
+    later = gids.make(client.cluster_id(), TxId.new(), name)
+    with ThreadPoolExecutor() as pool:
+        with client.transaction(timeout=20) as tx:
+            tx.http(name, serve, service, name, pg.url, [])
+            closed = pool.submit(service.close)
+            assert has_looked.wait(20)
+            pg.sql(f"BEGIN; PREPARE TRANSACTION '{later}'")
+        closed.result(30)
+    pg.sql(f"ROLLBACK PREPARED '{later}'")
+    assert (pg.balance(), pg.prepared()) == (99, [])
 
 
 def test_failing_orders_do_not_delay_a_stop(
@@ -100,7 +120,7 @@ def test_failing_orders_do_not_delay_a_stop(
     monkeypatch.setattr(resource, "_SUCCESSOR_WAIT_S", 3600)
     monkeypatch.setattr(limits, "STOP_DRAIN_MS", 40_000)
     set_join_flag(pg, name, client.cluster_id())
-    service = start(resolver=True)
+    start_resolver((service := start())._settings, is_embedded=False)
     until(lambda: client.ask(FINISH, TxId.new(), [name]) or True)
     with ThreadPoolExecutor() as pool:
         assert pool.submit(service.close).result(30) is None
@@ -118,6 +138,23 @@ def test_paused_resolver_takes_over_from_stopping_ones(
     with ThreadPoolExecutor() as pool, client.transaction(timeout=60) as tx:
         tx.http(name, serve, old[0], name, pg.url, [])
         assert list(pool.map(Client.close, old, timeout=30)) == [None, None]
+    assert (pg.balance(), pg.prepared()) == (99, [])
+
+
+def test_paused_resolver_of_a_service_resumes_between_two_reports(
+    client: Client, start: Start, name: str, pg: PostgreSqlBank, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(pausing, "_REPORT_TTL_S", 3600)
+    set_join_flag(pg, name, client.cluster_id())
+    old, service = [start(resolver=True) for _ in range(2)], start(worker=True)
+    until(lambda: any(each["ago_ms"] > 500 for each in reports(client, name)), "a paused resolver")
+    monkeypatch.setattr(threads, "_STANDBY_CHECKS", 36_000)
+    monkeypatch.setattr(limits, "REPORT_EVERY_MS", 3_600_000)
+    until(lambda: all(each["ago_ms"] > 300 for each in reports(client, name)), "the last reports")
+    for each in old:
+        each.close()
+    with client.transaction(timeout=20) as tx:
+        tx.http(name, serve, service, name, pg.url, [])
     assert (pg.balance(), pg.prepared()) == (99, [])
 
 
