@@ -20,7 +20,7 @@ CLUSTER_SIZES: Final = (1, 3, 5, 7)
 PROGRAM, SERVER = "program", "server"
 EVENT_NAMES: Final = (
     *("slow-request", "burst", "deploy-caller", "restart-nodes", "deploy-service"),
-    *("deploy-participant", "migrate", "throttle", "cut-off-store"),
+    *("deploy-participant", "recycle-workers", "reload", "migrate", "throttle", "cut-off-store"),
 )
 """The keys of the table in traffic/events.py, which imports this module indirectly."""
 

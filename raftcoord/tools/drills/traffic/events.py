@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Final, NamedTuple
 
 from raftcoord._internal.loops import wait_until
@@ -12,8 +13,8 @@ from raftcoord.tools.drills.cluster import DrillCluster
 from raftcoord.tools.drills.faults.nodes import rolling_restart
 from raftcoord.tools.drills.faults.record import FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.traffic.customers import Customers
-from raftcoord.tools.drills.traffic.programs import RESERVE_S
-from raftcoord.tools.drills.traffic.site import ITEMS, PARTICIPANT, Site
+from raftcoord.tools.drills.traffic.programs import RECYCLE, RESERVE_S
+from raftcoord.tools.drills.traffic.site import ITEMS, PARTICIPANT, WORKERS, Site
 
 RECOVERY_TIMEOUT_S: Final = 25.0
 """Timeout for orders to succeed again after an event."""
@@ -65,6 +66,44 @@ async def _deploy(service: str, site: Site, customers: Customers, cluster: Drill
     yield FaultStep(f"both instances of {service} were replaced")
 
 
+async def _recycle_workers(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    yield FaultStep("the workers of each service in turn reach gunicorn's max_requests")
+    spare = site.instances["payment"][1]  # without it, payment has one worker, and no resolver can take over
+    drained = site.directory / f"{spare.process.what}.drained"
+    drained.touch()
+    await customers.wait_for_open_orders()
+    await site.stop(spare)
+    for service in WORKERS:
+        workers = _list_workers(site, service)
+        for each in workers:
+            each.write_text(RECYCLE)
+        await _wait_until_replaced(site, service, workers)
+        await customers.wait_for_recovery(RECOVERY_TIMEOUT_S)
+    await site.start(spare)
+    drained.unlink()
+    yield FaultStep("all workers were replaced")
+
+
+async def _reload(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
+    yield FaultStep("both instances of each service in turn get SIGHUP")
+    for service in WORKERS:
+        workers = _list_workers(site, service)
+        for instance in site.instances[service]:
+            instance.process.send_sighup()
+        await _wait_until_replaced(site, service, workers)
+        await customers.wait_for_recovery(RECOVERY_TIMEOUT_S)
+    yield FaultStep("all workers were replaced")
+
+
+def _list_workers(site: Site, service: str) -> set[Path]:
+    return {worker for each in site.instances[service] for worker in each.job.worker_directory.iterdir()}
+
+
+async def _wait_until_replaced(site: Site, service: str, workers: set[Path]) -> None:
+    if not await wait_until(lambda: workers.isdisjoint(_list_workers(site, service)), RECOVERY_TIMEOUT_S):
+        raise PromiseBroken("did not stop", f"an old worker of {service} still ran after {RECOVERY_TIMEOUT_S:g} s")
+
+
 async def _migrate(site: Site, customers: Customers, cluster: DrillCluster) -> FaultSteps:
     instances = site.instances["stock"]
     site.add_migration(f"ALTER TABLE items ADD price_{len(customers.checkouts)} int")
@@ -106,6 +145,8 @@ EVENTS: Final = {
     "restart-nodes": EverydayEvent(lambda site, customers, cluster: rolling_restart(cluster), is_free=True),
     "deploy-service": EverydayEvent(partial(_deploy, "stock"), is_free=True),
     "deploy-participant": EverydayEvent(partial(_deploy, PARTICIPANT), is_free=True),
+    "recycle-workers": EverydayEvent(_recycle_workers, is_free=True),
+    "reload": EverydayEvent(_reload, is_free=True),
     "migrate": EverydayEvent(_migrate),
     "throttle": EverydayEvent(_throttle),
     "cut-off-store": EverydayEvent(_cut_off_store),

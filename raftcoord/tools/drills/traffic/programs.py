@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import gc
+import os
+import signal
 import sys
 import time
+from pathlib import Path
 from typing import Any, Final, NamedTuple
 from urllib.parse import urlsplit
 
@@ -13,6 +17,8 @@ from raftcoord.participants.serve import serve
 
 RESERVE_S: Final = 0.05
 """How long the participant takes for an order, so that concurrent orders wait in its queue."""
+RECYCLE: Final = "recycle"
+"""The content of a worker's file that makes it reach gunicorn's ``max_requests`` with its next request."""
 
 
 class InstanceJob(NamedTuple):
@@ -25,6 +31,11 @@ class InstanceJob(NamedTuple):
     gateway_url: str
     port: int
     workers: int
+
+    @property
+    def worker_directory(self) -> Path:
+        """The directory with one file for each gunicorn worker, named by its process id."""
+        return Path(self.directory, f"workers-{self.port}")
 
 
 def _configure_django(job: InstanceJob) -> None:
@@ -57,20 +68,36 @@ def serve_site(job: InstanceJob) -> None:
     from django.urls import resolve
     from gunicorn.app.base import BaseApplication  # type: ignore[import-untyped]
 
+    def add_worker(worker: Any) -> None:
+        job.worker_directory.mkdir(exist_ok=True)
+        (job.worker_directory / str(os.getpid())).touch()
+
+    def remove_worker(server: Any, worker: Any) -> None:
+        (job.worker_directory / str(worker.pid)).unlink(missing_ok=True)
+
+    def limit_requests(worker: Any, request: Any) -> None:
+        if (job.worker_directory / str(os.getpid())).read_text() == RECYCLE:
+            worker.max_requests = 1
+
     class Site(BaseApplication):  # type: ignore[misc]
         def load_config(self) -> None:
             self.cfg.set("bind", f"127.0.0.1:{job.port}")
             self.cfg.set("workers", job.workers)
             self.cfg.set("preload_app", True)
+            self.cfg.set("post_worker_init", add_worker)
+            self.cfg.set("child_exit", remove_worker)
+            self.cfg.set("pre_request", limit_requests)
             if "control_socket_disable" in self.cfg.settings:  # all instances would share one socket file
                 self.cfg.set("control_socket_disable", True)
 
         def load(self) -> Any:
             application = get_wsgi_application()
             resolve("/health")  # imports the views once, before the workers are forked
+            gc.freeze()  # or workers that exit together would fill a small machine's cores with garbage collection
             return application
 
     _configure_django(job)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})  # a drill's programs start with it blocked
     Site().run()
 
 
