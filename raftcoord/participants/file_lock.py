@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftcoord._internal import file_locks, permissions
 from raftcoord.errors import ConfigError
+from raftcoord.participants.reloaders import take_over_file
 
 
 class FileLock:
@@ -39,7 +40,9 @@ class FileLock:
                 f"{name} cannot be opened ({error.strerror}); create the directory or choose another file with --db"
             ) from None
         try:
-            file_locks.lock(self._fd, wait=False)
+            if not file_locks.try_lock(self._fd):
+                take_over_file(self.path)
+                file_locks.lock(self._fd, wait=False)
             self._lock_file()
         except OSError:
             holder = os.pread(self._fd, 20, 0).decode("ascii", "replace").strip() or "unknown"

@@ -1,42 +1,86 @@
-"""Detects the parent process of a development server's reloader, which imports the application and never reloads it.
+"""Moves a participant from a reloader's parent process, which never loads changed code, to the server process.
 
-At import time, the parent can look like any other program: ``app.run(debug=True)`` comes later. So the main thread is
-watched until it enters one of a fixed list of functions.
+The server process may not start the participant: uvicorn's does not run the code under the main guard. So the parent
+only offers it, by creating a temporary directory. A child that starts the same participant adds an entry there. The
+parent then stops its own, and removes the directory.
+
+Other programs make no offer, because their children may end at any time.
 """
 
 from __future__ import annotations
 
-import sys
+import hashlib
+import os
+import shutil
+import signal
+import tempfile
 import threading
-import traceback
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
 from typing import Final
 
-_PARENT_LOOPS: Final = {
-    "django.utils.autoreload": "restart_with_reloader",
-    "uvicorn.supervisors.basereload": "run",
-    "werkzeug._reloader": "restart_with_reloader",
+_RELOADERS: Final = {
+    "django.utils.autoreload": "RUN_MAIN",
+    "uvicorn.supervisors.basereload": "",
+    "werkzeug._reloader": "WERKZEUG_RUN_MAIN",
 }
-"""The function in which each reloader's parent waits for its children, keyed by module."""
+"""The module of each reloader's SIGTERM handler, and the variable that marks a child with the same handler."""
 
+_ACCEPTED: Final = "accepted"
 _POLL_INTERVAL_S: Final = 0.05
 _STARTUP_S_MAX: Final = 60.0
+_RELEASE_TIMEOUT_S: Final = 10.0
 
 
-def wait_for_reloader(stop: threading.Event) -> bool:
-    """Return True once this process is a reloader's parent, or False after ``stop`` is set or a minute has passed."""
-    for _ in range(round(_STARTUP_S_MAX / _POLL_INTERVAL_S)):
+def follow_reloader(name: str, files: Sequence[Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
+    """Take participant ``name`` over from a reloader's parent, or call ``give_up`` when a child takes it over.
+
+    A child can also ask for one of the participant's locked ``files``. This blocks, at most until ``stopping`` is set.
+    """
+    for _ in range(round(_STARTUP_S_MAX / _POLL_INTERVAL_S)):  # ``app.run(debug=True)`` comes after the imports
         if _is_reloader_parent():
-            return True
-        if stop.wait(_POLL_INTERVAL_S):
-            break
-    return False
+            _offer([name, *files], stopping, give_up)
+            return
+        if _accept_offer(name) or stopping.wait(_POLL_INTERVAL_S):
+            return
+
+
+def take_over_file(path: Path) -> None:
+    """If a reloader's parent process has a participant on the file ``path``, wait until it has closed it."""
+    if offer := _accept_offer(path):
+        until = time.monotonic() + _RELEASE_TIMEOUT_S
+        while offer.exists() and time.monotonic() < until:
+            time.sleep(_POLL_INTERVAL_S)
 
 
 def _is_reloader_parent() -> bool:
-    if not any(module in sys.modules for module in _PARENT_LOOPS):
-        return False
-    top = sys._current_frames().get(threading.main_thread().ident or 0)
-    return top is not None and any(
-        _PARENT_LOOPS.get(frame.f_globals.get("__name__", "")) == frame.f_code.co_name
-        for frame, _ in traceback.walk_stack(top)
-    )
+    variable = _RELOADERS.get(getattr(signal.getsignal(signal.SIGTERM), "__module__", ""))
+    return variable is not None and os.environ.get(variable) != "true"
+
+
+def _offer(subjects: Sequence[str | Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
+    offers = [_locate_offer(os.getpid(), each) for each in subjects]
+    with ExitStack() as stack:
+        for each in offers:
+            shutil.rmtree(each, ignore_errors=True)  # a killed process may have had the same id
+            each.mkdir(0o700, exist_ok=True)
+            stack.callback(shutil.rmtree, each, ignore_errors=True)
+        while not stopping.wait(_POLL_INTERVAL_S):
+            if any((each / _ACCEPTED).exists() for each in offers):
+                give_up()
+                return
+
+
+def _accept_offer(subject: str | Path) -> Path | None:
+    with suppress(OSError):
+        offer = _locate_offer(os.getppid(), subject)
+        (offer / _ACCEPTED).mkdir(exist_ok=True)
+        return offer
+    return None
+
+
+def _locate_offer(pid: int, subject: str | Path) -> Path:
+    digest = hashlib.sha256(os.fsencode(subject)).hexdigest()[:16]
+    return Path(tempfile.gettempdir(), f"raftcoord-reloader-{pid}-{digest}")

@@ -38,7 +38,7 @@ from raftcoord.participants.clusters import split_by_cluster, warn_of_unserved_c
 from raftcoord.participants.functions import check_parameters
 from raftcoord.participants.interface import Participant
 from raftcoord.participants.outages import RestartNeeded, describe, is_outage
-from raftcoord.participants.reloaders import wait_for_reloader
+from raftcoord.participants.reloaders import follow_reloader
 from raftcoord.participants.sqlite import SqliteParticipant
 from raftcoord.participants.worker import Worker, require_instance
 from raftcoord.processes import daemon
@@ -145,7 +145,7 @@ def serve_in_thread(
 
     The call returns immediately. Every worker of a web server can make it, if the participant's instances share their
     store. A forked process does not inherit the thread. In the parent process of a development server's reloader, the
-    participant stops when the reloader starts.
+    participant stops when the server process starts its own.
 
     Args:
         participant: A function that creates the participant. If the function or the participant fails, the error is
@@ -188,24 +188,24 @@ def serve_in_thread(
                 return
             stopping.wait(_RESTART_DELAY_S)
 
-    def stop_in_reloader() -> None:
-        if wait_for_reloader(stopping):
-            _log.warning(
-                "participant %s does not run in the reloader's parent process; the server process serves it if it also "
-                "calls serve_in_thread",
-                name,
-            )
-            stopping.set()
+    def give_up() -> None:
+        _log.info("participant %s moves from the reloader's parent process to the server process", name)
+        stopping.set()
+        thread.join(_STOP_TIMEOUT_S)
 
     @skip_in_child
     def stop() -> None:
         stopping.set()
         thread.join(_STOP_TIMEOUT_S)
+        follower.join(_RESTART_DELAY_S)
 
     versions.require_names("Python", threading, "_register_atexit")
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
-    threading.Thread(target=stop_in_reloader, name="raftcoord reloader check", daemon=True).start()
+    files = [participant._file.path.resolve()] if isinstance(participant, SqliteParticipant) else []
+    follow = partial(follow_reloader, name, files, stopping, give_up)
+    follower = threading.Thread(target=follow, name="raftcoord reloader check", daemon=True)
+    follower.start()
     # The worker needs its executors to stop, and they shut down before atexit handlers run.
     threading._register_atexit(stop)  # type: ignore[attr-defined]
     return stop

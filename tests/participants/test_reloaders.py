@@ -1,4 +1,4 @@
-"""The parent process of a development server's reloader does not serve a participant."""
+"""The parent process of a development server's reloader leaves its participant to the server process."""
 
 from __future__ import annotations
 
@@ -7,13 +7,11 @@ import signal
 import socket
 import subprocess
 import sys
-import threading
 from pathlib import Path
 
 import pytest
 
 from raftcoord import testing
-from raftcoord.participants.reloaders import wait_for_reloader
 from tests.support.until import until
 
 PARTICIPANT = """
@@ -82,10 +80,3 @@ def test_only_process_that_runs_current_code_serves(server: str, reloads: bool, 
         finally:
             os.killpg(parent.pid, signal.SIGKILL)
             parent.wait()
-
-
-def test_importing_reloader_does_not_make_process_its_parent() -> None:
-    pytest.importorskip("werkzeug._reloader")
-    stop = threading.Event()
-    stop.set()
-    assert not wait_for_reloader(stop)

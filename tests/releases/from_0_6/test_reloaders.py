@@ -1,0 +1,66 @@
+"""Under uvicorn's reloader, the server process serves a participant if it starts one, and otherwise the parent does."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import pytest
+
+from raftcoord import RaftcoordError, testing
+from tests.support.until import until
+
+if TYPE_CHECKING:
+    from tests.releases.pairs import Pair
+
+SHOP = """
+import os, pathlib, uvicorn
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.participants.serve import serve_in_thread
+from raftcoord.participants.sqlite import SqliteParticipant
+
+class Stock(DatabaseParticipant):
+    def reserve(self, connection, payload): return {"pid": os.getpid()}
+    def confirm(self, connection, payload): pass
+    def cancel(self, connection, payload): pass
+
+async def app(scope, receive, send):
+    pathlib.Path("started").touch()
+
+serve_in_thread(SqliteParticipant(pathlib.Path("accounts.db")), "accounts")  # only one process can open the file
+serve_in_thread(lambda: Stock("unguarded", "sqlite:///unguarded.db"), "unguarded")
+if __name__ == "__main__":
+    serve_in_thread(lambda: Stock("guarded", "sqlite:///guarded.db"), "guarded")
+    uvicorn.run("__main__:app", port=0, reload=True)
+"""
+
+
+def find_server(name: str) -> str:
+    def call() -> str:
+        with suppress(RaftcoordError):
+            pid = client.run(lambda tx: tx.call(name, None), attempts=1, timeout=5)["pid"]
+            return "parent" if pid == parent.pid else "child"
+        return "nobody"
+
+    lines = [each for each in SHOP.splitlines() if name == "unguarded" or "accounts.db" not in each]
+    Path("shop.py").write_text("\n".join(lines))
+    with testing.cluster() as cluster, cluster.client() as client:
+        environment = os.environ | {"RAFTCOORD_URL": f"raftcoord://{cluster.config.nodes[0].client}"}
+        with subprocess.Popen([sys.executable, "shop.py"], env=environment) as parent:
+            try:
+                until(Path("started").exists, seconds=60)
+                if name == "unguarded":
+                    until(lambda: all(call() == "child" for _ in range(10)))
+                return call()
+            finally:
+                parent.terminate()
+
+
+@pytest.mark.slow("it starts five development servers")
+def test_some_process_serves_the_participant(pair: Pair) -> None:
+    pair.changed(find_server, "guarded", before="nobody", now="parent", as_in="c087821b")
+    pair.same(find_server, "unguarded", result="child")
