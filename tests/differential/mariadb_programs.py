@@ -49,7 +49,7 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
         return True
     if title == "The last statement" or (title == "Unfinished result" and driver.name in ("pymysql", "aiomysql")):
         return False
-    if driver.name == "mysqlclient" and name.endswith("result_sets"):
+    if driver.name in ("mysqlclient", "asyncmy") and name.endswith("result_sets"):
         return False
     # Some drivers cannot roll back before the end of a result. Their closed connection raises its own error.
     refusal = Exception if driver.name in ("mysqlclient", "mariadb", *CONNECTORS) else LocalProtocolError

@@ -11,7 +11,6 @@ import asyncio
 import contextlib
 import ctypes
 import secrets
-from collections.abc import AsyncIterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cache
 from importlib import import_module
@@ -603,12 +602,10 @@ class AsyncmySession(_AsyncSession):
         return not self.connection.connected
 
     def has_unfinished_result(self) -> bool:
-        return results.is_unfinished(self.connection)
+        return bool(getattr(self.connection._result, "unbuffered_active", False))
 
-    @contextlib.asynccontextmanager
-    async def keep_result(self) -> AsyncIterator[None]:
-        with contextlib.nullcontext() if self.has_unfinished_result() else results.keep_state(self.connection):
-            yield
+    def keep_result(self) -> AbstractAsyncContextManager[None]:
+        return contextlib.nullcontext() if self.has_unfinished_result() else results.keep_result_sets(self.connection)
 
     def _new_cursor(self) -> Any:
         from asyncmy.cursors import Cursor

@@ -2,7 +2,8 @@
 
 PyMySQL, aiomysql and asyncmy store the last result in the connection, and read ``insert_id()`` from it. Before they
 send a statement, they discard any rows and result sets that the application has not read yet, which would end its loop.
-For the first two, raftcoord reads those bytes into memory, and the driver later parses them from there.
+For the first two, raftcoord reads those bytes into memory, and the driver later parses them from there. asyncmy's
+reader is compiled, so raftcoord can keep only its whole result sets.
 """
 
 from __future__ import annotations
@@ -14,12 +15,14 @@ from collections import deque
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, Final
 
+from raftcoord.errors import LocalProtocolError
+
 _READER: Final = "_read_bytes"
 """The method through which the driver reads from its socket. An instance attribute overrides it."""
 _COUNTERS: Final = ("insert_id", "affected_rows")
 
 
-def is_unfinished(connection: Any) -> bool:
+def _is_unfinished(connection: Any) -> bool:
     """Return whether the connection's last result has rows or result sets left to read."""
     result = connection._result
     return result is not None and bool(result.unbuffered_active or result.has_next)
@@ -88,7 +91,7 @@ def _record_rest(connection: Any, state: dict[str, Any], *, is_async: bool) -> I
 def keep_result(connection: Any) -> Iterator[None]:
     """Let the block use a PyMySQL connection without disturbing its last result."""
     with keep_state(connection) as state:
-        if is_unfinished(connection):
+        if _is_unfinished(connection):
             with _record_rest(connection, state, is_async=False):
                 connection._result._finish_unbuffered_query()
                 while True:
@@ -102,13 +105,50 @@ def keep_result(connection: Any) -> Iterator[None]:
 async def keep_result_async(connection: Any) -> AsyncIterator[None]:
     """Like ``keep_result``, for an aiomysql connection."""
     with keep_state(connection) as state:
-        if is_unfinished(connection):
+        if _is_unfinished(connection):
             with _record_rest(connection, state, is_async=True):
                 await connection._result._finish_unbuffered_query()
                 while True:
                     if not connection._result.has_next:
                         break
                     await connection.next_result()
+        yield
+
+
+@contextlib.asynccontextmanager
+async def keep_result_sets(connection: Any) -> AsyncIterator[None]:
+    """Like ``keep_result``, for an asyncmy connection that is not in the middle of streamed rows.
+
+    A procedure's status follows its last rows as one more result.
+    """
+    sets = deque([connection._result])
+
+    async def next_result(unbuffered: bool = False) -> Any:
+        if connection._result is not sets.popleft():  # the connection was reopened
+            del connection.next_result
+            return await connection.next_result(unbuffered)
+        if len(sets) == 1:
+            del connection.next_result
+        connection._result, connection._affected_rows = sets[0], sets[0].affected_rows
+        if unbuffered and sets[0].rows:
+            raise LocalProtocolError(
+                "an unbuffered asyncmy cursor cannot read further result sets after a step, task, message or "
+                "savepoint; read them first, or use a buffered cursor"
+            )
+        return connection._affected_rows
+
+    with keep_state(connection) as state:
+        try:
+            while True:
+                if not _is_unfinished(connection):
+                    break
+                await connection.next_result()
+                sets.append(connection._result)
+        except BaseException:
+            sets[0].has_next = False  # or the driver would wait for the rest
+            raise
+        if len(sets) > 1:
+            state["next_result"], connection._result = next_result, None
         yield
 
 
