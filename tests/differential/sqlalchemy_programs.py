@@ -45,10 +45,7 @@ AUTHORS = Base.metadata.tables["authors"]
 NAMES = select(Author.name).order_by(Author.id)
 SERVERS = ("postgresql", "mariadb")
 ISOLATION = {"postgresql": "SHOW transaction_isolation", "mariadb": "SELECT @@tx_isolation"}
-TRANSACTION_EVENTS = (
-    *("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint"),
-    *("begin_twophase", "prepare_twophase", "commit_twophase", "rollback_twophase"),
-)
+TRANSACTION_EVENTS = ("begin", "commit", "rollback", "savepoint", "release_savepoint", "rollback_savepoint")
 SESSION_EVENTS = (
     *("after_transaction_create", "after_transaction_end", "after_begin", "before_commit", "after_commit"),
     *("after_rollback", "after_soft_rollback", "before_flush", "after_flush", "after_flush_postexec"),
@@ -150,6 +147,15 @@ def engine_events_of_commit(p: Probe) -> Run:
 def engine_events_of_rollback(p: Probe) -> Run:
     p.record(p.engine, *TRANSACTION_EVENTS)
     yield from _write_around_extra(p, ZeroDivisionError())
+
+
+@program()
+def two_phase_events(p: Probe) -> Run:
+    p.record(p.engine, "begin_twophase", "prepare_twophase", "commit_twophase", "rollback_twophase")
+    yield None
+    p.add("new")
+    p.extra()
+    yield None
 
 
 @program()

@@ -38,6 +38,7 @@ LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "engine_begin_follows_first_statement": "A key connects before the function runs",
     "isolation_level_events": "A key connects before the function runs",
+    "two_phase_events": "SQLAlchemy: two-phase events",
     **dict.fromkeys(STREAMS, "Unfinished result"),
     **dict.fromkeys(FAILED_COMMITS, "pg8000's class for a failed commit"),
 }
@@ -286,6 +287,8 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
             expected = ["begin", "started", *plain[2:]]
         case "isolation_level_events", "key":
             expected = ["begin", "rollback", *plain]
+        case "two_phase_events", _ if extra != "nothing" or not DRIVERS[driver][0].startswith("postgresql"):
+            expected = ["begin_twophase", "prepare_twophase", "commit_twophase", *plain]
         case _, "step" | "task" | "message" | "savepoint" if name in STREAMS and driver in REFUSING_IN_STREAMS:
             authors, *others = plain[-1]
             expected = [plain[0], "refused", *plain[2:-1], [authors[:-1], *others]]

@@ -142,7 +142,7 @@ def test_reading_txid_records_single_engine_outcome(shop: Shop, client: Client, 
 def test_session_events_fire_with_readable_xid(shop: Shop, made: Any, engines: Any) -> None:
     seen: list[str] = []
     event.listen(engines[0], "prepare_twophase", lambda connection, xid: seen.append(str(xid)))
-    made = sessionmaker(class_=made.class_, **made.kw, twophase=True)
+    made = sessionmaker(class_=made.class_, **made.kw)
     names = ("after_begin", "before_commit", "after_flush", "after_commit", "after_rollback")
     events = record_events(made, *names)
     with made.begin() as session:
@@ -329,12 +329,12 @@ def test_failing_begin_listener_leaks_no_connection(shop: Shop, made: Any, engin
     def fail(*_: object) -> None:
         raise ZeroDivisionError
 
-    event.listen(engines[side], "begin", fail)
+    event.listen(engines[side], "begin_twophase", fail)
     with made() as session:
         session.add(spongebob())
         with pytest.raises(ZeroDivisionError):
             session.commit()
-    event.remove(engines[side], "begin", fail)
+    event.remove(engines[side], "begin_twophase", fail)
     assert shop.rows() == (0, 0)
 
 

@@ -76,7 +76,7 @@ def test_connection_is_reusable_after_any_outcome(shop: Shop, client: Client, ba
 def test_after_commit_error_is_not_reported_as_abort(
     shop: Shop, client: Client, bank: SqliteBank, engines: Any, name: str
 ) -> None:
-    make = shop.sessions(client, engines, twophase=name == "commit_twophase")
+    make = shop.sessions(client, engines)
 
     def refuse(*_: Any) -> None:
         event.remove(target, name, refuse)

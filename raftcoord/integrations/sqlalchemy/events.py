@@ -1,8 +1,8 @@
-"""Delays the application's listeners for the end of a joined transaction until its caller has ended.
+"""Fires the two-phase events of branches, and delays a joined session's last events until its caller has ended.
 
-SQLAlchemy treats the prepare as the commit. raftcoord's own listeners run then, and the others run in a hook. They
-receive the request's session, which is usually closed by then. If the session has begun other work, they receive a
-substitute with the request's ``info``.
+In a joined transaction, SQLAlchemy treats the prepare as the commit. raftcoord's own listeners run then, and the others
+run in a hook. They receive the request's session, which is usually closed by then. If the session has begun other work,
+they receive a substitute with the request's ``info``.
 """
 
 from __future__ import annotations
@@ -15,13 +15,45 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
 
-from sqlalchemy import orm
+from sqlalchemy import Connection, orm
 
 from raftcoord._internal import user_code
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.integrations.sqlalchemy import internals
 
 _DELAYED_EVENTS: Final = ("after_commit", "after_rollback", "after_transaction_end", "after_soft_rollback")
+
+
+class TwoPhaseEvents:
+    """Fires the two-phase events for a session's branches. SQLAlchemy does that only with ``twophase=True``."""
+
+    def __init__(self) -> None:
+        self._open: dict[Connection, tuple[object, bool]] = {}
+        """The xid of each branch that has not ended, and whether it is prepared."""
+
+    def begin(self, connection: Connection, xid: object) -> None:
+        internals.fire_connection_event(connection, "begin_twophase", xid)
+        self._open[connection] = xid, False
+
+    def prepare(self) -> None:
+        for connection, (xid, _) in list(self._open.items()):
+            internals.fire_connection_event(connection, "prepare_twophase", xid)
+            if connection not in self._open:  # a listener has rolled back
+                return
+            self._open[connection] = xid, True
+
+    def discard(self, connection: Connection) -> None:
+        if arguments := self._open.pop(connection, None):
+            internals.fire_connection_event(connection, "rollback_twophase", *arguments)
+
+    def end(self, name: str, finish: Callable[..., None], /, *args: Any, **options: Any) -> None:
+        """Fire the event ``name`` for the open branches, and then call ``finish``, even if a listener raises."""
+        try:
+            ended, self._open = self._open, {}
+            for connection, arguments in ended.items():
+                internals.fire_connection_event(connection, name, *arguments)
+        finally:
+            finish(*args, **options)
 
 
 class DelayedEvents:

@@ -185,6 +185,11 @@ def remove_connection(transaction: SessionTransaction, connection: Connection) -
 # -- connections
 
 
+def fire_connection_event(connection: Connection, name: str, *arguments: Any) -> None:
+    """Call the listeners of the connection, its engine and the Engine class."""
+    getattr(connection.dispatch, name)(connection, *arguments)
+
+
 def transactional_options(connection: Any) -> set[str]:
     """Return the names of the execution options that cannot change during a transaction."""
     return {name for name, each in connection.dialect.connection_characteristics.items() if each.transactional}
