@@ -15,6 +15,10 @@ from raftcoord.api.answers import Codec, Page, UnreadableAnswer
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import TicketState
 
+LOCK_INSIDE_ADVICE: Final = (
+    "If this lock is around a joined function of the same transaction, acquire it inside the function instead"
+)
+
 # -- fields -------------------------------------------------------------------------------------------------------
 
 
@@ -111,6 +115,9 @@ class LockRequest(NamedTuple):
     caller's display name, and ``flow`` identifies the waiting thread or task. If both programs set ``wounds``, the one
     that began earlier takes the lock from the other. ``is_transaction`` means that the lease is the txid of a
     transaction that the caller decides.
+
+    ``inside`` is the txid of the transaction in which a program requests the locks. Locks that are kept for that
+    transaction do not exclude the request. It requires cluster version 7.
     """
 
     lease: _Lease
@@ -123,6 +130,19 @@ class LockRequest(NamedTuple):
     timeout_ms: Annotated[int, fields.TIMEOUT_MS]
     wounds: Annotated[bool, _make_flag_field("wounds")] = False
     is_transaction: Annotated[bool, _make_flag_field("is_transaction")] = False
+    inside: Annotated[str | None, fields.optional(fields.IDENTITY)] = None
+
+
+class KeepLockRequest(NamedTuple):
+    """Declare that the caller has finished with a held ticket, and keeps it only for the txid ``transaction``.
+
+    That transaction can then acquire the locks again. The caller must still renew and release the ticket. This request
+    requires cluster version 7.
+    """
+
+    lease: _Lease
+    number: Annotated[int, _TICKET_NUMBER_FIELD]
+    transaction: Annotated[str, fields.IDENTITY]
 
 
 class UnlockRequest(NamedTuple):

@@ -33,7 +33,17 @@ from raftcoord.api.locks import LockAnswer, validate_lock_names
 from raftcoord.client.transport.runtime import ForkGuard
 from raftcoord.client.txn.joined.locks import LockUse
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
-from raftcoord.errors import Deadlock, LocalProtocolError, LockLost, NotLocked, Overloaded, RaftcoordError, Unavailable
+from raftcoord.client.unmarked_locks import MarkSupport, must_hand_over, reuse_kept
+from raftcoord.errors import (
+    Deadlock,
+    LocalProtocolError,
+    LockLost,
+    NotLocked,
+    NotYet,
+    Overloaded,
+    RaftcoordError,
+    Unavailable,
+)
 from raftcoord.types import TicketState
 
 TTL_S: Final = 10.0
@@ -44,6 +54,13 @@ _RELEASE_TIMEOUT_S: Final = 2.0
 
 _CLOSE_TIMEOUT_S: Final = 1.0
 """How long closing a client waits for the cluster to clear its unused tickets (s)."""
+
+_MARK_RETRY_S: Final = 0.1
+
+_JOINED_DEADLOCK_ADVICE: Final = (
+    "a joined function keeps its locks until its caller's transaction ends, so acquire them together with "
+    "client.locks([...]), or in the same order everywhere. If you need a lock exclusively, do not take it shared first"
+)
 
 _log: Final = logging.getLogger("raftcoord.client")
 
@@ -68,8 +85,8 @@ class AsyncLock:
         self._until = 0.0
         self._why = ""
         self._pid = os.getpid()
-        self._ticket_names, self._is_ticket_shared = frozenset(self.names), shared
-        """The names and mode of the ticket, which can differ from those of this object; see ``_reuse_kept``."""
+        self._is_ticket_shared = shared
+        """The mode of the ticket, which can differ from that of this object; see ``reuse_kept``."""
         self._flow: LockOwner
         self._use: LockUse
         self._loop: asyncio.AbstractEventLoop
@@ -120,58 +137,34 @@ class AsyncLock:
         return await self._acquire(flow, LockUse(self.names, flow))
 
     async def _acquire(self, flow: LockOwner, use: LockUse) -> Self:
+        started = self._locking.now()
         try:
+            if use.txid is not None and not await self._locking.marks.check(self._timeout):
+                use.txid = None
             if self._number:
                 raise LocalProtocolError(
                     f"this lock object is already holding or acquiring {', '.join(self.names)}; create another lock "
                     "object with client.lock()"
                 )
-            self._use = use
-            self._ticket_names, self._is_ticket_shared = frozenset(self.names), self._shared
+            self._use, self._is_ticket_shared, use.is_waiting = use, self._shared, True
             for finished in use.take_finished():
                 cast("AsyncLock", finished)._release_kept()
-            self._reuse_kept(cast("list[AsyncLock]", use.take_kept()))
-            return await self._request_ticket(flow)
-        except BaseException:
+            reuse_kept(self)
+            return await self._request_ticket(flow, started + self._timeout)
+        except BaseException as error:
             use.is_over = True
+            if isinstance(error, NotYet):  # the cluster may have been restored from a backup of an older version
+                self._locking.marks.is_confirmed = False
             raise
         finally:
-            use.is_waiting = False
-
-    def _reuse_kept(self, found: list[AsyncLock]) -> None:
-        """Use the overlapping locks that this joined function has held earlier. Releasing them could lose an update.
-
-        Only the missing names are then requested. If none is missing, this object takes over an earlier ticket.
-        """
-        for lost in [each for each in found if each.lost]:
-            found.remove(lost)
-            lost._release_kept()
-        if not found:
-            return
-        missing = self._ticket_names.difference(*(each._ticket_names for each in found))
-        is_upgrade = not self._shared and any(each._is_ticket_shared for each in found)
-        is_refused = is_upgrade or (not missing and found[0]._lease is not self._lease)
-        kept = None if is_refused or missing else found.pop(0)
-        self._ticket_names = self._use.names = missing if kept is None else kept._ticket_names
-        for each in found:
-            each._use.finish(each, False, waits=False)  # the transaction keeps it again
-        if is_refused:
-            raise LocalProtocolError(
-                f"this joined function keeps its earlier lock on {', '.join(self.names)} until its caller's commit, so "
-                "it cannot acquire it exclusively after shared, or with another ttl. Use the same options both times"
-            )
-        if kept is not None:
-            self._number, self._token, self._until, self._flow = kept._number, kept._token, kept._until, kept._flow
-            self._why, self._pid, self._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
-            self._lease.move_ticket(self._number, self)
+            use.is_waiting, use.waited_s = False, self._locking.now() - started
 
     def _release_kept(self) -> None:
         self._flow.reset()
         self._release_from_thread(waits=False)
 
-    async def _request_ticket(self, flow: LockOwner) -> Self:
+    async def _request_ticket(self, flow: LockOwner, deadline: float) -> Self:
         lease, now = self._lease, self._locking.now
-        deadline = now() + self._timeout
         while not self._token:
             self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
             self._number = number
@@ -189,9 +182,8 @@ class AsyncLock:
             await lease.release_ticket(number, flow)
             names = ", ".join(self.names)
             if answer.state == TicketState.DEADLOCK:
-                raise Deadlock(
-                    f"deadlock detected while waiting for {names}: {answer.why}; release your locks and try again"
-                )
+                advice = _JOINED_DEADLOCK_ADVICE if self._use.transactions else "release your locks and try again"
+                raise Deadlock(f"deadlock detected while waiting for {names}: {answer.why}; {advice}")
             if answer.state == TicketState.WAITING:
                 raise NotLocked(f"the lock {names} could not be acquired within {self._timeout:g} s: {answer.why}")
         return self
@@ -199,12 +191,14 @@ class AsyncLock:
     async def _wait_for_grant(self, flow: LockOwner, deadline: float) -> LockAnswer:
         """Long-poll until the ticket stops waiting or the deadline passes, and return its state."""
         lease, locking = self._lease, self._locking
-        names = tuple(name for name in self.names if name in self._ticket_names)
+        names = tuple(name for name in self.names if name in self._use.names)
         request = lease.id, self._number, names, self._shared, locking.program, flow.number, lease.ttl_ms
         while True:
             left = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000)
             try:
-                answer: LockAnswer = await locking.ask(operations.LOCK, *request, self._wound, False, timeout=left)
+                answer: LockAnswer = await locking.ask(
+                    operations.LOCK, *request, self._wound, False, self._use.txid, timeout=left
+                )
             except RaftcoordError:
                 lease.check_open()
                 raise
@@ -216,13 +210,57 @@ class AsyncLock:
         """Release the lock. Raises LockLost if another program may have acquired it."""
         if self._token:
             self._use.is_over = True
-            if self._use.transactions and not self.lost:
-                kept = copy.copy(self)  # the application can acquire this object again
-                kept._loop = asyncio.get_running_loop()
-                if self._use.keep(kept):
-                    self._lease.move_ticket(self._number, kept)
-                    self._number = self._token = 0
+            if self._use.transactions and not self.lost and await self._keep():
+                return
         await self._release_now()
+
+    async def _keep(self) -> bool:
+        """Pass the ticket to the joined transaction. Return False, without waiting, if it must be released instead."""
+        use, txid = self._use, self._use.joined_txid
+        use.is_marked = txid is not None and self._locking.marks.is_confirmed
+        use.tokens = {self._token}
+        kept = copy.copy(self)  # the application can acquire this object again
+        kept._loop = asyncio.get_running_loop()
+        if must_hand_over(use) or not use.keep(kept):
+            return False
+        self._lease.move_ticket(self._number, kept)
+        self._number = self._token = 0
+        for earlier in use.take_kept(kept._replaces):  # or a loop in the function would fill the lock's queue
+            if not earlier.lost:
+                use.tokens, earlier._use.tokens = use.tokens | earlier._use.tokens, set()
+            earlier._release_from_thread(waits=False)
+        if txid is not None:
+            marking = self._lease.start_task(kept._mark(txid))
+            try:
+                await asyncio.wait([marking], timeout=_RELEASE_TIMEOUT_S)
+            finally:
+                if not marking.done():  # the next request may have to wait for the mark, which is not a deadlock
+                    kept._flow.reset()
+        return True
+
+    def _replaces(self, earlier: AsyncLock) -> bool:
+        """Return whether this kept lock protects everything that ``earlier`` does, and for as long."""
+        return (
+            earlier is not self
+            and earlier._use.is_marked
+            and earlier._use.names <= self._use.names
+            and earlier._use.transactions == self._use.transactions
+            and earlier._lease is self._lease
+            and earlier._is_ticket_shared >= self._is_ticket_shared
+            and earlier._wound >= self._wound
+        )
+
+    async def _mark(self, txid: str) -> None:
+        """Mark this lock as kept for ``txid`` in the ledger. Retry for as long as the lock is held."""
+        number, locking = self._number, self._locking
+        while self.held and not self.lost:
+            try:
+                if await locking.marks.check(_RELEASE_TIMEOUT_S) and not self._use.is_reused:
+                    self._use.is_marked = True
+                    await locking.ask(operations.KEEP_LOCK, self._lease.id, number, txid, timeout=_RELEASE_TIMEOUT_S)
+                return
+            except RaftcoordError:
+                await asyncio.sleep(_MARK_RETRY_S)
 
     def _release_from_thread(self, *, waits: bool) -> None:
         """Release a lock that was kept for a joined transaction. If its event loop has ended, the lock expires."""
@@ -322,6 +360,7 @@ class _Lease:
         self._renewing: asyncio.Task[None] | None = None
         self._release_batch: _ReleaseBatch | None = None
         """The tickets that the next request releases."""
+        self._tasks: list[asyncio.Task[None]] = []
         self._is_closed = False
 
     def add_ticket(self, lock: AsyncLock) -> int:
@@ -339,6 +378,15 @@ class _Lease:
     def move_ticket(self, number: int, lock: AsyncLock) -> None:
         """Make ``lock`` the holder of the ticket."""
         self._locks[number] = lock
+
+    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Run ``work`` in the background, at most until the client is closed."""
+        task = asyncio.get_running_loop().create_task(work, name="mark a kept lock")
+        self._tasks.append(task)
+        task.add_done_callback(self._tasks.remove)
+        if self._is_closed:
+            task.cancel()
+        return task
 
     def iter_held_names(self, flow: LockOwner) -> Iterator[str]:
         """Yield the names of the locks that ``flow`` holds. This method is thread-safe."""
@@ -424,6 +472,8 @@ class _Lease:
         the lease expires.
         """
         renewing, self._is_closed = self._renewing, True
+        for task in self._tasks:
+            task.cancel()
         for number in [number for number, lock in self._locks.items() if not lock.held]:
             del self._locks[number]
             self._clear_orphaned_tickets()
@@ -434,7 +484,7 @@ class _Lease:
                 await asyncio.wait((renewing,), timeout=_CLOSE_TIMEOUT_S)
         finally:  # stop renewing even after a cancellation, or the locks would never expire
             renewing.cancel()
-            await asyncio.gather(renewing, return_exceptions=True)
+            await asyncio.gather(renewing, *self._tasks, return_exceptions=True)
 
     async def _run_renewal_loop(self) -> None:
         every_s, now = self.ttl_ms / 3000, self._locking.now
@@ -488,6 +538,7 @@ class ClientLocks:
     def __init__(self, ask: SendRequest, env: Env, program: str, on_use: Callable[[], None]) -> None:
         self._on_use = on_use
         self.ask = ask
+        self.marks: Final = MarkSupport(ask)
         self.env = env
         self.now: Final = env.steady_s
         self.program: Final = sanitize(program)[: limits.WHO_LENGTH_MAX].strip() or "client"
@@ -550,7 +601,7 @@ class Lock(ForkGuard):
     treats the acquiring thread as the holder.
 
     If the lock is held around a joined function or inside it, its release takes effect when the caller's transaction
-    has ended.
+    has ended. Until then, only that transaction can acquire it again.
     """
 
     def __init__(self, lock: AsyncLock, run: Callable[[_CoroutineFactory], Any]) -> None:

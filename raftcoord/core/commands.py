@@ -23,8 +23,9 @@ import msgpack
 
 from raftcoord.core.ledger import TABLES
 from raftcoord.core.tables.decisions import DECIDE_NUMBER, Decide
+from raftcoord.core.tables.locks import Acquire
 from raftcoord.core.tables.table import Command, unreadable_entry_error
-from raftcoord.core.tables.version import NEWEST, OLDEST
+from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, NEWEST, OLDEST
 from raftcoord.errors import LocalProtocolError, NotYet, check
 
 FORMAT: Final = 1
@@ -52,6 +53,8 @@ check(
 def check_version(command: Command, version: int) -> None:
     """Raise NotYet if ``command`` requires a higher cluster version than ``version``."""
     since = MIN_VERSION_BY_COMMAND.get(type(command), 0)
+    if type(command) is Acquire and command.txid is not None:
+        since = KEPT_LOCKS_VERSION
     if since > version:
         raise NotYet(
             f"this needs version {since} of the cluster, which has {version} so that nodes can go back to an earlier "

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.locks import LockAnswer
+from raftcoord.api.locks import LOCK_INSIDE_ADVICE, LockAnswer
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, LockTable, Ticket
 from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed
@@ -103,11 +103,17 @@ class LockQueue:
         return LockAnswer(ticket.number, TicketState(ticket.state), ticket.token, why)
 
     def _describe_blockers(self, ticket: Ticket) -> str:
-        holders = {
-            str(self._table.leases[each.lease]): name for name in ticket.names for each in self._table.holders(name)
-        }
-        held = [f"{name} is held by {who}" for who, name in holders.items()]
-        return "; ".join(held)[: limits.REASON_LENGTH_MAX] or "other requests are ahead of it"
+        holders, advice = dict[str, str](), ""
+        for name in ticket.names:
+            for each in self._table.holders(name):
+                who = str(self._table.leases[each.lease])
+                if not each.is_kept:
+                    holders[who] = name
+                elif each.txid != ticket.txid:
+                    holders[f"{who} until transaction {each.txid} ends"] = name
+                    advice = "" if ticket.txid else f". {LOCK_INSIDE_ADVICE}"
+        held = "; ".join(f"{name} is held by {who}" for who, name in holders.items())
+        return held[: limits.REASON_LENGTH_MAX - len(advice)] + advice or "other requests are ahead of it"
 
     def _wait(self, key: Key, until: float, answer: OnAnswer, is_gone: Callable[[], bool]) -> None:
         state = self.get_ticket_state(key)

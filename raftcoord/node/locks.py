@@ -14,6 +14,7 @@ from raftcoord._internal.env import Env
 from raftcoord.api.answers import Page
 from raftcoord.api.locks import (
     BreakLockRequest,
+    KeepLockRequest,
     ListLocksRequest,
     LockAnswer,
     LockRequest,
@@ -23,7 +24,18 @@ from raftcoord.api.locks import (
 )
 from raftcoord.core.outcome_queries import Propose, Query, abort_command, check_decidable, read_barrier
 from raftcoord.core.tables.decisions import Result
-from raftcoord.core.tables.locks import Acquire, Break, Expire, Lease, LockTable, Release, ReleaseResult, Renew, Ticket
+from raftcoord.core.tables.locks import (
+    Acquire,
+    Break,
+    Expire,
+    Keep,
+    Lease,
+    LockTable,
+    Release,
+    ReleaseResult,
+    Renew,
+    Ticket,
+)
 from raftcoord.core.tables.table import Command
 from raftcoord.errors import AbortCause, LocalProtocolError, NotKnown, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
@@ -70,13 +82,15 @@ class LockHandlers:
     # -- locking and unlocking ------------------------------------------------------------------------------------
 
     def lock(self, request: LockRequest, caller: Caller, answer: OnAnswer) -> None:
-        lease, number, names, shared, program, flow, ttl_ms, timeout_ms, wounds, is_transaction = request
+        lease, number, names, shared, program, flow, ttl_ms, timeout_ms, wounds, is_transaction, inside = request
         branches, now_ms = () if is_transaction else None, self._env.wall_ms()
         if is_transaction:
             if shared or wounds:
                 raise LocalProtocolError("the locks of a transaction are exclusive: leave out shared and wound")
+            if inside is not None:
+                raise LocalProtocolError("a transaction cannot take its locks inside another one: leave out inside")
             check_decidable(TxId.parse(lease), now_ms)  # it is aborted when its lease expires
-        command = Acquire(lease, number, program, ttl_ms, names, shared, flow, now_ms, wounds, branches)
+        command = Acquire(lease, number, program, ttl_ms, names, shared, flow, now_ms, wounds, branches, inside)
         self._queue.acquire(
             command,
             timeout_ms + limits.CLIENT_DEADLINE_SLACK_MS // 2,  # even a non-blocking request needs time to commit
@@ -84,6 +98,9 @@ class LockHandlers:
             lambda result: answer(_make_retryable(result)),
             lambda: caller.gone,
         )
+
+    def keep(self, request: KeepLockRequest, caller: Caller, answer: OnAnswer) -> None:
+        self._propose(Keep(*request), answer, lambda _: answer(None))
 
     def unlock(self, request: UnlockRequest, caller: Caller, answer: OnAnswer) -> None:
         def on_released(result: ReleaseResult) -> None:

@@ -16,7 +16,7 @@ from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
-from raftcoord.core.tables.locks import Acquire, Break, Expire, Release, Renew
+from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, Release, Renew
 from raftcoord.core.tables.lost_range import RecordLostOutcome
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
@@ -51,6 +51,8 @@ commands: st.SearchStrategy[Command] = st.one_of(
     st.builds(RaiseVersion, st.integers(0, NEWEST)),
     st.builds(AuditEntry, txids, texts, texts, texts),
     st.builds(Acquire, identities, times, texts, times, branches, st.booleans(), times, times),
+    st.builds(Acquire, identities, times, texts, times, branches, st.booleans(), times, times, txid=identities),
+    st.builds(Keep, identities, times, identities),
     st.builds(Release, identities, numbers),
     st.builds(Renew, identities, times, numbers),
     st.builds(Expire, st.lists(st.tuples(identities, times), max_size=4).map(tuple)),
@@ -90,6 +92,7 @@ def test_command_type_codes_are_stable() -> None:
         (23, Expire),
         (24, Break),
         (25, SetTicketKeys),
+        (26, Keep),
     ]
     assert msgpack.packb(FORMAT) == b"\x01"
 

@@ -9,14 +9,16 @@ from typing import Any
 import pytest
 
 from raftcoord import limits
+from raftcoord.core.commands import check_version
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon
-from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
+from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import LostRange, RecordLostOutcome
 from raftcoord.core.tables.table import Command, TableContent
 from raftcoord.core.tables.version import NEWEST, RaiseVersion
-from raftcoord.tools.sim.models import LedgerModel
+from raftcoord.errors import NotYet
+from raftcoord.tools.sim.models import LedgerModel, LocksModel
 from raftcoord.types import TicketState, TxId, Verdict
 
 LEASES = [f"{number:032x}" for number in range(4)]
@@ -85,8 +87,22 @@ def a_command(rng: random.Random, table: LockTable, number: int) -> Command:
     return Break(rng.choice("abcd"), "ann has broken it", rng.choice((number, ANY, ANY)))
 
 
+def a_joined_command(rng: random.Random, table: LockTable, number: int) -> Command:
+    """Like ``a_command``, but most requests belong to one of three transactions, which keep their locks."""
+    txid, tickets = str(rng.choice(TXIDS[:3])), [each for each in table if each.token or rng.random() < 0.1]
+    if tickets and rng.random() < 0.3:
+        ticket = rng.choice(tickets)
+        return Keep(ticket.lease, ticket.number, ticket.txid if ticket.txid and rng.random() < 0.9 else txid)
+    command = a_command(rng, table, number)
+    if isinstance(command, Acquire) and rng.random() < 0.8:
+        flow = rng.choice((command.flow, 10 + number))
+        return command._replace(lease=rng.choice(LEASES), number=number, branches=None, txid=txid, flow=flow)
+    return command
+
+
+@pytest.mark.parametrize("generate", [a_command, a_joined_command])
 @pytest.mark.parametrize("seeds", [20, pytest.param(2000, marks=pytest.mark.nightly)])
-def test_lock_table_matches_model_across_restarts(seeds: int) -> None:
+def test_lock_table_matches_model_across_restarts(seeds: int, generate: Callable[..., Command]) -> None:
     """Both memory and stored rows must match. A ticket released before a flush leaves no row."""
     reached = set[int]()
     for seed in range(seeds):
@@ -98,10 +114,12 @@ def test_lock_table_matches_model_across_restarts(seeds: int) -> None:
         index = 1
         for number in range(1, 60):
             index += rng.random() < 0.6  # several commands in one entry
-            command = a_command(rng, ledger[LockTable], number)
+            command = generate(rng, ledger[LockTable], number)
             ledger.apply(command, 1, index)
             model.apply(command, 1, index)
             assert model.find_difference(ledger, ()) is None, (seed, number)
+            flows = {each.flow for each in ledger[LockTable] if each.state == TicketState.WAITING}
+            assert not any(map(model[LocksModel]._find_deadlock_cycle, flows)), (seed, number)
             reached |= {ticket.state for ticket in ledger[LockTable]}
             if rng.random() < 0.2 and (change := ledger.take_changes().get("locks")):
                 for key in change.deletes:
@@ -358,3 +376,55 @@ def test_invalid_lock_command_leaves_no_lease(nonsense: Acquire) -> None:
 def test_acquire_is_ignored_at_old_cluster_version() -> None:
     """At that version, node.db has no lock table."""
     assert Ledger().apply(acquire(1), 1, 5) == (False,)
+
+
+def inside(txid: TxId, number: int, *names: str, shared: bool = False) -> Acquire:
+    return acquire(number, *names, shared=shared, flow=number)._replace(txid=str(txid))
+
+
+def keep(txid: TxId, number: int) -> Keep:
+    return Keep(LEASES[0], number, str(txid))
+
+
+def in_state(ledger: Ledger, state: TicketState) -> list[int]:
+    return [ticket.number for ticket in ledger[LockTable] if ticket.state == state]
+
+
+def test_kept_lock_admits_its_transaction_one_block_at_a_time() -> None:
+    ledger = played(inside(T, 1), inside(U, 2), inside(T, 3), inside(T, 4))
+    for command, holders in (
+        (keep(T, 3), [1]),
+        (keep(T, 1), [1, 3]),
+        (keep(U, 1), [1, 3]),
+        (Release(LEASES[0], (1,)), [3]),
+        (keep(T, 3), [3, 4]),
+        (Release(LEASES[0], (3, 4)), [2]),
+    ):
+        assert in_state(played(command, ledger=ledger), TicketState.HELD) == holders, command
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        [inside(T, 1, "a"), inside(U, 2, "b"), keep(T, 1), keep(U, 2), inside(T, 3, "b"), inside(U, 9, "a")],
+        [inside(T, 1, "a"), inside(U, 2, "b"), inside(T, 3, "b"), inside(U, 9, "a"), keep(T, 1), keep(U, 2)],
+        [inside(T, 1, shared=True), inside(U, 2, shared=True), keep(T, 1), keep(U, 2), inside(T, 3), inside(U, 9)],
+        [
+            *(inside(T, 1, "a"), inside(T, 2, "b"), keep(T, 1), keep(T, 2), inside(U, 3, "a", "b")),
+            *(inside(T, 4, "a"), inside(T, 9, "a"), Release(LEASES[0], (1,))),
+        ],
+    ],
+    ids=["request", "mark", "shared then exclusive", "release"],
+)
+def test_deadlock_through_kept_locks_is_detected(commands: list[Command]) -> None:
+    assert in_state(played(*commands[:-1]), TicketState.DEADLOCK) == []
+    assert in_state(played(*commands), TicketState.DEADLOCK) == [9]
+
+
+def test_kept_locks_need_version_7() -> None:
+    ledger = played(RaiseVersion(6), acquire(1), ledger=Ledger())
+    for command in inside(T, 2), keep(T, 1):
+        assert ledger.apply(command, 1, 9) == (False,)
+        with pytest.raises(NotYet):
+            check_version(command, 6)
+    assert in_state(played(RaiseVersion(7), inside(T, 2), keep(T, 1), ledger=ledger), TicketState.HELD) == [1, 2]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import sqlite3
 from pathlib import Path
 from typing import Any
@@ -51,7 +52,8 @@ def main() -> None:
         with client.transaction(timeout=60) as tx:
             tx.http("stock", post)
             assert amounts() == (9, 9)
-            with contextlib.suppress(NotLocked), client.lock("item", timeout=0.05):
+            with contextlib.suppress(NotLocked):
+                contextvars.Context().run(client.lock("item", timeout=0.05).acquire)  # outside the transaction
                 raise AssertionError("the lock was released before the commit")
         with client.lock("item", timeout=60):
             assert amounts() == (8, 8)

@@ -5,7 +5,9 @@ import subprocess
 import sys
 import warnings
 from collections.abc import AsyncIterator, Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Annotated, Any
@@ -14,8 +16,10 @@ import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import event
 
-from raftcoord import COMMIT, Deadlock, Declined, LocalProtocolError, NotLocked, Refused
+from raftcoord import COMMIT, Aborted, Deadlock, Declined, NotLocked, Refused, Unavailable
+from raftcoord.api.operations import KEEP_LOCK, LOCKS
 from raftcoord.client.txn.joined.shared import get_join_state
+from raftcoord.client.txn.nesting import open_block
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations.sqlalchemy import JoinTicket
 from tests.services.orm import Services, services, spend, started
@@ -102,6 +106,8 @@ def serve(session: Any, view: Callable[[Any], Any]) -> Callable[..., Any]:
 
 
 def is_locked(services: Services, name: str = "alice", timeout: float = 0.05) -> bool:
+    """Request the lock in this thread, but outside its transaction."""
+    token = open_block.set(None)
     try:
         with services.client.lock(name, timeout=timeout):
             return False
@@ -109,6 +115,8 @@ def is_locked(services: Services, name: str = "alice", timeout: float = 0.05) ->
         raise
     except NotLocked:
         return True
+    finally:
+        open_block.reset(token)
 
 
 def wait_for_hooks(services: Services) -> None:
@@ -160,9 +168,59 @@ def test_function_can_acquire_its_lock_again(services: Services) -> None:
 
     tokens: list[int] = []
     with checkout(services, serve(services.sessions("stock")(), view)):
-        assert tokens[0] == tokens[1] < tokens[2]
+        assert tokens[0] < tokens[1] < tokens[2]
         assert is_locked(services)
     assert not is_locked(services, timeout=60)
+
+
+def test_lock_in_a_loop_does_not_fill_its_queue(services: Services) -> None:
+    def view(session: Any) -> None:
+        for shared in [False] * 5 + [True] * 5:
+            with services.client.lock("loop", shared=shared):
+                pass
+
+    with checkout(services, serve(services.sessions("stock")(), view)):
+        until(lambda: [row.shared for row in services.client.ask(LOCKS, 100, "loop").rows] == [False, True])
+
+
+def test_callers_session_can_acquire_the_kept_lock(services: Services) -> None:
+    locked = contextmanager(hold)(services.client.lock("alice"))
+    with services.order() as order:
+        order.http("stock", serve(services.sessions("stock")(), locked(spend)))
+        with services.client.lock("alice"):
+            pass
+        assert is_locked(services)
+    assert services.spent() == {"orders": 1, "stock": 1}
+
+
+def test_lost_mark_is_sent_again(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mark fails until the function's next request is waiting, as during a long election."""
+
+    async def lose_mark(operation: Any, *args: Any, **options: Any) -> Any:
+        if operation is KEEP_LOCK and not sent and len((await ask(LOCKS, 100, "marked")).rows) < 2:
+            raise Unavailable("no leader")
+        sent.extend([operation] if operation is KEEP_LOCK else [])
+        return await ask(operation, *args, **options)
+
+    ask, sent = services.client._locking.ask, list[object]()
+    monkeypatch.setattr(services.client._locking, "ask", lose_mark)
+    view = contextmanager(hold)(services.client.lock("marked", timeout=30))(spend)
+    with checkout(services, serve(services.sessions("stock")(), lambda session: [view(session), view(session)])):
+        pass
+    assert services.spent() == {"stock": 2}
+
+
+def test_service_logs_remedy_if_caller_times_out_before_lock(services: Services, caplog: Any) -> None:
+    def around(name: str, headers: dict[str, str]) -> Any:
+        with services.client.lock("twice", timeout=60):
+            return serve(services.sessions(name)(), spend)(headers)
+
+    with services.client.transaction(timeout=60) as tx:  # this waits for the resolver
+        tx.http("stock", partial(around, "stock"))
+    with ThreadPoolExecutor() as threads, suppress(Aborted, TimeoutError), services.client.transaction(timeout=3) as tx:
+        for name in "stock", "points":
+            tx.http(name, lambda name, headers: threads.submit(around, name, headers).result(2), name)
+    assert "acquire it inside the function" in caplog.text
 
 
 def test_overlapping_lock_keeps_all_earlier_names(services: Services) -> None:
@@ -172,7 +230,7 @@ def test_overlapping_lock_keeps_all_earlier_names(services: Services) -> None:
         for name in ("alice", "bob"):
             with services.client.lock(name, timeout=1):
                 pass
-        with pytest.raises(LocalProtocolError, match="same options"), services.client.lock("bob", ttl=59):
+        with services.client.lock("bob", ttl=59):
             pass
         with services.client.locks(["bob", "carol"], timeout=1):
             pass

@@ -77,6 +77,11 @@ class TransactionBlock:
         return self._coordinator.txid
 
     @property
+    def _lock_txid(self) -> str:
+        """The txid for lock requests. The program does not see it, so a one-phase commit remains possible."""
+        return str(self._coordinator._txid)
+
+    @property
     def outcome(self) -> Outcome | None:
         """The recorded outcome, or None if the block has not ended or the cluster did not need to record one."""
         return self._coordinator.outcome
@@ -165,7 +170,8 @@ class TransactionBlock:
 
     async def _fence(self, branch: str, lock: HeldLocks | None) -> None:
         async with self._operations.turn:
-            await self._coordinator.fence(branch, lock)
+            kept_tokens = () if self._joined_locks is None else self._joined_locks.list_kept_tokens()
+            await self._coordinator.fence(branch, lock, kept_tokens)
 
     async def _commit(self) -> None:
         """Commit the transaction. If ``_resolves_doubt`` is set, resolve an InDoubt error to get the real outcome."""
@@ -241,7 +247,7 @@ class TransactionBlock:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
         self._token = open_block.set(ref(self))
         if self._request is not None and self._request.join is not None:
-            self._joined_locks = JoinedLocks()
+            self._joined_locks = JoinedLocks(self._lock_txid, self._request.join.ticket.left_ms / 1000)
 
     def _unset_as_current(self) -> None:
         token, self._token = self._token, None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from typing import Final
 
 from raftcoord.client.txn.branches import EnlistedBranch
@@ -27,11 +28,14 @@ class Fences:
         self._schemas: dict[EnlistedBranch, str] = {}
         """The fence table's schema, keyed by branch."""
 
-    async def check_fence(self, branch: EnlistedBranch, lock: str, token: int) -> None:
-        """Check and store a lock's fencing token, once per transaction. Raises LockLost or one of BRANCH_ERRORS."""
+    async def check_fence(self, branch: EnlistedBranch, lock: str, token: int, kept_tokens: Collection[int]) -> None:
+        """Check and store a lock's fencing token, once per transaction. Raises LockLost or one of BRANCH_ERRORS.
+
+        ``kept_tokens`` belong to a joined function's earlier locks. These are still held, so their fences stay valid.
+        """
         passed = self._tokens.setdefault(branch, {})
         if lock in passed:
-            if passed[lock] != token:
+            if passed[lock] != token and passed[lock] not in kept_tokens:
                 raise LockLost(f"the lock {lock!r} was released or lost after this transaction called fence()")
             return
         passed[lock] = token

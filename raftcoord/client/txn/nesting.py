@@ -1,4 +1,4 @@
-"""The warning for accidentally nested transactions. The clients import it without loading the database modules."""
+"""The current block, and the warning for nested transactions. Importing this loads no database module."""
 
 from __future__ import annotations
 
@@ -12,6 +12,9 @@ class _Block(Protocol):
     _owner: object
 
     @property
+    def _lock_txid(self) -> str: ...
+
+    @property
     def is_over(self) -> bool: ...
 
 
@@ -20,6 +23,13 @@ open_block: Final[ContextVar[ref[_Block] | None]] = ContextVar("raftcoord_open_b
 
 A task started inside a block keeps this value even after the block ends.
 """
+
+
+def get_open_txid() -> str | None:
+    """Return the txid of the current thread's or task's open block, for a lock request."""
+    found = open_block.get()
+    block = None if found is None else found()
+    return None if block is None or block.is_over else block._lock_txid
 
 
 def warn_if_nested(client: object, method: str) -> None:

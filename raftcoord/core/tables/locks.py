@@ -3,12 +3,16 @@
 A program that locks has a lease, which it renews while it runs. To lock one or more names, exclusive or shared, it
 takes a ticket. All tickets have one order, which is that of the log:
 
-    held      a ticket gets all its locks at the same time, as soon as no earlier ticket conflicts with it. Nobody
-              is overtaken
+    held      a ticket gets all its locks at the same time, as soon as no earlier ticket conflicts with it
+    kept      a joined service has left its ``with`` block, and holds the ticket until its caller's transaction ends
+              (Keep). A request with that txid then passes the ticket and the lock's waiters, which wait for the
+              transaction anyway. Every other holder still excludes the request, so blocks never overlap. The request
+              has its own lease and token, and excludes the waiters even after the kept ticket has ended
     token     the fencing token: the number of the moment at which the ticket got its locks. Numbers are log indices, or
               larger where one entry needs several, so the next holder of a lock always has a larger token
     deadlock  a flow (one thread or task of a program) waits for the flows whose tickets are before its own. If they
-              also wait for it, the flow that began last loses its place, and the others continue
+              also wait for it, the flow that began last loses its place, and the others continue. A flow that waits
+              for a kept ticket also waits for every waiting request of that transaction
     lost      when a lease ends, all its tickets end. The leader proposes that (Expire) if the lease was not renewed in
               time (node/locks.py). The command names the last renewal that the leader has applied, so a later
               renewal wins
@@ -29,9 +33,10 @@ release or a repeated command.
 
 from __future__ import annotations
 
-from bisect import bisect_left
+from bisect import bisect_left, insort
 from collections.abc import Callable, Iterable, Iterator
-from typing import Any, ClassVar, Final, NamedTuple, Self
+from itertools import chain
+from typing import Any, ClassVar, Final, NamedTuple, Self, TypeVar
 
 from raftcoord import limits
 from raftcoord.core.tables.damages import Settle
@@ -54,9 +59,11 @@ from raftcoord.core.tables.table import (
     make_keyed_row_format,
     out_of_bounds_message,
 )
-from raftcoord.core.tables.version import ClusterVersion
+from raftcoord.core.tables.version import KEPT_LOCKS_VERSION, ClusterVersion
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import State, TicketState, TxId, Verdict, is_identity
+
+K = TypeVar("K", int, str)
 
 
 class Lease(NamedTuple):
@@ -89,6 +96,8 @@ class Ticket(NamedTuple):
         token: The fencing token, or 0 if the locks are not held.
         why: The reason, if the locks were lost.
         wounds: See Acquire.
+        txid: The transaction in which the locks were requested, or for which they are kept, or "".
+        is_kept: See Keep.
     """
 
     lease: str
@@ -102,6 +111,8 @@ class Ticket(NamedTuple):
     state: int = TicketState.WAITING
     why: str = ""
     wounds: bool = False
+    txid: str = ""
+    is_kept: bool = False
 
 
 # -- the commands -------------------------------------------------------------------------------------------------
@@ -114,6 +125,8 @@ class Acquire(NamedTuple):
     ticket preempts younger conflicting tickets that also set this flag. See Lease for ``branches``.
 
     For a transaction, ``number`` identifies the coordinator, so that a second coordinator of the same txid is rejected.
+
+    ``txid`` is the transaction inside which a program requests the locks. It requires KEPT_LOCKS_VERSION.
     """
 
     lease: str
@@ -126,10 +139,13 @@ class Acquire(NamedTuple):
     at_ms: int
     wounds: bool = False
     branches: tuple[str, ...] | None = None
+    txid: str | None = None
 
     @property
     def is_valid(self) -> bool:
         """Whether the request is well-formed. Nodes never propose an invalid one, and applying one has no effect."""
+        if self.txid is not None and (self.branches is not None or not is_identity(self.txid)):
+            return False
         is_lease = is_identity(self.lease) and (self.branches is None or self._is_valid_for_transaction)
         return is_lease and 0 < self.number < 1 << 63 and self.flow > 0 and 0 < len(self.names) == len(set(self.names))
 
@@ -167,13 +183,13 @@ class Acquire(NamedTuple):
                 int(flow),
                 int(at_ms),
                 bool(),
-                *branches,
-            ) if (
-                are_strings(names)
-                and bool not in map(type, (number, ttl_ms, flow, at_ms))
-                and (not branches or (len(branches) == 1 and are_strings(branches[0])))
-            ):
-                return cls(*row[1:])
+                *optional,
+            ) if are_strings(names) and bool not in map(type, (number, ttl_ms, flow, at_ms)):
+                match optional:
+                    case [] | [None, str()]:
+                        return cls(*row[1:])
+                    case [branches] | [branches, str()] if are_strings(branches):
+                        return cls(*row[1:])
         return None
 
 
@@ -182,6 +198,27 @@ def _is_txid(lease: str) -> bool:
         return bool(TxId.parse(lease))
     except LocalProtocolError:
         return False
+
+
+class Keep(NamedTuple):
+    """Mark a held ticket as kept: its program has finished with the locks, and holds them only for ``txid``.
+
+    The mark is permanent, so a repeated or delayed command is harmless.
+    """
+
+    lease: str
+    number: int
+    txid: str
+
+    def bounds_error(self, horizon_ms_max: int) -> str:
+        return "" if is_identity(self.lease) and is_identity(self.txid) else out_of_bounds_message(self)
+
+    @classmethod
+    def read(cls, row: tuple[Any, ...]) -> Self | None:
+        match row:
+            case (_, str(lease), int(number), str(txid)) if type(number) is int:
+                return cls(lease, number, txid)
+        return None
 
 
 class Release(NamedTuple):
@@ -285,52 +322,78 @@ def _is_int_tuple(values: Any) -> bool:
 
 
 class _LockQueue:
-    """The holders and waiters of one lock, as sorted lists of their tickets' ``since`` values.
+    """The holders and waiters of one lock. Tickets are stored and returned as their ``since`` values."""
 
-    The methods take and return tickets as ``since`` values.
-    """
-
-    __slots__ = ("exclusive", "shared")
+    __slots__ = ("exclusive", "held_exclusive", "held_shared", "kept", "shared")
 
     def __init__(self) -> None:
+        # The waiters and the holders, each sorted. A holder can be later than a waiter that it has passed.
         self.exclusive: list[int] = []
         self.shared: list[int] = []
+        self.held_exclusive: list[int] = []
+        self.held_shared: list[int] = []
+        self.kept: dict[str, list[int]] = {}  # the holders that are kept, by txid
 
     def __len__(self) -> int:
-        return len(self.exclusive) + len(self.shared)
+        return len(self.exclusive) + len(self.shared) + len(self.held_exclusive) + len(self.held_shared)
 
-    def add(self, since: int, shared: bool) -> None:
-        """Append a ticket. Its ``since`` must be the largest so far."""
-        (self.shared if shared else self.exclusive).append(since)
+    def _get_list(self, ticket: Ticket) -> list[int]:
+        if ticket.token:
+            return self.held_shared if ticket.shared else self.held_exclusive
+        return self.shared if ticket.shared else self.exclusive
 
-    def remove(self, since: int, shared: bool) -> None:
-        tickets = self.shared if shared else self.exclusive
-        del tickets[bisect_left(tickets, since)]
+    def add(self, ticket: Ticket) -> None:
+        insort(self._get_list(ticket), ticket.since)
+        if ticket.is_kept:
+            _add_to_index(self.kept, ticket.txid, ticket.since)
 
-    def is_free_for(self, since: int, shared: bool) -> bool:
-        """Return whether no earlier ticket in the queue conflicts with ticket ``since``."""
-        if self.exclusive and self.exclusive[0] < since:
-            return False
-        return shared or not self.shared or self.shared[0] > since
+    def remove(self, ticket: Ticket) -> None:
+        tickets = self._get_list(ticket)
+        del tickets[bisect_left(tickets, ticket.since)]
+        if ticket.is_kept:
+            _remove_from_index(self.kept, ticket.txid, ticket.since)
 
-    def has_later_conflict(self, since: int, shared: bool) -> bool:
-        """Return whether a later ticket in the queue conflicts with ticket ``since``."""
-        return self.exclusive[-1:] > [since] or (not shared and self.shared[-1:] > [since])
+    def may_block_waiter(self, ticket: Ticket) -> bool:
+        """Return whether a conflicting waiter is behind ``ticket``."""
+        since = 0 if ticket.token else ticket.since
+        return self.exclusive[-1:] > [since] or (not ticket.shared and self.shared[-1:] > [since])
 
-    def unblocked_tickets(self) -> list[int]:
-        """Return the tickets that conflict with no earlier one."""
+    def first_waiters(self) -> list[int]:
+        """Return the waiters that conflict with no earlier waiter."""
         if not self.exclusive:
             return self.shared
         return self.shared[: bisect_left(self.shared, self.exclusive[0])] or self.exclusive[:1]
 
-    def direct_blockers(self, since: int, shared: bool) -> list[int]:
-        """Return the nearest earlier tickets that conflict with ticket ``since``."""
-        at = bisect_left(self.exclusive, since)
-        last = self.exclusive[at - 1 : at] if at else []
-        if shared:
-            return last
-        run = self.shared[bisect_left(self.shared, last[0]) if last else 0 : bisect_left(self.shared, since)]
-        return run or last
+    def blockers(self, waiter: Ticket, tickets: dict[int, Ticket], *, nearest: bool) -> Iterator[int]:
+        """Yield the tickets that ``waiter`` waits for. ``nearest`` omits those that block a yielded waiter too."""
+        own = self.kept.get(waiter.txid, ())
+        if not own:
+            covered = 0
+            for at in reversed(range(bisect_left(self.exclusive, waiter.since))):
+                yield (since := self.exclusive[at])
+                if nearest and tickets[since].txid not in self.kept:  # it waits for all holders and earlier waiters
+                    covered = since
+                    break
+            if not waiter.shared:
+                yield from self.shared[bisect_left(self.shared, covered) : bisect_left(self.shared, waiter.since)]
+            if covered:
+                return
+        for since in chain(self.held_exclusive, () if waiter.shared else self.held_shared):
+            if since not in own:
+                yield since
+
+
+def _add_to_index(index: dict[K, list[int]], key: K, since: int) -> None:
+    """Add a ticket to the sorted list of ``key``. The flow 0 and the empty txid are not indexed."""
+    if key:
+        insort(index.setdefault(key, []), since)
+
+
+def _remove_from_index(index: dict[K, list[int]], key: K, since: int) -> None:
+    if key:
+        index[key].remove(since)
+        if not index[key]:
+            del index[key]
 
 
 # -- the table ----------------------------------------------------------------------------------------------------
@@ -347,7 +410,7 @@ def _encode_key(key: tuple[str, int]) -> tuple[bytes, ...]:
 def _encode_item(item: Lease | Ticket) -> tuple[tuple[bytes, ...], tuple[Any, ...]]:
     if isinstance(item, Lease):
         return _encode_key((item.id, 0)), item[1:] if item.branches is not None else item[1:-1]
-    return _encode_key((item.lease, item.number)), item[2:]
+    return _encode_key((item.lease, item.number)), item[2:] if item.txid else item[2:-2]  # as in format 6
 
 
 def _decode_item(lease: bytes, number: bytes, fields: tuple[Any, ...]) -> Lease | Ticket:
@@ -382,6 +445,8 @@ class LockTable(Table):
         self._tickets: dict[int, Ticket] = {}  # by ``since``
         self._by_lease: dict[str, dict[int, int]] = {}  # lease -> number -> since
         self._by_flow: dict[int, list[int]] = {}
+        self._waiting_by_flow: dict[int, list[int]] = {}
+        self._by_txid: dict[str, list[int]] = {}
         self._queues: dict[str, _LockQueue] = {}
         self._unstored: set[tuple[str, int]] = set()
         for item in stored.rows:
@@ -409,15 +474,14 @@ class LockTable(Table):
         return None if since is None else self._tickets[since]
 
     def queue(self, name: str) -> list[Ticket]:
-        """Return the tickets that hold the lock ``name`` or wait for it, in order."""
-        queue = self._queues.get(name)
-        return [] if queue is None else [self._tickets[since] for since in sorted(queue.exclusive + queue.shared)]
+        """Return the tickets that hold the lock ``name``, and then those that wait for it, in order."""
+        queue = self._queues.get(name, _LockQueue())
+        return self.holders(name) + [self._tickets[since] for since in sorted(queue.exclusive + queue.shared)]
 
     def holders(self, name: str) -> list[Ticket]:
         """Return the tickets that hold the lock ``name``."""
-        queue = self._queues.get(name)
-        first = [] if queue is None else [self._tickets[since] for since in queue.unblocked_tickets()]
-        return [ticket for ticket in first if ticket.token]
+        queue = self._queues.get(name, _LockQueue())
+        return [self._tickets[since] for since in sorted(queue.held_exclusive + queue.held_shared)]
 
     def capacity_error(self, command: Acquire) -> str:
         """Return an error message if the request would exceed a limit, else ""."""
@@ -435,27 +499,37 @@ class LockTable(Table):
     # -- the rules ------------------------------------------------------------------------------------------------
 
     def _acquire(self, command: Acquire, term: int, index: int) -> ApplyResult:
-        lease, number, who, ttl_ms, names, shared, flow, at_ms, wounds, branches = command
+        lease, number, who, ttl_ms, names, shared, flow, at_ms, wounds, branches, txid = command
         if self.ticket(lease, number) is not None:
             return CHANGED
-        if self.ledger[ClusterVersion].number < self.rows.since or not command.is_valid or self.capacity_error(command):
+        needed = self.rows.since if txid is None else KEPT_LOCKS_VERSION
+        if self.ledger[ClusterVersion].number < needed or not command.is_valid or self.capacity_error(command):
             return UNCHANGED
         if not self._can_add_ticket(command):
             return UNCHANGED
         since = self._next_sequence_number(index)
         self._store_lease(Lease(lease, who, ttl_ms, since, branches))
-        ticket = Ticket(lease, number, names, shared, flow, at_ms, since, wounds=wounds)
+        ticket = Ticket(lease, number, names, shared, flow, at_ms, since, wounds=wounds, txid=txid or "")
         self._by_lease.setdefault(lease, {})[number] = since
         self._unstored.add((lease, number))
+        self._store_ticket(ticket)
         self._enqueue(ticket)
         if self._is_free(ticket):
             self._grant(ticket, since)
-        else:
-            self._store_ticket(ticket)
-            if wounds:
-                self._preempt_younger_tickets(ticket, index)
-            while flows := self._find_deadlock(flow):
-                self._end_deadlock(flows, index)
+        elif wounds:
+            self._preempt_younger_tickets(ticket, index)
+        self._end_deadlocks(flow, index)
+        return CHANGED
+
+    def _keep(self, command: Keep, term: int, index: int) -> ApplyResult:
+        ticket = self.ticket(command.lease, command.number) if self._program_lease(command.lease) else None
+        if ticket is None or not ticket.token or ticket.is_kept:
+            return UNCHANGED
+        if self.ledger[ClusterVersion].number < KEPT_LOCKS_VERSION or not is_identity(command.txid):
+            return UNCHANGED
+        kept = ticket._replace(txid=command.txid, is_kept=True)
+        self._replace_ticket(kept)
+        self._update_waiters([kept], index)
         return CHANGED
 
     def _can_add_ticket(self, command: Acquire) -> bool:
@@ -582,8 +656,7 @@ class LockTable(Table):
         The program can then request the same locks again without being reported as deadlocked.
         """
         if ticket.flow:
-            self._leave_flow(ticket)
-            self._store_ticket(ticket._replace(flow=0))
+            self._replace_ticket(ticket._replace(flow=0))
 
     # -- helpers --------------------------------------------------------------------------------------------------
 
@@ -625,47 +698,70 @@ class LockTable(Table):
     def _enqueue(self, ticket: Ticket) -> None:
         """Put the ticket into the queues of its locks."""
         for name in ticket.names:
-            self._queues.setdefault(name, _LockQueue()).add(ticket.since, ticket.shared)
-        if ticket.flow:
-            self._by_flow.setdefault(ticket.flow, []).append(ticket.since)
+            if name not in self._queues:
+                self._queues[name] = _LockQueue()
+            self._queues[name].add(ticket)
+        _add_to_index(self._by_flow, ticket.flow, ticket.since)
+        _add_to_index(self._by_txid, ticket.txid, ticket.since)
+        if not ticket.token:
+            _add_to_index(self._waiting_by_flow, ticket.flow, ticket.since)
 
-    def _leave_flow(self, ticket: Ticket) -> None:
-        flow = self._by_flow[ticket.flow]
-        flow.remove(ticket.since)
-        if not flow:
-            del self._by_flow[ticket.flow]
+    def _leave_queues(self, ticket: Ticket) -> None:
+        for name in ticket.names:
+            self._queues[name].remove(ticket)
+            if not self._queues[name]:
+                del self._queues[name]
+        _remove_from_index(self._by_flow, ticket.flow, ticket.since)
+        _remove_from_index(self._by_txid, ticket.txid, ticket.since)
+        if not ticket.token:
+            _remove_from_index(self._waiting_by_flow, ticket.flow, ticket.since)
+
+    def _replace_ticket(self, ticket: Ticket) -> None:
+        """Store the new state of a ticket that stays in its queues."""
+        self._leave_queues(self._tickets[ticket.since])
+        self._store_ticket(ticket)
+        self._enqueue(ticket)
+
+    def _blockers(self, waiter: Ticket, *, nearest: bool = True) -> Iterator[Ticket]:
+        for name in waiter.names:
+            for since in self._queues[name].blockers(waiter, self._tickets, nearest=nearest):
+                yield self._tickets[since]
 
     def _is_free(self, ticket: Ticket) -> bool:
-        return all(self._queues[name].is_free_for(ticket.since, ticket.shared) for name in ticket.names)
+        return next(self._blockers(ticket), None) is None
 
     def _grant(self, ticket: Ticket, token: int) -> None:
-        if (
-            ticket.flow and self.leases[ticket.lease].branches
-        ):  # its coordinator continues, even if the program waits for something else
-            self._leave_flow(ticket)
-            ticket = ticket._replace(flow=0)
-        self._store_ticket(ticket._replace(token=token, state=TicketState.HELD))
+        # The coordinator of a submitted transaction continues, even if the program waits for something else.
+        flow = 0 if self.leases[ticket.lease].branches else ticket.flow
+        self._replace_ticket(ticket._replace(flow=flow, token=token, state=TicketState.HELD))
         self._report_wait_ended(ticket)
 
     def _dequeue(self, tickets: list[Ticket], index: int) -> None:
         """Remove the tickets from their queues, and grant the locks to any waiters that this unblocks."""
-        left: set[str] = set()
-        for ticket in tickets:
-            if ticket.state > TicketState.HELD:
-                continue
-            if ticket.flow:
-                self._leave_flow(ticket)
-            for name in ticket.names:
-                queue = self._queues[name]
-                queue.remove(ticket.since, ticket.shared)
-                if not len(queue):
-                    del self._queues[name]
-            left.update(ticket.names)
-        next_ones = {since for name in left if name in self._queues for since in self._queues[name].unblocked_tickets()}
+        if queued := [ticket for ticket in tickets if ticket.state <= TicketState.HELD]:
+            for ticket in queued:
+                self._leave_queues(ticket)
+            self._update_waiters(queued, index)
+
+    def _update_waiters(self, changed: list[Ticket], index: int) -> None:
+        """Grant locks and end deadlocks after the tickets ``changed`` have left their queues or become kept."""
+        queues = {self._queues[name] for ticket in changed for name in ticket.names if name in self._queues}
+        next_ones = {since for queue in queues for since in queue.first_waiters()}
+        next_ones.update(self._waiting_in({txid for queue in queues for txid in queue.kept}))
+        granted = []
         for since in sorted(next_ones):
-            ticket = self._tickets[since]
-            if not ticket.token and self._is_free(ticket):
+            if self._is_free(ticket := self._tickets[since]):
                 self._grant(ticket, self._next_sequence_number(index))
+                granted.append(since)
+        # A cycle can close without a request: a new holder blocks the waiters that it has passed, a newly kept ticket
+        # makes others wait for its transaction, and after that ticket's end, the transaction's requests must queue.
+        for since in granted + self._waiting_in({ticket.txid for ticket in changed if ticket.is_kept}):
+            self._end_deadlocks(self._tickets[since].flow, index)
+
+    def _waiting_in(self, txids: set[str]) -> list[int]:
+        """Return the waiting requests of these transactions, in order."""
+        found = (since for txid in txids for since in self._by_txid.get(txid, ()))
+        return sorted(since for since in found if not self._tickets[since].token)
 
     def _end_tickets(self, lease: str, numbers: list[int], index: int) -> ApplyResult:
         """Delete the tickets and grant their locks to the next waiters."""
@@ -699,6 +795,10 @@ class LockTable(Table):
 
     # -- deadlock -------------------------------------------------------------------------------------------------
 
+    def _end_deadlocks(self, flow: int, index: int) -> None:
+        while flow in self._waiting_by_flow and (flows := self._find_deadlock(flow)):
+            self._end_deadlock(flows, index)
+
     def _find_deadlock(self, flow: int) -> set[int]:
         """Return the flows on a wait-for cycle through ``flow`` (including ``flow``), or an empty set."""
         if not any(self._blocks_others(self._tickets[since]) for since in self._by_flow.get(flow, ())):
@@ -721,19 +821,20 @@ class LockTable(Table):
         return flows
 
     def _blocks_others(self, ticket: Ticket) -> bool:
-        return any(self._queues[name].has_later_conflict(ticket.since, ticket.shared) for name in ticket.names)
+        """Return whether a request may wait for ``ticket``, or for a kept ticket whose transaction waits for it."""
+        related = () if ticket.token else map(self._tickets.__getitem__, self._by_txid.get(ticket.txid, ()))
+        blocking = (ticket, *(each for each in related if each.is_kept))
+        return any(self._queues[name].may_block_waiter(each) for each in blocking for name in each.names)
 
     def _blocking_flows(self, flow: int) -> Iterator[int]:
-        """Yield the flows whose tickets directly block a waiting ticket of ``flow``."""
-        for ticket in self._waiting_tickets(flow):
-            for name in ticket.names:
-                for since in self._queues[name].direct_blockers(ticket.since, ticket.shared):
-                    if other := self._tickets[since].flow:
-                        yield other
+        """Yield the flows that a waiting ticket of ``flow`` directly waits for."""
+        blockers = [other for ticket in self._waiting_tickets(flow) for other in self._blockers(ticket)]
+        yield from (other.flow for other in blockers if other.flow)
+        for since in self._waiting_in({other.txid for other in blockers if other.is_kept}):
+            yield self._tickets[since].flow
 
     def _waiting_tickets(self, flow: int) -> list[Ticket]:
-        tickets = [self._tickets[since] for since in self._by_flow[flow]]
-        return [ticket for ticket in tickets if not ticket.token]
+        return [self._tickets[since] for since in self._waiting_by_flow.get(flow, ())]
 
     def _end_deadlock(self, flows: set[int], index: int) -> None:
         """Break a deadlock by cancelling the youngest flow's waiting tickets.
@@ -752,13 +853,8 @@ class LockTable(Table):
         def flow_start(one: Ticket) -> int:
             return self._by_flow[one.flow][0] if one.flow else one.since
 
-        queues = [self._queues[name] for name in ticket.names]
-        before = {since for queue in queues for since in (*queue.exclusive, *queue.shared)} - {ticket.since}
-        later = [
-            other
-            for other in map(self._tickets.__getitem__, sorted(before))
-            if other.wounds and not (other.shared and ticket.shared) and flow_start(other) > flow_start(ticket)
-        ]
+        blockers = sorted(set(self._blockers(ticket, nearest=False)), key=lambda each: each.since)
+        later = [other for other in blockers if other.wounds and flow_start(other) > flow_start(ticket)]
         why = f"{self.leases[ticket.lease]} began earlier, and has taken it"[: limits.REASON_LENGTH_MAX]
         self._revoke(later, TicketState.WOUNDED, why, index)
 
@@ -768,6 +864,7 @@ class LockTable(Table):
         22: CommandKind(Renew, _renew),
         23: CommandKind(Expire, _expire),
         24: CommandKind(Break, _break_lock),
+        26: CommandKind(Keep, _keep, since=KEPT_LOCKS_VERSION),
     }
 
 

@@ -9,14 +9,19 @@ notification, an unresolved deadlock or a transaction that keeps its locks then 
 
 With wound-wait, a program can lose a lock to an older program and detect this only later. In that case only the tokens
 are compared.
+
+The programs also serve joined calls (kept_locks.py). A lock that they keep counts as held for all other transactions.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections import defaultdict
+from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from typing import Final, NamedTuple
+from contextvars import Context
+from typing import Any, Final, NamedTuple
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.locks import AsyncLock
@@ -24,6 +29,8 @@ from raftcoord.core.tables.locks import LockTable
 from raftcoord.errors import NotYet, RaftcoordError
 from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.invariants import InvariantChecker
+from raftcoord.tools.sim.kept_locks import Order
+from raftcoord.tools.sim.loop import Process
 from raftcoord.tools.sim.world import World
 
 NAMES: Final = ("a", "b", "c")
@@ -37,6 +44,13 @@ class _HeldLock(NamedTuple):
     shared: bool
     token: int
     wound: bool
+    txid: str = ""
+    is_kept: bool = False
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the lock was lost, or was replaced by a later one of its function."""
+        return self.lock.lost or not self.lock.held
 
 
 class LockPrograms:
@@ -47,8 +61,9 @@ class LockPrograms:
         self._invariants = invariants
         self._programs = [f"k{number}" for number in range(1, count + 1)]
         self._holding: list[_HeldLock] = []
-        self._newest = dict.fromkeys(NAMES, 0)
+        self._newest = defaultdict[str, int](int)
         """The highest fencing token among the exclusive holders that finished normally, keyed by lock name."""
+        self._services: dict[str, tuple[Process, AsyncClient]] = {}
         self._stopped = False
         self._unfinished: set[str] = set(self._programs)
         self.outcomes: dict[str, int] = {}
@@ -80,7 +95,7 @@ class LockPrograms:
 
     def _describe_holder(self, names: frozenset[str]) -> str:
         for each in self._holding:
-            if names & set(each.lock.names) and not each.wound and not each.lock.lost:
+            if names & set(each.lock.names) and not each.wound and not each.is_over:
                 return f"{each.program} has {each.lock}"
         return ""
 
@@ -88,6 +103,59 @@ class LockPrograms:
         process, client = self._world.client(name)
         rng = self._world.rng(f"{name} {self._world.machines[name].lives} locks")
         process.spawn(self._run_program(name, client, rng), "locks")
+        self._services[name] = process, client
+        if name in self._programs[:2]:
+            self._unfinished.add(caller := f"the order of {name}")
+            process.spawn(self._place_orders(caller, client, random.Random(rng.random())), "orders")
+
+    async def _place_orders(self, caller: str, client: AsyncClient, rng: random.Random) -> None:
+        while not self._stopped:
+            await asyncio.sleep(rng.expovariate(1 / _MEAN_INTERVAL_S))
+            if await Order(self, rng, is_final=False).run():
+                self.count_outcome("kept for an order")
+        while True:
+            with suppress(RaftcoordError):
+                await client.raise_version(timeout=1.0)
+                if await Order(self, rng, is_final=True).run():
+                    break
+            await asyncio.sleep(0.1)
+        self._unfinished.discard(caller)
+
+    def now(self) -> float:
+        """Return the simulated time, which is the same in all processes (s)."""
+        return self._world.loop.now
+
+    def call_service(self, serve: Callable[[str, AsyncClient], Coroutine[Any, Any, None]], rng: random.Random) -> None:
+        """Start ``serve`` in a random program."""
+        process, client = self._services[name := rng.choice(self._programs)]
+        Context().run(process.spawn, serve(name, client), "joined call")
+
+    async def work_in_transaction(self, name: str, lock: AsyncLock, txid: str, rng: random.Random) -> None:
+        """Run the block of a joined call's lock. It ends with a write, which a fence refuses only for a lost lock."""
+        holding = _HeldLock(name, lock, lock._shared, lock.token, False, txid)
+        self._check_acquisition(holding, max(self._newest[each] for each in lock.names))
+        if any(each.txid == txid and each.is_kept and each.lock.names == lock.names for each in self._holding):
+            self.count_outcome("acquired again")
+        self._holding.append(holding)
+        try:
+            if rng.random() < 0.02:
+                self.suspend_or_kill(name, rng)
+            await asyncio.sleep(rng.random() * 0.05)
+            if any(self._newest[each] > holding.token for each in lock.names):
+                self._invariants.require(lock.lost, "tokens grow", f"a fence refuses {name}, which has {lock}")
+                self.count_outcome("fenced")
+            elif not holding.shared:
+                self._newest.update(dict.fromkeys(lock.names, holding.token))
+        finally:
+            self._holding = [each for each in self._holding if each is not holding]
+
+    def add_kept(self, name: str, lock: AsyncLock, txid: str) -> None:
+        """Record that ``lock`` must exclude all transactions except ``txid``."""
+        self._holding.append(_HeldLock(name, lock, lock._shared, lock._token, False, txid, is_kept=True))
+
+    def remove_kept(self, locks: list[AsyncLock]) -> None:
+        """Record that the transaction no longer needs these locks."""
+        self._holding = [each for each in self._holding if each.lock not in locks]
 
     async def _run_program(self, name: str, client: AsyncClient, rng: random.Random) -> None:
         while not self._stopped:
@@ -110,10 +178,10 @@ class LockPrograms:
             async with client.lock(wanted[0], timeout=60.0, ttl=2.0):
                 await asyncio.sleep(0.01)
                 async with client.lock(wanted[1], timeout=60.0, ttl=2.0):
-                    self._count_outcome("both in the end")
+                    self.count_outcome("both in the end")
                     return True
         except RaftcoordError as error:
-            self._count_outcome(f"{type(error).__name__} in the end")
+            self.count_outcome(f"{type(error).__name__} in the end")
             if isinstance(error, NotYet):  # the cluster was bootstrapped with a node missing
                 with suppress(RaftcoordError):
                     await client.raise_version(timeout=1.0)
@@ -124,9 +192,9 @@ class LockPrograms:
         try:
             await work  # type: ignore[misc]
         except RaftcoordError as error:
-            self._count_outcome(type(error).__name__)
+            self.count_outcome(type(error).__name__)
 
-    def _count_outcome(self, what: str) -> None:
+    def count_outcome(self, what: str) -> None:
         self.outcomes[f"lock {what}"] = self.outcomes.get(f"lock {what}", 0) + 1
 
     async def _hold_random_locks(self, name: str, client: AsyncClient, rng: random.Random, *, inside: bool) -> None:
@@ -144,14 +212,14 @@ class LockPrograms:
                     await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=True))
                 fate = rng.random()
                 if fate < 0.1:
-                    self._suspend_or_kill(name, rng)
+                    self.suspend_or_kill(name, rng)
                     await asyncio.sleep(0.001)
                 elif fate < 0.15:
                     await asyncio.sleep(self._cut_off(name, rng) + 1.5 * ttl)
                 lock.check()
                 self._check_mutual_exclusion(holding)
                 self._newest.update({each: max(self._newest[each], holding.token) for each in names if not shared})
-                self._count_outcome("held")
+                self.count_outcome("held")
             finally:
                 self._holding = [each for each in self._holding if each is not holding]
 
@@ -177,6 +245,8 @@ class LockPrograms:
         """
         for other in self._holding:
             if other is now or set(other.lock.names).isdisjoint(now.lock.names) or (other.shared and now.shared):
+                continue
+            if other.is_kept and (other.txid == now.txid or other.is_over):
                 continue
             both = f"{other.program} (token {other.token}) and {now.program} (token {now.token}) have {now.lock}"
             earlier = min(now, other, key=lambda each: each.token)
@@ -214,7 +284,7 @@ class LockPrograms:
         loop.schedule_after(late_s, silence)
         return late_s
 
-    def _suspend_or_kill(self, name: str, rng: random.Random) -> None:
+    def suspend_or_kill(self, name: str, rng: random.Random) -> None:
         """Suspend the program, or kill and restart it, while it holds locks."""
         loop, world = self._world.loop, self._world
         if self._stopped:
@@ -227,6 +297,6 @@ class LockPrograms:
         def kill_and_restart() -> None:
             world.kill(name)
             self._holding = [each for each in self._holding if each.program != name]
-            self._start(name)
+            Context().run(self._start, name)  # the new process must not inherit a joined call
 
         loop.schedule_after(0.0, kill_and_restart)

@@ -22,12 +22,12 @@ from raftcoord.core.tables.cluster_id import ReplaceIdentity, SetClusterId
 from raftcoord.core.tables.damages import Acknowledge, Heuristic, Settle
 from raftcoord.core.tables.decisions import Close, Complete, Decide
 from raftcoord.core.tables.horizon import AdvanceHorizon, LowerHorizon
-from raftcoord.core.tables.locks import Acquire, Break, Expire, LockTable, Release, Renew
+from raftcoord.core.tables.locks import Acquire, Break, Expire, Keep, LockTable, Release, Renew
 from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, RaiseVersion
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
@@ -130,6 +130,8 @@ class VersionModel(TableModel):
 
     @staticmethod
     def _version_needed(command: Command) -> int:
+        if isinstance(command, Acquire) and command.txid is not None:
+            return KEPT_LOCKS_VERSION
         if not isinstance(command, Decide):
             return MIN_VERSION_BY_COMMAND.get(type(command), 0)
         return CAUSES if command.cause is not None else DIGESTS_VERSION if command.digest is not None else 0
@@ -422,11 +424,8 @@ class TicketModel:
         self.since = since
         self.token = 0
         self.lost = False
-
-    def is_blocked_by(self, other: TicketModel) -> bool:
-        """Return whether this request must wait for ``other``, an earlier conflicting request."""
-        both_shared = self.shared and other.shared
-        return not other.lost and other.since < self.since and not both_shared and bool(self.names & other.names)
+        self.inside = command.txid
+        self.kept_for: str | None = None
 
     def grant(self, token: int) -> None:
         """Grant the locks with the fencing token ``token``.
@@ -449,6 +448,7 @@ class LocksModel(TableModel):
         self.number = 0
         self.tokens: dict[TxId, int] = {}
         """The token of each transaction that has ever held locks."""
+        self._kept: set[TicketModel] = set()
 
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
@@ -457,15 +457,16 @@ class LocksModel(TableModel):
                     self.renewed[command.lease] = self._next_sequence_number(index)
                     made = TicketModel(command, self.number)
                     self.tickets.append(made)
-                    if not any(map(made.is_blocked_by, self.tickets)):
+                    if not self._blockers(made):
                         made.grant(self.number)
                     elif made.wounds:
-                        self._revoke([other for other in self.tickets if self._is_wounded(other, made)])
+                        self._revoke([other for other in self._blockers(made) if self._is_wounded(other, made)])
                         self._grant_unblocked(index)
-                    while ring := self._find_deadlock_cycle(made.flow):
-                        victim = self._youngest_flow(ring)
-                        self._revoke([ticket for ticket in self.tickets if ticket.flow == victim and not ticket.token])
-                        self._grant_unblocked(index)
+                    self._end_deadlocks(command.flow, index)
+            case Keep(lease, number, txid):
+                for ticket in self.tickets:
+                    if ticket.key == (lease, number) and ticket.token and not ticket.txid:
+                        ticket.kept_for = ticket.kept_for or txid
             case Release():
                 gone = {(command.lease, number) for number in command.numbers}
                 self._retain_tickets([each for each in self.tickets if each.txid or each.lost or each.key not in gone])
@@ -525,7 +526,7 @@ class LocksModel(TableModel):
         self._retain_tickets(left)
 
     def _is_wounded(self, other: TicketModel, by: TicketModel) -> bool:
-        return by.is_blocked_by(other) and other.wounds and self._flow_start(other) > self._flow_start(by)
+        return other.wounds and self._flow_start(other) > self._flow_start(by)
 
     def _flow_start(self, ticket: TicketModel) -> int:
         """Return the sequence number of the oldest lock request from the same thread or task as ``ticket``.
@@ -548,14 +549,41 @@ class LocksModel(TableModel):
             ticket.token, ticket.lost = 0, True
 
     def _grant_unblocked(self, index: int) -> None:
+        granted = []
         for ticket in self.tickets:
-            if not ticket.token and not ticket.lost and not any(map(ticket.is_blocked_by, self.tickets)):
+            if not ticket.token and not ticket.lost and not self._blockers(ticket):
                 ticket.grant(self._next_sequence_number(index))
+                granted.append(ticket)
+        before, self._kept = self._kept, {each for each in self.tickets if each.token and each.kept_for}
+        changed = {each.kept_for for each in before ^ self._kept}
+        waiting = [each for each in self.tickets if each.inside in changed and not each.token and not each.lost]
+        for ticket in granted + waiting:
+            self._end_deadlocks(ticket.flow, index)
+
+    def _blockers(self, waiter: TicketModel) -> list[TicketModel]:
+        """Return the holders and the earlier waiters that ``waiter`` must wait for."""
+        own = [each for each in self.tickets if each.token and each.kept_for and each.kept_for == waiter.inside]
+        queued = waiter.names.difference(*(each.names for each in own))
+        return [
+            other
+            for other in self.tickets
+            if not (other.lost or other in own or (other.shared and waiter.shared))
+            and (other.names & waiter.names if other.token else other.since < waiter.since and other.names & queued)
+        ]
+
+    def _end_deadlocks(self, flow: int, index: int) -> None:
+        while ring := self._find_deadlock_cycle(flow):
+            victim = self._youngest_flow(ring)
+            self._revoke([ticket for ticket in self.tickets if ticket.flow == victim and not ticket.token])
+            self._grant_unblocked(index)
 
     def _find_deadlock_cycle(self, flow: int) -> set[int]:
         """Return the flows that form a deadlock with ``flow``, directly or through others."""
         waits = [ticket for ticket in self.tickets if not ticket.token and not ticket.lost]
-        edges = {(ticket.flow, other.flow) for ticket in waits for other in self.tickets if ticket.is_blocked_by(other)}
+        blocked = [(ticket.flow, other) for ticket in waits for other in self._blockers(ticket)]
+        edges = {(one, other.flow) for one, other in blocked}
+        for one, other in blocked:
+            edges |= {(one, each.flow) for each in waits if other.kept_for and each.inside == other.kept_for}
         edges = {edge for edge in edges if 0 not in edge}
         reached, reaching = ({flow}, {flow})
         for _ in edges:
@@ -572,11 +600,12 @@ class LocksModel(TableModel):
         return max(first, key=lambda flow: first[flow])
 
     def expected_contents(self) -> Any:
-        return {ticket.key: (ticket.token, ticket.lost) for ticket in self.tickets}, self.renewed, self.number
+        tickets = {each.key: (each.token, each.lost, bool(each.kept_for)) for each in self.tickets}
+        return tickets, self.renewed, self.number
 
     def read_contents(self, ledger: Ledger) -> Any:
         table = ledger[LockTable]
-        tickets = {(each.lease, each.number): (each.token, bool(each.why)) for each in table}
+        tickets = {(each.lease, each.number): (each.token, bool(each.why), each.is_kept) for each in table}
         return tickets, {lease.id: lease.renewed for lease in table.leases.values()}, table.number
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from copy import copy
 from typing import Any
 
 from raftcoord.api.payloads import substitute_fencing_token
 from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.decisions import Decide, Decisions
-from raftcoord.core.tables.locks import Expire, LockTable
+from raftcoord.core.tables.locks import Expire, LockTable, Ticket, _LockQueue
 from raftcoord.node import transactions
 from raftcoord.node.lock_queue import LockQueue
 from raftcoord.node.locks import LeaseExpiry
@@ -152,3 +154,25 @@ TRANSACTIONS: dict[str, tuple[int, Plant]] = {
 
 missed_bugs.py has a fourth: an abort on behalf of a dead coordinator is not delivered.
 """
+
+
+def _change_who_passes(own: Callable[[Ticket, Ticket], bool]) -> Plant:
+    """Let a waiter pass the holders that ``own(waiter, holder)`` selects. Only the programs can detect the result."""
+
+    def blockers(self: _LockQueue, waiter: Ticket, tickets: dict[int, Ticket], *, nearest: bool) -> list[int]:
+        holders = [tickets[since] for since in self.held_exclusive + self.held_shared]
+        passed = [each.since for each in holders if waiter.txid and own(waiter, each)]
+        view = copy(self)
+        view.kept = {waiter.txid: passed} if passed else {}
+        return list(_blockers(view, waiter, tickets, nearest=nearest))
+
+    return replacing((_LockQueue, "blockers", blockers), (LocksModel, "find_difference", lambda *_: None))
+
+
+_blockers = _LockQueue.blockers
+
+pass_running_block = _change_who_passes(lambda waiter, holder: holder.txid == waiter.txid)
+pass_any_kept_lock = _change_who_passes(lambda waiter, holder: holder.is_kept)
+
+AMONG_PROGRAMS["a request passes a running block of its transaction"] = pass_running_block
+AMONG_PROGRAMS["a request passes a lock that another transaction keeps"] = pass_any_kept_lock

@@ -24,7 +24,7 @@ from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
 from raftcoord.tools.sim import sagas
 from raftcoord.tools.sim.fault import Fault
-from raftcoord.tools.sim.models import LocksModel, TicketModel
+from raftcoord.tools.sim.models import LocksModel
 from raftcoord.tools.sim.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
 from tests.tools.sim import lock_bugs, saga_bugs
@@ -153,7 +153,7 @@ BUGS: dict[str, InjectedBug] = {
     "one holder": InjectedBug(
         replacing(
             (LockTable, "_is_free", lambda self, ticket: True),
-            (TicketModel, "is_blocked_by", lambda self, other: False),
+            (LocksModel, "_blockers", lambda self, waiter: []),
         ),
         settings=LOCKS,
     ),

@@ -30,6 +30,7 @@ def test_lock_invariants_hold_under_faults(seed: int) -> None:
     report = Simulation(seed, settings).run()
     assert report.violation is None
     assert report.outcomes["lock both in the end"] == 2 * settings.locks
+    assert report.outcomes["lock acquired again"]
 
 
 @pytest.mark.parametrize("name", PLANTS)

@@ -1,7 +1,8 @@
 """Keeps the locks of a joined request until its caller's transaction has ended.
 
 A joined function only prepares. If its lock were released at the end of the ``with`` block, the next holder would read
-the old rows. The block therefore passes its ticket to a KeptLock, which the client renews like any other lock.
+the old rows. The block therefore passes its ticket to a KeptLock, which the client renews like any other lock. The
+client also marks the ticket in the ledger, so that it excludes only other transactions (core/tables/locks.py).
 
 A lock belongs to a joined transaction if it is held when the transaction begins, or is acquired inside it. Context
 variables separate the locks of concurrent requests.
@@ -9,15 +10,22 @@ variables separate the locks of concurrent requests.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial
-from typing import Final, Protocol
+from typing import Any, Final, Protocol
 
+from raftcoord._internal.env import monotonic
+from raftcoord._internal.sanitize import RateLimitedLogger
+from raftcoord.api.locks import LOCK_INSIDE_ADVICE
 from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.locks import LockOwner
+from raftcoord.client.txn.nesting import get_open_txid
+
+_log: Final = RateLimitedLogger(logging.getLogger("raftcoord.client"), monotonic)
 
 _context_uses: Final[ContextVar[tuple[LockUse, ...]]] = ContextVar("raftcoord_lock_uses", default=())
 _request_uses: Final[ContextVar[list[LockUse] | None]] = ContextVar("raftcoord_request_lock_uses", default=None)
@@ -29,6 +37,9 @@ _finished: Final[ContextVar[JoinedLocks | None]] = ContextVar("raftcoord_finishe
 class KeptLock(Protocol):
     """A lock that the application has released, and that the client still holds."""
 
+    @property
+    def lost(self) -> bool: ...
+
     def _release_from_thread(self, *, waits: bool) -> None: ...
 
     def _expire(self) -> None: ...
@@ -39,7 +50,14 @@ class LockUse:
 
     def __init__(self, names: tuple[str, ...], owner: LockOwner) -> None:
         self.names, self.owner = frozenset(names), owner
-        self.is_waiting, self.is_over = True, False
+        self.is_waiting = self.is_over = False
+        self.waited_s = 0.0
+        self.tokens: set[int] = set()
+        """The fencing tokens of the kept ticket, and of the earlier ones that it has replaced."""
+        self.is_marked = False
+        """Whether the ledger may have the ticket as kept. No block may then run under that ticket again."""
+        self.is_reused = False
+        """Whether a later block has relied on the kept ticket, which must then stay unmarked."""
         self.transactions: list[JoinedLocks] = []
         self._finished = [each for each in (_finished.get(), *_running.get()) if each and each.is_finished]
         _context_uses.set((*(each for each in _context_uses.get() if not each.is_over), self))
@@ -47,10 +65,18 @@ class LockUse:
             of_request.append(self)
         for each in _running.get():
             each.add(self)
+        self.txid = self.joined_txid if self.transactions else get_open_txid()
+        """The transaction that the request names."""
 
-    def take_kept(self) -> list[KeptLock]:
-        """Remove and return the locks that this request would wait for, although its own transaction keeps them."""
-        return [lock for each in tuple(self.transactions) for lock in each.take_kept(self.names)]
+    @property
+    def joined_txid(self) -> str | None:
+        """The transaction that needs the lock, or None unless there is exactly one."""
+        txids = {each.txid for each in tuple(self.transactions)}
+        return txids.pop() if len(txids) == 1 else None
+
+    def take_kept(self, is_wanted: Callable[[Any], bool]) -> list[Any]:
+        """Remove and return the selected locks among those that the running function keeps."""
+        return [lock for each in tuple(self.transactions) for lock in each.take_kept(is_wanted)]
 
     def take_finished(self) -> list[KeptLock]:
         """Remove and return the locks that this commit hook would wait for."""
@@ -70,9 +96,13 @@ class LockUse:
 
 
 class JoinedLocks:
-    """The locks of one joined transaction. Create it when the transaction begins."""
+    """The locks of one joined transaction. Create it when the transaction begins.
 
-    def __init__(self) -> None:
+    ``timeout_s`` is the time that the caller had left when it sent the request.
+    """
+
+    def __init__(self, txid: str, timeout_s: float) -> None:
+        self.txid: Final = txid
         self._mutex = threading.Lock()
         self._is_running, self.is_finished = True, False
         self._defer: Callable[[Hook], None] | None = None
@@ -84,6 +114,12 @@ class JoinedLocks:
         """The locks that were released after it. They cover the hooks, unless a hook acquires them."""
         for use in {*_context_uses.get(), *(_request_uses.get() or ())}:
             self.add(use)
+        for use in self._uses:
+            # If the caller's timeout is shorter than the lock's, its abort ends the wait, and NotLocked is not raised.
+            waited_s, use.waited_s = use.waited_s, 0.0
+            if waited_s > timeout_s / 2:
+                names = ", ".join(sorted(use.names))
+                _log.warning("a joined request waited %.1f s for the lock %s. %s", waited_s, names, LOCK_INSIDE_ADVICE)
         _running.set((*(each for each in _running.get() if each._is_running), self))
 
     def add(self, use: LockUse) -> None:
@@ -92,9 +128,19 @@ class JoinedLocks:
                 self._uses.append(use)
                 use.transactions.append(self)
 
-    def take_kept(self, names: frozenset[str]) -> list[KeptLock]:
+    def list_kept_tokens(self) -> set[int]:
+        """Return the fencing tokens of the function's finished blocks whose locks are still held."""
         with self._mutex:
-            found = [each for each in self._kept if self._is_running and names & each[0].names]
+            return {token for use, lock in self._kept if not lock.lost for token in use.tokens}
+
+    def list_waiting(self) -> list[LockUse]:
+        """Return the running function's lock requests that have no response yet."""
+        with self._mutex:
+            return [use for use in self._uses if self._is_running and use.is_waiting]
+
+    def take_kept(self, is_wanted: Callable[[KeptLock], bool]) -> list[KeptLock]:
+        with self._mutex:
+            found = [each for each in self._kept if self._is_running and is_wanted(each[1])]
             self._kept = [each for each in self._kept if each not in found]
         return [lock for _, lock in found]
 
@@ -105,8 +151,6 @@ class JoinedLocks:
     def keep(self, use: LockUse, lock: KeptLock) -> bool:
         with self._mutex:
             if self._is_running:
-                if any(each.is_waiting and each.names & use.names for each in self._uses):
-                    return False  # another task of the function needs the lock before the prepare
                 self._kept.append((use, lock))
             elif self._defer is not None:  # this is queued after the commit hooks, so the lock covers them too
                 self._late[use] = lock
@@ -130,11 +174,11 @@ class JoinedLocks:
     def has_locks(self) -> bool:
         return bool(self._uses)
 
-    def release_all(self, is_committed: bool | None) -> None:
+    def release_all(self, is_committed: bool | None, *, waits: bool = True) -> None:
         """Release the locks without waiting for the hooks."""
-        self._finish(is_committed)
+        self._finish(is_committed, waits=waits)
         for use in tuple(self._late):
-            self._finish_late(use, is_committed)
+            self._finish_late(use, is_committed, waits=waits)
 
     def _finish(self, is_committed: bool | None, *, waits: bool = True) -> None:
         if is_committed is not None:
@@ -151,13 +195,13 @@ class JoinedLocks:
         for use, lock in kept:
             use.finish(lock, is_committed, waits=waits)
 
-    def _finish_late(self, use: LockUse, is_committed: bool | None) -> None:
+    def _finish_late(self, use: LockUse, is_committed: bool | None, *, waits: bool = True) -> None:
         with self._mutex:
             lock = self._late.pop(use, None)
             if is_committed is not None:
                 self._defer = None
         if lock is not None:
-            use.finish(lock, is_committed)
+            use.finish(lock, is_committed, waits=waits)
 
 
 @contextmanager

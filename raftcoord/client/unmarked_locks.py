@@ -1,0 +1,92 @@
+"""Kept locks on clusters below version 7, whose ledger cannot mark a lock as kept for a transaction.
+
+An unmarked lock excludes its own transaction too. A joined function that acquires it again therefore reuses the ticket.
+These rules apply to each ticket separately, so the version can be raised while a function holds or awaits locks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import Any, Final, Protocol
+
+from raftcoord.api import operations
+from raftcoord.client.txn.joined.locks import KeptLock, LockUse
+from raftcoord.client.txn.locks import LockOwner
+from raftcoord.core.tables.version import KEPT_LOCKS_VERSION
+from raftcoord.errors import LocalProtocolError
+
+_DESCRIBE_MEMBER: Final = replace(operations.NODE, any_cluster=False)
+
+
+class _Lock(KeptLock, Protocol):
+    """The state of an AsyncLock that moves with its ticket."""
+
+    _use: LockUse
+    _lease: Any
+    _flow: LockOwner
+    _number: int
+    _token: int
+    _until: float
+    _why: str
+    _pid: int
+    _is_ticket_shared: bool
+
+    def _release_kept(self) -> None: ...
+
+
+class MarkSupport:
+    """Detects whether the cluster can mark locks. Until then, the client sends only what older nodes accept."""
+
+    def __init__(self, ask: Callable[..., Awaitable[Any]]) -> None:
+        self._ask = ask
+        self.is_confirmed = False
+
+    async def check(self, timeout_s: float) -> bool:
+        """Return whether the cluster supports marks. Only a positive result is cached."""
+        if not self.is_confirmed:
+            status = await self._ask(_DESCRIBE_MEMBER, timeout=timeout_s)
+            self.is_confirmed |= status.get("cluster_version", 0) >= KEPT_LOCKS_VERSION
+        return self.is_confirmed
+
+
+def must_hand_over(use: LockUse) -> bool:
+    """Return whether another task of the function waits for this lock, and could not pass it if it were kept."""
+    return any(
+        other.names & use.names and not (use.is_marked and other.txid == use.joined_txid)
+        for each in tuple(use.transactions)
+        for other in each.list_waiting()
+    )
+
+
+def reuse_kept(lock: _Lock) -> None:
+    """Use the overlapping unmarked locks that the joined function keeps. Releasing them could lose an update.
+
+    Only the missing names are then requested. If none is missing, ``lock`` takes over an earlier ticket.
+    """
+    use, names = lock._use, ", ".join(sorted(lock._use.names))
+    found: list[_Lock] = use.take_kept(lambda each: not each._use.is_marked and bool(use.names & each._use.names))
+    for lost in [each for each in found if each.lost]:
+        found.remove(lost)
+        lost._release_kept()
+    if not found:
+        return
+    for each in found:
+        each._use.is_reused = True
+    missing = use.names.difference(*(each._use.names for each in found))
+    is_upgrade = not lock._is_ticket_shared and any(each._is_ticket_shared for each in found)
+    is_refused = is_upgrade or (not missing and found[0]._lease is not lock._lease)
+    kept = None if is_refused or missing else found.pop(0)
+    use.names = missing if kept is None else kept._use.names
+    for each in found:
+        each._use.finish(each, False, waits=False)  # the transaction keeps it again
+    if is_refused:
+        raise LocalProtocolError(
+            f"this joined function keeps its earlier lock on {names} until its caller's commit. Below "
+            f"cluster version {KEPT_LOCKS_VERSION}, it cannot acquire it exclusively after shared, or with another "
+            "ttl. Use the same options both times, or run `raftcoord upgrade`"
+        )
+    if kept is not None:
+        lock._number, lock._token, lock._until, lock._flow = kept._number, kept._token, kept._until, kept._flow
+        lock._why, lock._pid, lock._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
+        lock._lease.move_ticket(lock._number, lock)
