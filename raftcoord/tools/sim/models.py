@@ -27,7 +27,12 @@ from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
+<<<<<<< ours
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, RaiseVersion
+=======
+from raftcoord.core.tables.ticket_keys import SetTicketKeys
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, RaiseVersion
+>>>>>>> theirs
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
@@ -73,12 +78,13 @@ class TableModel(abc.ABC):
 
 
 class FoundingModel(TableModel):
-    """Models the cluster id and the identities of the enrolled nodes."""
+    """Models the cluster id, the ticket keys and the identities of the enrolled nodes."""
 
     def __init__(self, models: LedgerModel) -> None:
         super().__init__(models)
         self.cluster = ""
         self.enrolled: dict[str, str] = {}
+        self.keys = SetTicketKeys(0, ())
 
     def apply(self, command: Command, term: int, index: int) -> None:
         match command:
@@ -86,12 +92,14 @@ class FoundingModel(TableModel):
                 self.cluster = self.cluster or cluster
             case ReplaceIdentity(name, identity):
                 self.enrolled[name] = identity
+            case SetTicketKeys(number) if number - 1 == self.keys.number:
+                self.keys = command
 
     def expected_contents(self) -> Any:
-        return {"cluster": self.cluster, "enrolled": self.enrolled}
+        return {"cluster": self.cluster, "enrolled": self.enrolled, "keys": self.keys}
 
     def read_contents(self, ledger: Ledger) -> Any:
-        return {"cluster": ledger.cluster, "enrolled": dict(ledger.enrolled)}
+        return {"cluster": ledger.cluster, "enrolled": dict(ledger.enrolled), "keys": ledger.ticket_keys}
 
 
 class MembersModel(TableModel):
