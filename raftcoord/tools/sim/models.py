@@ -27,12 +27,8 @@ from raftcoord.core.tables.lost_range import LostRangeTable
 from raftcoord.core.tables.members import Members
 from raftcoord.core.tables.participants import Bind
 from raftcoord.core.tables.table import Command
-<<<<<<< ours
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, RaiseVersion
-=======
 from raftcoord.core.tables.ticket_keys import SetTicketKeys
-from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, RaiseVersion
->>>>>>> theirs
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION, KEPT_LOCKS_VERSION, RaiseVersion
 from raftcoord.types import State, TxId, Verdict
 
 END_OF_LOG: Final = 1 << 62
