@@ -16,7 +16,7 @@ import signal
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -34,14 +34,14 @@ _STARTUP_S_MAX: Final = 60.0
 _RELEASE_TIMEOUT_S: Final = 10.0
 
 
-def follow_reloader(name: str, files: Sequence[Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
+def follow_reloader(name: str, files: set[Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
     """Take participant ``name`` over from a reloader's parent, or call ``give_up`` when a child takes it over.
 
     A child can also ask for one of the participant's locked ``files``. This blocks, at most until ``stopping`` is set.
     """
     for _ in range(round(_STARTUP_S_MAX / _POLL_INTERVAL_S)):  # ``app.run(debug=True)`` comes after the imports
         if _is_reloader_parent():
-            _offer([name, *files], stopping, give_up)
+            _offer(name, files, stopping, give_up)
             return
         if _accept_offer(name) or stopping.wait(_POLL_INTERVAL_S):
             return
@@ -60,17 +60,20 @@ def _is_reloader_parent() -> bool:
     return variable is not None and os.environ.get(variable) != "true"
 
 
-def _offer(subjects: Sequence[str | Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
-    offers = [_locate_offer(os.getpid(), each) for each in subjects]
+def _offer(name: str, files: set[Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
+    offers: set[Path] = set()
     with ExitStack() as stack:
-        for each in offers:
-            shutil.rmtree(each, ignore_errors=True)  # a killed process may have had the same id
-            each.mkdir(0o700, exist_ok=True)
-            stack.callback(shutil.rmtree, each, ignore_errors=True)
-        while not stopping.wait(_POLL_INTERVAL_S):
+        while not stopping.is_set():
+            # A function may create the participant, and open its file, at any time.
+            for each in {_locate_offer(os.getpid(), subject) for subject in (name, *files)} - offers:
+                shutil.rmtree(each, ignore_errors=True)  # a killed process may have had the same id
+                each.mkdir(0o700, exist_ok=True)
+                stack.callback(shutil.rmtree, each, ignore_errors=True)
+                offers.add(each)
             if any((each / _ACCEPTED).exists() for each in offers):
                 give_up()
                 return
+            stopping.wait(_POLL_INTERVAL_S)
 
 
 def _accept_offer(subject: str | Path) -> Path | None:

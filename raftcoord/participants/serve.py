@@ -169,12 +169,24 @@ def serve_in_thread(
     _check_participant(participant)
     clusters, stopping = _resolve_clusters(name, config, credentials), threading.Event()
     can_restart = not isinstance(participant, Participant)
+    files: set[Path] = set()
+
+    def note_file(made: Participant) -> Participant:
+        if isinstance(made, SqliteParticipant):
+            files.add(made._file.path.resolve())
+        return made
+
+    source = (
+        note_file(participant)
+        if isinstance(participant, Participant)
+        else lambda: note_file(call_in_new_loop(participant))
+    )
 
     def supervise() -> None:
         logged = ""
         while not stopping.is_set():
             try:
-                _run_until(stopping, participant, name, clusters)
+                _run_until(stopping, source, name, clusters)
             except Exception as error:
                 if logged != (logged := describe(error)):
                     _log.error(
@@ -202,7 +214,6 @@ def serve_in_thread(
     versions.require_names("Python", threading, "_register_atexit")
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
-    files = [participant._file.path.resolve()] if isinstance(participant, SqliteParticipant) else []
     follow = partial(follow_reloader, name, files, stopping, give_up)
     follower = threading.Thread(target=follow, name="raftcoord reloader check", daemon=True)
     follower.start()

@@ -32,6 +32,8 @@ async def app(scope, receive, send):
     pathlib.Path("started").touch()
 
 serve_in_thread(SqliteParticipant(pathlib.Path("accounts.db")), "accounts")  # only one process can open the file
+SqliteParticipant(pathlib.Path("more-accounts.db")).close()
+serve_in_thread(lambda: SqliteParticipant(pathlib.Path("more-accounts.db")), "more-accounts")
 serve_in_thread(lambda: Stock("unguarded", "sqlite:///unguarded.db"), "unguarded")
 if __name__ == "__main__":
     serve_in_thread(lambda: Stock("guarded", "sqlite:///guarded.db"), "guarded")
