@@ -11,8 +11,10 @@ import enum
 import importlib
 import json
 import pkgutil
+import sqlite3
 import subprocess
 import sys
+from contextlib import closing
 from operator import attrgetter
 from pathlib import Path
 from typing import Any
@@ -144,6 +146,17 @@ def test_old_release_data_opens_intact(release: str, tmp_path: Path) -> None:
     if (tmp_path / "ledger.backup").exists():
         done = CliRunner().invoke(main, ["restore", "--check", str(tmp_path / "ledger.backup"), "-c", str(config.path)])
         assert done.exit_code == 0, done.output
+
+
+@pytest.mark.parametrize("release", ["c6556bf5", "35106629"])
+def test_restore_does_not_prevent_rollback_to_0_6(release: str, tmp_path: Path) -> None:
+    archive = RECORDED.with_name(f"data-of-{release}.tar.gz")
+    subprocess.run(["tar", "-xzf", archive, "-C", tmp_path, "--exclude=data"], check=True)
+    config = write_config(tmp_path, http=False)
+    done = CliRunner().invoke(main, ["restore", "-y", str(tmp_path / "ledger.backup"), "-c", str(config.path)])
+    assert done.exit_code == 0, done.output
+    with closing(sqlite3.connect(config.nodes[0].data_dir / "node.db")) as db:
+        assert db.execute("PRAGMA user_version").fetchall() == [(6,)]
 
 
 def test_legacy_modules_forward_unexported_names() -> None:

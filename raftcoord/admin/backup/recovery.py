@@ -31,7 +31,7 @@ from raftcoord.core.tables.decision import ROWS, decode_decisions
 from raftcoord.core.tables.lost_range import LostRange, extend_range
 from raftcoord.core.tables.members import Member, Members
 from raftcoord.core.tables.table import NO_CHANGES
-from raftcoord.core.tables.version import NEWEST, ClusterVersion
+from raftcoord.core.tables.version import CAUSES, ClusterVersion
 from raftcoord.errors import ConfigError, StorageError
 from raftcoord.limits import ClockBounds
 from raftcoord.storage.directory import DirectoryLock
@@ -234,8 +234,9 @@ def _build_snapshot_head(
     gap = extend_range(
         before.fields["gap"], _lost_range_start_ms(before.fields["horizon_ms"], until_ms), until_ms, now_ms
     )
-    # Use the newest cluster version: no old node can rejoin, and recording lost outcomes requires it.
-    fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: NEWEST}
+    # Older versions cannot record lost outcomes. Raising it further would prevent a rollback to the previous release.
+    version = max(before.fields[ClusterVersion.name], CAUSES)
+    fields = {**before.fields, "members": members, "gap": gap, ClusterVersion.name: version}
     index = max(before.index + 1, max(until_ms, lost_range_end_ms(now_ms)) * _ENTRIES_PER_MS)
     return before._replace(index=index, term=before.term + _TERM_STEP, fields=fields)
 
