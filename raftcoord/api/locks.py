@@ -18,6 +18,7 @@ from raftcoord.types import TicketState
 LOCK_INSIDE_ADVICE: Final = (
     "If this lock is around a joined function of the same transaction, acquire it inside the function instead"
 )
+LOCK_IN_CALLER_ADVICE: Final = "In the caller, only the task or thread that began the transaction can acquire it"
 
 # -- fields -------------------------------------------------------------------------------------------------------
 

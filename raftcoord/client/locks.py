@@ -58,8 +58,9 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 _MARK_RETRY_S: Final = 0.1
 
 _JOINED_DEADLOCK_ADVICE: Final = (
-    "a joined function keeps its locks until its caller's transaction ends, so acquire them together with "
-    "client.locks([...]), or in the same order everywhere. If you need a lock exclusively, do not take it shared first"
+    "a joined function keeps its locks until its caller's transaction ends, so let every transaction acquire all of "
+    "them with one client.locks([...]), or let every transaction acquire them one at a time in the same order. "
+    "If you need a lock exclusively, do not take it shared first"
 )
 
 _log: Final = logging.getLogger("raftcoord.client")
@@ -97,6 +98,11 @@ class AsyncLock:
     @property
     def token(self) -> int:
         """The fencing token, a number that increases with each new holder. Raises LockLost if the lock was lost."""
+        token = self._get_fence_token()
+        self._use.is_token_read = True
+        return token
+
+    def _get_fence_token(self) -> int:
         self.check()
         return self._token
 
@@ -150,9 +156,20 @@ class AsyncLock:
             for finished in use.take_finished():
                 cast("AsyncLock", finished)._release_kept()
             reuse_kept(self)
+            try:
+                return await self._request_ticket(flow, started + self._timeout)
+            except Deadlock:
+                if not use.end_batch():
+                    raise
+            # A parallel call may be waiting for the batch's tickets. Mark those that this request has borrowed, too.
+            use.names, use.is_over = use.wanted, True
+            await asyncio.sleep(0)
+            use.is_over = False
             return await self._request_ticket(flow, started + self._timeout)
         except BaseException as error:
             use.is_over = True
+            if use.names != use.wanted:  # another task may be waiting for the borrowed tickets
+                use.end_batch()
             if isinstance(error, NotYet):  # the cluster may have been restored from a backup of an older version
                 self._locking.marks.is_confirmed = False
             raise
@@ -217,14 +234,19 @@ class AsyncLock:
     async def _keep(self) -> bool:
         """Pass the ticket to the joined transaction. Return False, without waiting, if it must be released instead."""
         use, txid = self._use, self._use.joined_txid
-        use.is_marked = txid is not None and self._locking.marks.is_confirmed
+        if txid is not None and self._locking.marks.is_confirmed:
+            # Only the mark protects a ticket from being wounded.
+            use.is_deferred = (use.count_block() and not self._wound) or bool(use.borrowed_names)
+            use.is_marked = not use.is_deferred
         use.tokens = {self._token}
         kept = copy.copy(self)  # the application can acquire this object again
         kept._loop = asyncio.get_running_loop()
-        if must_hand_over(use) or not use.keep(kept):
+        if (not use.is_deferred and must_hand_over(use)) or not use.keep(kept):
             return False
         self._lease.move_ticket(self._number, kept)
         self._number = self._token = 0
+        if use.is_deferred:
+            return True
         for earlier in use.take_kept(kept._replaces):  # or a loop in the function would fill the lock's queue
             if not earlier.lost:
                 use.tokens, earlier._use.tokens = use.tokens | earlier._use.tokens, set()
@@ -236,7 +258,22 @@ class AsyncLock:
             finally:
                 if not marking.done():  # the next request may have to wait for the mark, which is not a deadlock
                     kept._flow.reset()
+        if self._wound and kept._why:
+            raise self._make_lost_error(kept._why)
         return True
+
+    def _send_deferred_mark(self) -> None:
+        with contextlib.suppress(RuntimeError):  # the event loop is closed
+            self._loop.call_soon_threadsafe(self._mark_if_unused)
+
+    def _mark_if_unused(self) -> None:
+        """Start a deferred mark, unless an open block relies on the ticket."""
+        use = self._use
+        if use.is_deferred and not use.borrowed_names:
+            use.is_marked, use.is_deferred, use.is_reused = True, False, False
+            self._flow.reset()  # the next request may have to wait for the mark, which is not a deadlock
+            if (txid := use.joined_txid) is not None:
+                self._lease.start_task(self._mark(txid))
 
     def _replaces(self, earlier: AsyncLock) -> bool:
         """Return whether this kept lock protects everything that ``earlier`` does, and for as long."""
@@ -258,6 +295,10 @@ class AsyncLock:
                 if await locking.marks.check(_RELEASE_TIMEOUT_S) and not self._use.is_reused:
                     self._use.is_marked = True
                     await locking.ask(operations.KEEP_LOCK, self._lease.id, number, txid, timeout=_RELEASE_TIMEOUT_S)
+                if self._wound:  # detect a wound that preceded the mark; this renewal clears no ticket
+                    renewal = self._lease.id, 1, (number,)
+                    for lost in await locking.ask(operations.RENEW, *renewal, timeout=_RELEASE_TIMEOUT_S):
+                        self.lose(lost.why)
                 return
             except RaftcoordError:
                 await asyncio.sleep(_MARK_RETRY_S)
@@ -618,6 +659,9 @@ class Lock(ForkGuard):
     def token(self) -> int:
         """The fencing token, a number that increases with each new holder. Raises LockLost if the lock was lost."""
         return self._lock.token
+
+    def _get_fence_token(self) -> int:
+        return self._lock._get_fence_token()
 
     @property
     def lost(self) -> bool:

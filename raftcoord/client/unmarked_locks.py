@@ -1,4 +1,4 @@
-"""Kept locks on clusters below version 7, whose ledger cannot mark a lock as kept for a transaction.
+"""Kept locks without a mark in the ledger: those of a batch (txn/joined/locks.py), and all below cluster version 7.
 
 An unmarked lock excludes its own transaction too. A joined function that acquires it again therefore reuses the ticket.
 These rules apply to each ticket separately, so the version can be raised while a function holds or awaits locks.
@@ -34,6 +34,8 @@ class _Lock(KeptLock, Protocol):
 
     def _release_kept(self) -> None: ...
 
+    def _mark_if_unused(self) -> None: ...
+
 
 class MarkSupport:
     """Detects whether the cluster can mark locks. Until then, the client sends only what older nodes accept."""
@@ -65,7 +67,19 @@ def reuse_kept(lock: _Lock) -> None:
     Only the missing names are then requested. If none is missing, ``lock`` takes over an earlier ticket.
     """
     use, names = lock._use, ", ".join(sorted(lock._use.names))
-    found: list[_Lock] = use.take_kept(lambda each: not each._use.is_marked and bool(use.names & each._use.names))
+
+    def is_reusable(each: _Lock) -> bool:
+        if each._use.is_marked or use.names.isdisjoint(each._use.names):
+            return False
+        if not each._use.is_deferred:
+            return True
+        if each._lease is not lock._lease or each._is_ticket_shared > lock._is_ticket_shared:
+            each._mark_if_unused()
+            return False
+        return use.names.isdisjoint(each._use.borrowed_names)
+
+    # Only the highest token exceeds those of the earlier holders of all names.
+    found: list[_Lock] = sorted(use.take_kept(is_reusable), key=lambda each: -each._token)
     for lost in [each for each in found if each.lost]:
         found.remove(lost)
         lost._release_kept()
@@ -73,12 +87,22 @@ def reuse_kept(lock: _Lock) -> None:
         return
     for each in found:
         each._use.is_reused = True
+        if each._use.is_deferred and each._flow is not use.owner:
+            each._flow.reset()  # the ticket's task may have to wait for this block, which is not a deadlock
     missing = use.names.difference(*(each._use.names for each in found))
+    first = found[0]._use
+    if not missing and first.is_deferred and first.names - use.names and not first.borrowed_names:
+        found[0]._mark_if_unused()  # an inner block or a call may need the ticket's other names
+        for each in found:
+            each._use.finish(each, False, waits=False)
+        reuse_kept(lock)
+        return
     is_upgrade = not lock._is_ticket_shared and any(each._is_ticket_shared for each in found)
     is_refused = is_upgrade or (not missing and found[0]._lease is not lock._lease)
     kept = None if is_refused or missing else found.pop(0)
     use.names = missing if kept is None else kept._use.names
     for each in found:
+        each._use.borrowers = [use, *(other for other in each._use.borrowers if not other.is_over)]
         each._use.finish(each, False, waits=False)  # the transaction keeps it again
     if is_refused:
         raise LocalProtocolError(
@@ -87,6 +111,7 @@ def reuse_kept(lock: _Lock) -> None:
             "ttl. Use the same options both times, or run `raftcoord upgrade`"
         )
     if kept is not None:
+        use.borrowers, kept._use.is_deferred = kept._use.borrowers, False
         lock._number, lock._token, lock._until, lock._flow = kept._number, kept._token, kept._until, kept._flow
         lock._why, lock._pid, lock._is_ticket_shared = "", kept._pid, kept._is_ticket_shared
         lock._lease.move_ticket(lock._number, lock)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from raftcoord import limits
-from raftcoord.api.locks import LOCK_INSIDE_ADVICE, LockAnswer
+from raftcoord.api.locks import LOCK_IN_CALLER_ADVICE, LOCK_INSIDE_ADVICE, LockAnswer
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, LockTable, Ticket
 from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed
@@ -111,7 +111,7 @@ class LockQueue:
                     holders[who] = name
                 elif each.txid != ticket.txid:
                     holders[f"{who} until transaction {each.txid} ends"] = name
-                    advice = "" if ticket.txid else f". {LOCK_INSIDE_ADVICE}"
+                    advice = "" if ticket.txid else f". {LOCK_INSIDE_ADVICE}. {LOCK_IN_CALLER_ADVICE}"
         held = "; ".join(f"{name} is held by {who}" for who, name in holders.items())
         return held[: limits.REASON_LENGTH_MAX - len(advice)] + advice or "other requests are ahead of it"
 

@@ -428,3 +428,9 @@ def test_kept_locks_need_version_7() -> None:
         with pytest.raises(NotYet):
             check_version(command, 6)
     assert in_state(played(RaiseVersion(7), inside(T, 2), keep(T, 1), ledger=ledger), TicketState.HELD) == [1, 2]
+
+
+def test_kept_lock_is_not_wounded() -> None:
+    younger, older = inside(T, 2, "a")._replace(wounds=True), inside(U, 3, "a")._replace(wounds=True, flow=1)
+    assert in_state(played(inside(U, 1, "b"), younger, older), TicketState.WOUNDED) == [2]
+    assert in_state(played(inside(U, 1, "b"), younger, keep(T, 2), older), TicketState.HELD) == [1, 2]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import contextvars
 import sqlite3
@@ -17,6 +18,7 @@ from django.test import RequestFactory
 
 import raftcoord.testing
 from raftcoord import NotLocked
+from raftcoord.client.txn.nesting import get_open_txid
 
 
 def main() -> None:
@@ -46,6 +48,17 @@ def main() -> None:
     def amounts() -> tuple[int, int]:
         return Item.objects.get().amount, cache.get_or_set("amount", lambda: Item.objects.get().amount)
 
+    async def get_txid() -> str | None:
+        return get_open_txid()
+
+    async def order() -> None:
+        assert get_open_txid() is not None
+        assert await asyncio.create_task(get_txid()) is None
+
+    async def order_in_block() -> None:
+        async with atomic(timeout=60):
+            await order()
+
     with raftcoord.testing.cluster({"stock": f"sqlite:///{Path.cwd()}/stock.db"}) as cluster:
         client = cluster.client()
         vars(runtime)["client"] = lambda: client
@@ -57,6 +70,8 @@ def main() -> None:
                 raise AssertionError("the lock was released before the commit")
         with client.lock("item", timeout=60):
             assert amounts() == (8, 8)
+        asyncio.run(atomic(timeout=60)(order)())
+        asyncio.run(order_in_block())
 
 
 if __name__ == "__main__":

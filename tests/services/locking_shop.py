@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
+import itertools
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, nullcontext
+from contextlib import closing, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -23,6 +25,9 @@ REPAIRED = {
     "before_nested_call": "NotLocked",
     "after_nested_call": "NotLocked",
     "service_then_caller": "NotLocked",
+    "parallel_batches": "Deadlock",
+    "two_blocks": "NotLocked",
+    "batch_then_others": "NotLocked",
     "around_then_inside": "NotLocked",
     "shared_then_exclusive": "LocalProtocolError",
     "another_ttl": "LocalProtocolError",
@@ -30,6 +35,7 @@ REPAIRED = {
 """The shapes that need cluster version 7, with their errors below it."""
 IMPOSSIBLE = {"around_both": "NotLocked", "opposite_order": "Deadlock"}
 UNCHANGED = ["only_in_caller", "same_options_again", "together"]
+AS_IN_0_6 = ["fence_twice", "batch_of_transfers", "background_task_waits"]
 
 _REMEDIES = ("inside the function", "client.locks")
 
@@ -148,7 +154,60 @@ class Shop:
 
         with closing(drivers.connect(self._urls["stock"])) as connection:
             ensure_table(connection)
-        self.call(tx, "stock", fence, self.work, fence)
+        self.call(tx, "stock", fence, self.work, *[fence] * 100)
+
+    def batch_of_transfers(self, tx: Any) -> None:
+        def view(_: Session) -> None:
+            for pair in itertools.combinations(range(50), 2):
+                with self._client.locks([f"account:{number}" for number in pair]):
+                    pass
+
+        self.call(tx, "stock", view)
+
+    def batch_then_others(self, tx: Any) -> None:
+        def work(session: Session) -> None:
+            self.work(session, timeout=1)
+
+        def read_token(_: Session) -> None:
+            with self.lock(timeout=1) as lock:
+                tokens.append(lock.token)
+
+        def call_points(session: Session) -> None:
+            self.call(session, "points", *batch, lambda session: self.work(session, timeout=1, ttl=60), work)
+
+        batch, tokens = [work] * 35, list[int]()
+        self.call(tx, "stock", *batch, call_points, *batch, read_token, read_token)
+        assert tokens[0] < tokens[1]
+
+    def parallel_batches(self, tx: Any) -> None:
+        both = threading.Barrier(2, timeout=60)
+
+        def view(name: str) -> None:
+            for _ in range(35):
+                with self._client.lock(name):
+                    pass
+            both.wait()
+            with self._client.locks(["stock", "points"], timeout=3):
+                pass
+
+        _run_both(lambda name: self.call(tx, name, lambda _: view(name)), "stock", "points")
+
+    def two_blocks(self, _: Any) -> None:
+        engine = attach(create_engine(self._urls["stock"].replace(":", "+psycopg:", 1), poolclass=NullPool), "stock")
+        with Session(engine, client=self._client) as first, Session(engine, client=self._client) as second:
+            self.call(first, "stock")
+            self.call(second, "points", self.work)
+            first.commit()
+            with self.lock():
+                second.commit()
+
+    def background_task_waits(self, tx: Any) -> None:
+        async def refresh() -> None:
+            with suppress(NotLocked), self.lock():
+                raise AssertionError("the task has acquired the lock before the commit")
+
+        self.call(tx, "stock", self.work)
+        asyncio.run(refresh())
 
 
 def _run_both(work: Callable[[Any], object], *arguments: Any) -> None:

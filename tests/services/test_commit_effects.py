@@ -1,6 +1,7 @@
 """Locks, SQLAlchemy's events and django-cachalot wait for the caller of a joined service."""
 
 import asyncio
+import random
 import subprocess
 import sys
 import warnings
@@ -16,10 +17,10 @@ import pytest
 from fastapi import Depends, FastAPI
 from sqlalchemy import event
 
-from raftcoord import COMMIT, Aborted, Deadlock, Declined, NotLocked, Refused, Unavailable
+from raftcoord import COMMIT, Aborted, Deadlock, Declined, LockLost, NotLocked, Refused, Unavailable
 from raftcoord.api.operations import KEEP_LOCK, LOCKS
 from raftcoord.client.txn.joined.shared import get_join_state
-from raftcoord.client.txn.nesting import open_block
+from raftcoord.client.txn.nesting import _runners
 from raftcoord.fastapi import AsyncSession, Session, atomic
 from raftcoord.integrations.sqlalchemy import JoinTicket
 from tests.services.orm import Services, services, spend, started
@@ -45,7 +46,7 @@ class Stock:
             services.async_sessions("stock", driver, self.client) if self.is_async else services.sessions("stock")
         )
 
-    def route(self, view: Callable[[Any], Any], *dependencies: Any) -> None:
+    def route(self, view: Callable[[Any], Any], *dependencies: Any, join: bool = True) -> None:
         def plain_session() -> Iterator[Session]:
             with self.sessions() as session:
                 yield session
@@ -62,7 +63,7 @@ class Stock:
         async def asynchronous(session: Annotated[AsyncSession, Depends(async_session)]) -> None:
             await session.run_sync(view)
 
-        self.app.post("/take", dependencies=dependencies)(atomic(join=True)(asynchronous if self.is_async else plain))
+        self.app.post("/take", dependencies=dependencies)(atomic(join=join)(asynchronous if self.is_async else plain))
 
     def wait_for_hooks(self) -> None:
         assert get_join_state(self.client._services()).hooks.wait(60)
@@ -107,7 +108,7 @@ def serve(session: Any, view: Callable[[Any], Any]) -> Callable[..., Any]:
 
 def is_locked(services: Services, name: str = "alice", timeout: float = 0.05) -> bool:
     """Request the lock in this thread, but outside its transaction."""
-    token = open_block.set(None)
+    token = _runners.set(())
     try:
         with services.client.lock(name, timeout=timeout):
             return False
@@ -116,7 +117,7 @@ def is_locked(services: Services, name: str = "alice", timeout: float = 0.05) ->
     except NotLocked:
         return True
     finally:
-        open_block.reset(token)
+        _runners.reset(token)
 
 
 def wait_for_hooks(services: Services) -> None:
@@ -191,6 +192,53 @@ def test_callers_session_can_acquire_the_kept_lock(services: Services) -> None:
             pass
         assert is_locked(services)
     assert services.spent() == {"orders": 1, "stock": 1}
+
+
+@SYNC_AND_ASYNC
+def test_fastapi_caller_can_acquire_the_kept_lock(services: Services, stock: Stock) -> None:
+    def view(session: Any) -> None:
+        locked = contextmanager(hold)(services.client.lock("caller"))
+        session.http("points", serve(services.sessions("points")(), locked(spend)))
+        with services.client.lock("caller", timeout=1):
+            pass
+
+    stock.route(view, join=False)
+    assert stock.web.post("/take").status_code == 200
+
+
+def test_blocks_of_a_batch_can_nest_and_never_overlap(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work(client: Any, rng: random.Random) -> None:
+        for _ in range(25):
+            async with client.locks(names := rng.sample("uvwxyz", rng.choice((1, 2))), timeout=20):
+                assert held.isdisjoint(names)
+                held.update(names)
+                await asyncio.sleep(rng.random() / 100)
+                held.difference_update(names)
+            await asyncio.sleep(rng.random() / 20)
+
+    async def view() -> None:
+        async with services.cluster.async_client() as client:
+            async with client.locks(["u", "v"]):
+                pass
+            async with client.lock("u"), client.lock("v"):
+                pass
+            await asyncio.gather(*(work(client, random.Random(seed)) for seed in range(3)))
+
+    held = set[str]()
+    monkeypatch.setattr("raftcoord.client.txn.joined.locks._BLOCKS_BEFORE_BATCH", 0)
+    with checkout(services, serve(services.sessions("stock")(), lambda _: asyncio.run(view()))):
+        pass
+
+
+def test_wound_before_the_blocks_end_raises(services: Services) -> None:
+    def view(session: Any) -> None:
+        with pytest.raises(LockLost), services.client.lock("wounded", wound=True, ttl=60):
+            older.submit(services.client.lock("wounded", wound=True).acquire).result().release()
+
+    with ThreadPoolExecutor(1) as older:
+        first = older.submit(services.client.lock("first").acquire).result()
+        with checkout(services, serve(services.sessions("stock")(), view)):
+            first.release()
 
 
 def test_lost_mark_is_sent_again(services: Services, monkeypatch: pytest.MonkeyPatch) -> None:

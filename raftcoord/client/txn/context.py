@@ -13,7 +13,7 @@ from raftcoord._internal.failure_points import Point
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.client.txn.joined.locks import JoinedLocks
 from raftcoord.client.txn.joined.service import JoinedCoordinator
-from raftcoord.client.txn.nesting import open_block
+from raftcoord.client.txn.nesting import open_block, set_runner
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import InDoubt, LocalProtocolError
@@ -141,6 +141,8 @@ class TransactionBlock:
 
     async def _begin_http(self, service: str) -> ServiceCall:
         self._begin_work()
+        if self._joined_locks is not None:
+            self._joined_locks.end_batch()
         return await self._coordinator.begin_http(service)
 
     async def _end_http(self, call: ServiceCall, response: _T) -> _T:
@@ -246,6 +248,7 @@ class TransactionBlock:
     def _set_as_current(self) -> None:
         """Make this the current block of the thread or task until ``_unset_as_current`` is called."""
         self._token = open_block.set(ref(self))
+        set_runner(self)
         if self._request is not None and self._request.join is not None:
             self._joined_locks = JoinedLocks(self._lock_txid, self._request.join.ticket.left_ms / 1000)
 

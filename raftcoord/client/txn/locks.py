@@ -57,6 +57,12 @@ def get_lock_names(held: HeldLocks) -> tuple[str, ...]:
     return held.names
 
 
+def get_fence_token(held: HeldLocks) -> int:
+    """Return the token. Unlike reading a Lock's ``token``, this lets a joined function reuse it in its next block."""
+    token: int = held._get_fence_token() if hasattr(held, "_get_fence_token") else held.token
+    return token
+
+
 class TransactionLocks:
     """The locks held by one transaction.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import threading
 import warnings
 from contextvars import ContextVar
 from typing import Final, Protocol
@@ -24,12 +26,34 @@ open_block: Final[ContextVar[ref[_Block] | None]] = ContextVar("raftcoord_open_b
 A task started inside a block keeps this value even after the block ends.
 """
 
+_runners: Final[ContextVar[tuple[tuple[ref[_Block], ref[object]], ...]]] = ContextVar("raftcoord_runners", default=())
+"""This context's blocks, oldest first, each with the task or thread that runs it. They can end in any order."""
+
+
+def _get_runner() -> object:
+    try:
+        return asyncio.current_task() or threading.current_thread()
+    except RuntimeError:  # no event loop is running
+        return threading.current_thread()
+
+
+def _list_open_blocks() -> list[tuple[_Block, ref[object]]]:
+    return [(block, runner) for each, runner in _runners.get() if (block := each()) is not None and not block.is_over]
+
+
+def set_runner(block: _Block) -> None:
+    """Record that the current task or thread runs the application's code in ``block``."""
+    others = [(ref(each), runner) for each, runner in _list_open_blocks() if each is not block]
+    _runners.set((*others, (ref(block), ref(_get_runner()))))
+
 
 def get_open_txid() -> str | None:
-    """Return the txid of the current thread's or task's open block, for a lock request."""
-    found = open_block.get()
-    block = None if found is None else found()
-    return None if block is None or block.is_over else block._lock_txid
+    """Return the txid of the newest open block that the current task or thread runs, for a lock request.
+
+    A background task inherits the context, but must wait for kept locks, or it would read rows before their commit.
+    """
+    own = [block for block, runner in _list_open_blocks() if runner() is _get_runner()]
+    return own[-1]._lock_txid if own else None
 
 
 def warn_if_nested(client: object, method: str) -> None:

@@ -848,13 +848,18 @@ class LockTable(Table):
         self._revoke(self._waiting_tickets(by_age[-1]), TicketState.DEADLOCK, told[: limits.REASON_LENGTH_MAX], index)
 
     def _preempt_younger_tickets(self, ticket: Ticket, index: int) -> None:
-        """Preempt younger conflicting tickets that also have the ``wounds`` flag."""
+        """Preempt younger conflicting tickets that also have the ``wounds`` flag.
+
+        Kept tickets are exempt, because their blocks have ended and cannot raise LockLost.
+        """
 
         def flow_start(one: Ticket) -> int:
             return self._by_flow[one.flow][0] if one.flow else one.since
 
         blockers = sorted(set(self._blockers(ticket, nearest=False)), key=lambda each: each.since)
-        later = [other for other in blockers if other.wounds and flow_start(other) > flow_start(ticket)]
+        later = [
+            each for each in blockers if each.wounds and not each.is_kept and flow_start(each) > flow_start(ticket)
+        ]
         why = f"{self.leases[ticket.lease]} began earlier, and has taken it"[: limits.REASON_LENGTH_MAX]
         self._revoke(later, TicketState.WOUNDED, why, index)
 

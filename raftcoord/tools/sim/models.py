@@ -530,7 +530,7 @@ class LocksModel(TableModel):
         self._retain_tickets(left)
 
     def _is_wounded(self, other: TicketModel, by: TicketModel) -> bool:
-        return other.wounds and self._flow_start(other) > self._flow_start(by)
+        return other.wounds and not other.kept_for and self._flow_start(other) > self._flow_start(by)
 
     def _flow_start(self, ticket: TicketModel) -> int:
         """Return the sequence number of the oldest lock request from the same thread or task as ``ticket``.

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from tests.releases.pairs import Pair
-from tests.services.locking_shop import IMPOSSIBLE, REPAIRED, UNCHANGED, place_orders
+from tests.services.locking_shop import AS_IN_0_6, IMPOSSIBLE, REPAIRED, UNCHANGED, place_orders
 
 pytestmark = pytest.mark.slow("each program runs on several releases")
 
@@ -19,6 +19,6 @@ def test_transaction_acquires_its_kept_lock_again(pair: Pair, postgresql: Any) -
 
 
 def test_impossible_shapes_name_their_remedy_and_repeated_fence_commits(pair: Pair, postgresql: Any) -> None:
-    before = {"fence_twice": "committed"} | IMPOSSIBLE
+    before = dict.fromkeys(AS_IN_0_6, "committed") | IMPOSSIBLE
     now = before | {"around_both": "NotLocked, inside the function", "opposite_order": "Deadlock, client.locks"}
     pair.changed(place_orders, postgresql, postgresql, list(before), before=before, now=now)

@@ -4,6 +4,9 @@ A joined function only prepares. If its lock were released at the end of the ``w
 the old rows. The block therefore passes its ticket to a KeptLock, which the client renews like any other lock. The
 client also marks the ticket in the ledger, so that it excludes only other transactions (core/tables/locks.py).
 
+A new ticket and its mark cost several log entries per block. A function with many blocks therefore starts a batch: it
+defers the marks and reuses its tickets (client/unmarked_locks.py), until another part of the transaction may need them.
+
 A lock belongs to a joined transaction if it is held when the transaction begins, or is acquired inside it. Context
 variables separate the locks of concurrent requests.
 """
@@ -25,6 +28,9 @@ from raftcoord.client.txn.joined.hooks import Hook
 from raftcoord.client.txn.locks import LockOwner
 from raftcoord.client.txn.nesting import get_open_txid
 
+_BLOCKS_BEFORE_BATCH: Final = 32
+"""Shorter functions mark each ticket immediately, so that parallel calls can take turns."""
+
 _log: Final = RateLimitedLogger(logging.getLogger("raftcoord.client"), monotonic)
 
 _context_uses: Final[ContextVar[tuple[LockUse, ...]]] = ContextVar("raftcoord_lock_uses", default=())
@@ -44,12 +50,21 @@ class KeptLock(Protocol):
 
     def _expire(self) -> None: ...
 
+    def _send_deferred_mark(self) -> None: ...
+
 
 class LockUse:
     """One acquisition of a lock, from the request to the application's release. Create it in the acquiring context."""
 
     def __init__(self, names: tuple[str, ...], owner: LockOwner) -> None:
         self.names, self.owner = frozenset(names), owner
+        self.wanted: Final = self.names
+        """The names that the block uses. ``names`` are those of its ticket, which differ if it reuses tickets."""
+        self.is_deferred = False
+        """Whether the ticket is marked only when the function's batch ends."""
+        self.borrowers: list[LockUse] = []
+        """The blocks that rely on this ticket in addition to their own."""
+        self.is_token_read = False
         self.is_waiting = self.is_over = False
         self.waited_s = 0.0
         self.tokens: set[int] = set()
@@ -57,7 +72,7 @@ class LockUse:
         self.is_marked = False
         """Whether the ledger may have the ticket as kept. No block may then run under that ticket again."""
         self.is_reused = False
-        """Whether a later block has relied on the kept ticket, which must then stay unmarked."""
+        """Whether a later block has relied on the kept ticket, which cancels a mark that is not yet sent."""
         self.transactions: list[JoinedLocks] = []
         self._finished = [each for each in (_finished.get(), *_running.get()) if each and each.is_finished]
         _context_uses.set((*(each for each in _context_uses.get() if not each.is_over), self))
@@ -73,6 +88,19 @@ class LockUse:
         """The transaction that needs the lock, or None unless there is exactly one."""
         txids = {each.txid for each in tuple(self.transactions)}
         return txids.pop() if len(txids) == 1 else None
+
+    @property
+    def borrowed_names(self) -> set[str]:
+        """The names of this ticket that other open blocks use."""
+        return {name for each in self.borrowers if not each.is_over for name in each.wanted & self.names}
+
+    def count_block(self) -> bool:
+        """Count this finished block, and return whether it is part of a batch."""
+        return all(each.count_block(self) for each in tuple(self.transactions))
+
+    def end_batch(self) -> bool:
+        """Send the function's deferred marks, and return whether there are any."""
+        return sum(each.end_batch() for each in tuple(self.transactions)) > 0
 
     def take_kept(self, is_wanted: Callable[[Any], bool]) -> list[Any]:
         """Remove and return the selected locks among those that the running function keeps."""
@@ -107,6 +135,7 @@ class JoinedLocks:
         self._is_running, self.is_finished = True, False
         self._defer: Callable[[Hook], None] | None = None
         """Set from the prepare until the outcome is known."""
+        self._blocks = 0
         self._uses: list[LockUse] = []
         self._kept: list[tuple[LockUse, KeptLock]] = []
         """The locks that were released before the prepare."""
@@ -127,6 +156,26 @@ class JoinedLocks:
             if self._is_running and not use.is_over:
                 self._uses.append(use)
                 use.transactions.append(self)
+
+    def count_block(self, use: LockUse) -> bool:
+        # A program that reads a token may need a higher one in its next block.
+        is_awaited = any(each.names & (use.names | use.wanted) for each in self.list_waiting())
+        self._blocks = 0 if use.is_token_read or is_awaited or not self._is_running else self._blocks + 1
+        if self._blocks <= _BLOCKS_BEFORE_BATCH:
+            self._send_deferred_marks()
+        return self._blocks > _BLOCKS_BEFORE_BATCH
+
+    def end_batch(self) -> bool:
+        """Send the deferred marks in the background, and return whether there are any."""
+        self._blocks = 0
+        return self._send_deferred_marks()
+
+    def _send_deferred_marks(self) -> bool:
+        with self._mutex:
+            deferred = [lock for use, lock in self._kept if use.is_deferred]
+        for lock in deferred:
+            lock._send_deferred_mark()
+        return bool(deferred)
 
     def list_kept_tokens(self) -> set[int]:
         """Return the fencing tokens of the function's finished blocks whose locks are still held."""
@@ -166,6 +215,7 @@ class JoinedLocks:
         for use in self._uses:  # the thread's next request must wait for these locks, which is not a deadlock
             use.owner.reset()
         if self._defer is not None:
+            self.end_batch()
             self._defer(self._finish)
         else:
             self._finish(False, waits=False)  # this may be the thread of the lock's event loop
