@@ -65,7 +65,7 @@ def _offer(name: str, files: set[Path], stopping: threading.Event, give_up: Call
     with ExitStack() as stack:
         while not stopping.is_set():
             # A function may create the participant, and open its file, at any time.
-            for each in {_locate_offer(os.getpid(), subject) for subject in (name, *files)} - offers:
+            for each in {_locate_offer(os.getpid(), subject) for subject in (name, *map(str, files.copy()))} - offers:
                 shutil.rmtree(each, ignore_errors=True)  # a killed process may have had the same id
                 each.mkdir(0o700, exist_ok=True)
                 stack.callback(shutil.rmtree, each, ignore_errors=True)

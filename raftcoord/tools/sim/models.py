@@ -88,7 +88,7 @@ class FoundingModel(TableModel):
                 self.cluster = self.cluster or cluster
             case ReplaceIdentity(name, identity):
                 self.enrolled[name] = identity
-            case SetTicketKeys(number) if number - 1 == self.keys.number:
+            case SetTicketKeys() if command.number - 1 == self.keys.number:
                 self.keys = command
 
     def expected_contents(self) -> Any:
