@@ -35,7 +35,7 @@ def unpack(revision: str, directory: Path, *more: str) -> Path:
 
 def python_of(source: Path, *arguments: object, cwd: Path) -> dict[str, Any]:
     """Return the options with which ``subprocess`` runs Python on the release in ``source``."""
-    path = os.pathsep.join([str(source), str(source / "cli")] if source != ROOT else [str(ROOT)])
+    path = os.pathsep.join([str(source), str(source / "cli"), str(ROOT)] if source != ROOT else [str(ROOT)])
     command = [sys.executable, "-P", *map(str, arguments)]
     return {"args": command, "cwd": cwd, "env": os.environ | {"PYTHONPATH": path}, "text": True}
 

@@ -24,8 +24,7 @@ pytestmark = [pytest.mark.real_start, pytest.mark.cluster, pytest.mark.slow("it 
 
 OLD_SERVICE = """
 import sys, raftcoord
-root, stock, points = sys.argv[1:]
-sys.path.append(root)
+stock, points = sys.argv[1:]
 from tests.services.locking_shop import UNCHANGED, Shop
 
 urls = {"stock": stock, "points": points}
@@ -93,6 +92,6 @@ def test_held_kept_and_awaited_locks_survive_the_upgrade(
                 assert min(each.result() for each in waiters) > max(tokens)
                 assert [row.token for row in client.ask(LOCKS, 9, "stored by 0.6.0").rows] == [stored.token]
             assert Shop(client, urls, "in_turn").place_order() == "committed"
-            subprocess.run(**python_of(old, "-c", OLD_SERVICE, ROOT, *urls.values(), cwd=tmp_path), check=True)
+            subprocess.run(**python_of(old, "-c", OLD_SERVICE, *urls.values(), cwd=tmp_path), check=True)
     finally:
         cluster.kill("n1")

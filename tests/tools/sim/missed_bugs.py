@@ -105,8 +105,8 @@ plant("learners count for a majority", (Raft, "_compute_commit_index", _held_by_
 # -- the ledger -------------------------------------------------------------------------------------------------------
 
 
-def _copy_without_participants(copy: Any, node_db: Path, cluster_name: str) -> Any:
-    head = _fill(copy, node_db, cluster_name)
+def _copy_without_participants(copy: Any, node_db: Path, cluster_name: str, **options: Any) -> Any:
+    head = _fill(copy, node_db, cluster_name, **options)
     copy.execute("DELETE FROM participants")
     return head
 

@@ -472,8 +472,8 @@ plant(
 )
 
 
-def _copy_without_open_decisions(copy: Any, node_db: Path, cluster_name: str) -> Any:
-    head = _fill(copy, node_db, cluster_name)
+def _copy_without_open_decisions(copy: Any, node_db: Path, cluster_name: str, **options: Any) -> Any:
+    head = _fill(copy, node_db, cluster_name, **options)
     copy.execute("DELETE FROM decisions WHERE flags = 3")
     return head
 
