@@ -15,6 +15,7 @@ from contextlib import suppress
 from time import sleep
 from typing import Final
 
+from raftcoord._internal import signal_safe
 from raftcoord._internal.env import monotonic
 from raftcoord.databases.database import StepSql
 from raftcoord.databases.session import DriverSession, execute
@@ -55,7 +56,7 @@ class Wakeups:
         """Have a background thread notify the workers, if the database supports notifications. This does not block."""
         if not self._sql.notify:
             return
-        if (pid := os.getpid()) not in self._wanted and self._wanted.setdefault(pid, new := threading.Event()) is new:
+        if (pid := os.getpid()) not in self._wanted and self._wanted.setdefault(pid, new := signal_safe.Event()) is new:
             with suppress(RuntimeError):  # the process is exiting
                 threading.Thread(
                     target=self._run_notify_loop, args=(new,), name="raftcoord notify", daemon=True
