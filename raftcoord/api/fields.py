@@ -483,10 +483,14 @@ def validate_identity(value: object) -> str:
     return value
 
 
+class DefaultTimeout(float):
+    """A timeout that the application did not choose (s). See ``ClientCoordinator.enforce_timeout``."""
+
+
 def validate_seconds(value: object) -> float:
     """Validate and return a timeout in seconds. The bounds are TIMEOUT_MS_MIN and TIMEOUT_MS_MAX."""
     low, high = limits.TIMEOUT_MS_MIN / 1000, limits.TIMEOUT_MS_MAX / 1000
-    if (type(value) is float or type(value) is int) and low <= value <= high:
+    if (type(value) is DefaultTimeout or type(value) is float or type(value) is int) and low <= value <= high:
         return value
     raise LocalProtocolError(f"timeout must be a number of seconds from {low:g} to {high:g}, got {value!r}")
 

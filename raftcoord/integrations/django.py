@@ -21,7 +21,7 @@ from raftcoord._frameworks.idempotency import ErrorResponse
 from raftcoord._internal.user_code import await_result, call_blocking
 from raftcoord.api import fields
 from raftcoord.client.synchronous import Client
-from raftcoord.django.block import Block, in_thread
+from raftcoord.django.block import DEFAULT_TIMEOUT_S, Block, in_thread
 from raftcoord.django.rehearsal import Rehearsal
 
 __all__ = ["Rehearsal", "atomic", "in_thread"]
@@ -63,7 +63,7 @@ class atomic(Block):
         client: Client | Callable[[], Client],
         branches: Mapping[str, str],
         *,
-        timeout: float = 10.0,
+        timeout: float = DEFAULT_TIMEOUT_S,
         wait: str = fields.DECIDED,
         isolation_level: str | None = None,
     ) -> None:

@@ -56,6 +56,7 @@ _T = TypeVar("_T")
 SORT_KEY: Final = "~~raftcoord"
 """A key that sorts after all other keys, including those that begin with one ~."""
 _ONE_PHASE_SORT_PREFIX: Final = "~"
+_TIMEOUT_S: Final = fields.DefaultTimeout(10.0)
 _INITIAL_SAVEPOINT: Final = "raftcoord_0"
 
 require_names("transaction", transaction.Transaction(), "_resources _voted")
@@ -65,7 +66,7 @@ def join(
     client: Client,
     manager: Any = None,
     *,
-    timeout: float = 10.0,
+    timeout: float = _TIMEOUT_S,
     wait: str = fields.DECIDED,
     isolation_level: str | None = None,
 ) -> DataManager:

@@ -12,11 +12,12 @@ import math
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord.api.fields import DefaultTimeout
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.connection import PING, Connection
 from raftcoord.rpc.keepalive import QUIET_S
 
-TIMEOUT_S: Final = 5.0
+TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 """The default timeout of a call (s)."""
 
 ATTEMPTS: Final = 5

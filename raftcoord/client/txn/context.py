@@ -61,6 +61,7 @@ class TransactionBlock:
         self.before_work: Callable[[], None] | None = None
         """For integrations with their own savepoints: called before each step, task and message."""
         if request is not None and request.has_key:
+            coordinator.enforce_timeout()
             self._home_branch()
         self._entered = False
         self._owner = client

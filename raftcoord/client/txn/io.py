@@ -39,10 +39,12 @@ class BlockIO(ForkGuard, abc.ABC):
     """A monotonic clock (s)."""
     answer_by = math.inf
     """The deadline for database responses, measured by ``time``."""
+    fixed_limit_s = 0.0
+    """If set, each statement gets this timeout instead of the deadline."""
 
     def time_limit_s(self) -> float:
         """Return the current statement timeout in seconds."""
-        left_s = self.answer_by - self.time()
+        left_s = self.fixed_limit_s or self.answer_by - self.time()
         return left_s if left_s > _STATEMENT_TIMEOUT_S_MIN else _STATEMENT_TIMEOUT_S_MIN  # faster than max
 
     @abc.abstractmethod
