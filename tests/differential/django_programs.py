@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import functools
 import logging
+import sqlite3
 from collections.abc import Callable
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from datetime import UTC, datetime
 from decimal import Decimal
 from typing import Any, Final
@@ -912,3 +913,54 @@ def async_nested_block(run: Run) -> None:
     async def _() -> int:
         run.see(await run.amark(), await fail())
         return int(await authors.acount())
+
+
+# -- code before and after the block -----------------------------------------------------------------------------------
+
+
+@program
+def writes_around_failed_block(run: Run) -> None:
+    add("cy")
+    run.block(lambda: [add("di"), hook(run, "inside"), run.mark(), throw()])
+    run.see(hook(run, "after"), authors.update(points=7), in_other_thread(lambda: list(authors.all())))
+
+
+@on_postgresql
+def decorator_sets_tenant(run: Run) -> None:
+    run.request(
+        lambda: [run.mark(), sql("SELECT * FROM tenant")],
+        lambda view: [sql("SET LOCAL search_path = acme, public"), hook(run, "hook"), view()],
+    )
+    run.see(sql("SHOW search_path"))
+
+
+@program
+def decorator_writes_before_failed_view(run: Run) -> None:
+    run.request(lambda: [run.mark(), throw()], lambda view: [add("cy"), view()])
+    run.see(authors.count())
+
+
+@on_postgresql
+def decorator_catches_error_of_view(run: Run) -> None:
+    def decorator(view: Callable[[], object]) -> None:
+        add("cy")
+        with run.catch():
+            view()
+        add("ed")
+
+    run.request(lambda: [add("di"), run.mark(), throw()], decorator)
+
+
+@on_postgresql
+def decorator_fails_after_view(run: Run) -> None:
+    run.request(run.mark, lambda view: [add("cy"), view(), throw()])
+    run.see(authors.count())
+
+
+@program_for("sqlite")
+def writer_during_reading_block(run: Run) -> None:
+    def take_write_lock() -> None:
+        with closing(sqlite3.connect(connection.settings_dict["NAME"], timeout=0)) as other, run.catch():
+            other.execute("BEGIN IMMEDIATE")
+
+    run.block(lambda: [authors.count(), take_write_lock(), run.mark()])

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from typing import Any, Final
+from unittest import mock
 
 import django
 from asgiref.sync import async_to_sync, iscoroutinefunction, sync_to_async
@@ -68,6 +69,17 @@ class HostRun:
         with self.catch():
             self.see(self._call(body, **options))
 
+    def request(self, view: Callable[[], object], decorator: Callable[[Callable[[], object]], object]) -> None:
+        """Send a request under ATOMIC_REQUESTS. ``decorator`` is above the view's ``atomic``, and receives the view."""
+        inner = self._decorate_view(lambda request: view())
+        outer = functools.wraps(inner)(lambda request: HttpResponse(repr(decorator(lambda: inner(request)))))
+        urlpatterns.append(path(name := secrets.token_hex(4), outer))
+        with mock.patch.dict(connections.settings["default"], ATOMIC_REQUESTS=True), self.catch():
+            self.see(Client().post(f"/{name}").content)
+
+    def _decorate_view(self, view: Any) -> Any:
+        return transaction.atomic(view)
+
     def _call(self, body: Callable[[], Any], isolation_level: str | None = None, **options: Any) -> Any:
         with ExitStack() as stack:
             for alias in reversed(self._aliases):  # the default database commits first
@@ -96,6 +108,9 @@ class RaftcoordRun(HostRun):
 
     def atomic(self, using: str = "default", **options: Any) -> Any:
         return atomic(using, **options)
+
+    def _decorate_view(self, view: Any) -> Any:
+        return atomic("default", timeout=_TIMEOUT_S)(view)
 
     def _call(self, body: Callable[[], Any], **options: Any) -> Any:
         self._has_service = False
@@ -208,7 +223,9 @@ def main(given: dict[str, Any]) -> None:
 
     setup_test_environment()
     if given["has_nodes"]:
-        urlpatterns.append(path("", atomic("stock", join=True, timeout=_TIMEOUT_S)(_service)))
+        urlpatterns.append(
+            path("", transaction.non_atomic_requests(atomic("stock", join=True, timeout=_TIMEOUT_S)(_service)))
+        )
     django_programs.create_tables()
     connections["default"].force_debug_cursor = True
     names = [name for name, (_, vendors) in django_programs.PROGRAMS.items() if db.connection.vendor in vendors]

@@ -313,6 +313,17 @@ def pending_object(p: Probe) -> Run:
     yield None
 
 
+@program()
+def listeners_of_pending_object(p: Probe) -> Run:
+    p.listen(p.session, "before_commit", lambda session: p.see(len(session.new)))
+    p.record(Author, "after_update")
+    yield None
+    p.session.add(author := Author(name="new"))
+    p.extra()
+    author.rank = 5
+    yield None
+
+
 @program(autoflush=False)
 def without_autoflush(p: Probe) -> Run:
     yield None

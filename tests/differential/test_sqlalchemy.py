@@ -39,6 +39,7 @@ LISTED: dict[str, str] = {
     "engine_begin_follows_first_statement": "A key connects before the function runs",
     "isolation_level_events": "A key connects before the function runs",
     "two_phase_events": "SQLAlchemy: two-phase events",
+    "listeners_of_pending_object": "A step or a service call flushes the session",
     **dict.fromkeys(STREAMS, "Unfinished result"),
     **dict.fromkeys(FAILED_COMMITS, "pg8000's class for a failed commit"),
 }
@@ -281,6 +282,8 @@ def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[A
 def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
     """Return the observations expected in raftcoord's session, given those in SQLAlchemy's."""
     match name, extra:
+        case "listeners_of_pending_object", "step" | "joined service":
+            expected = [0, "after_update", *plain[1:]]
         case "pending_object", "step" | "joined service":
             expected = [4, *plain[1:]]
         case "engine_begin_follows_first_statement", "key":
