@@ -36,8 +36,7 @@ FAILED_COMMITS = (
 )
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
-    "engine_begin_follows_first_statement": "A key connects before the function runs",
-    "isolation_level_events": "A key connects before the function runs",
+    "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
     "two_phase_events": "SQLAlchemy: two-phase events",
     "listeners_of_pending_object": "A step or a service call flushes the session",
     **dict.fromkeys(STREAMS, "Unfinished result"),
@@ -286,10 +285,6 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
             expected = [0, "after_update", *plain[1:]]
         case "pending_object", "step" | "joined service":
             expected = [4, *plain[1:]]
-        case "engine_begin_follows_first_statement", "key":
-            expected = ["begin", "started", *plain[2:]]
-        case "isolation_level_events", "key":
-            expected = ["begin", "rollback", *plain]
         case "two_phase_events", _ if extra != "nothing" or not DRIVERS[driver][0].startswith("postgresql"):
             expected = ["begin_twophase", "prepare_twophase", "commit_twophase", *plain]
         case _, "step" | "task" | "message" | "savepoint" if name in STREAMS and driver in REFUSING_IN_STREAMS:

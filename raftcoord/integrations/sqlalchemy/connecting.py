@@ -1,8 +1,12 @@
 """Opens the connections of ``Session.run`` with the options that the caller and the function ask for.
 
-A keyed or joined request connects before its function runs, so that a duplicate waits there. The function must not
-notice this early connection. Its first use therefore applies ``execution_options`` and fires ``after_begin``. An option
-such as the isolation level needs a new transaction, so the branch, which contains only the key, is begun again.
+A key is inserted when the function first uses the home database, so the pool's listeners see what the function has set.
+A duplicate must wait for the key before it has any effect. The session therefore connects early if the function begins
+with a step, a call or another database. A joined request always connects before its function runs.
+
+The function must not notice an early connection. Its first use therefore applies ``execution_options`` and fires
+``after_begin``. An option such as the isolation level needs a new transaction, so the branch, which contains only the
+key, is begun again.
 """
 
 from __future__ import annotations
@@ -17,14 +21,16 @@ from sqlalchemy.orm.session import SessionTransaction
 from raftcoord.databases.isolation import normalize_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
-from raftcoord.integrations.sqlalchemy.atomic import Atomic
+from raftcoord.integrations.sqlalchemy.atomic import Atomic, Attached
 
 
 class Connector:
-    """Provides the connections of one session."""
+    """Provides the connections of one session. ``begin`` is raftcoord's listener for ``after_begin``."""
 
-    def __init__(self, atomic: Atomic) -> None:
-        self._atomic = atomic
+    def __init__(self, atomic: Atomic, begin: Callable[..., None]) -> None:
+        self._atomic, self._begin = atomic, begin
+        self.key_bind: Engine | Connection | None = None
+        """The bind of the home database, if the transaction has a key."""
         self._early: Connection | None = None
         """The early connection, until the application uses it."""
 
@@ -35,15 +41,22 @@ class Connector:
                 _check_level(bind, level)
         self._atomic.isolation_level = level
 
-    def connect_early(self, transaction: SessionTransaction, bind: Engine | Connection, begin: Any) -> None:
-        """Connect to ``bind``, and call only the listener ``begin`` for ``after_begin``."""
+    def connect_early(self, transaction: SessionTransaction, bind: Engine | Connection) -> None:
+        """Connect to ``bind`` without calling the application's listeners for ``after_begin``."""
         if bind not in internals.connections_of(transaction):
-            with internals.replace_after_begin(transaction.session, begin):
-                early = transaction.session.connection(bind_arguments={"bind": bind})
+            with internals.replace_after_begin(transaction.session, self._begin):
+                early = internals.connect(transaction, bind)
             self._early = early
 
+    def insert_key(self, transaction: SessionTransaction, *connecting: Engine | Connection) -> None:
+        """Connect to the key's database, unless the transaction already uses it or is ``connecting`` to it."""
+        if self.key_bind is not None:
+            used = {Attached.of(each.dialect) for each in (*connecting, *_open_connections(transaction))}
+            if Attached.of(self.key_bind.dialect) not in used:
+                self.connect_early(transaction, self.key_bind)
+
     def end(self) -> None:
-        self._atomic.isolation_level = self._early = None
+        self._atomic.isolation_level = self._early = self.key_bind = None
 
     def wrap(self, transaction: SessionTransaction, connect: Callable[..., Connection]) -> Callable[..., Connection]:
         return partial(self._connect, transaction, connect)
@@ -55,6 +68,7 @@ class Connector:
         bind: Engine | Connection,
         execution_options: Mapping[str, Any] | None,
     ) -> Connection:
+        self.insert_key(transaction, bind)
         level = self._atomic.isolation_level
         if level is None and self._early is None:
             return connect(bind, execution_options)

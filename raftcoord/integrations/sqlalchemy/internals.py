@@ -146,6 +146,11 @@ def connections_of(
     return transaction._connections
 
 
+def connect(transaction: SessionTransaction, bind: Any) -> Connection:
+    """Return the connection to ``bind`` in ``transaction`` itself, even during a flush or savepoint."""
+    return transaction._connection_for_bind(bind, None)
+
+
 def wrap_connect(transaction: Any, wrap: Callable[[Callable[..., Connection]], Callable[..., Connection]]) -> None:
     transaction._connection_for_bind = wrap(transaction._connection_for_bind)
 
