@@ -7,6 +7,7 @@ import secrets
 import socket
 import warnings
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from typing import Any
 
@@ -18,9 +19,11 @@ from sqlalchemy.exc import OperationalError
 from sqlalchemy.orm import sessionmaker
 
 from raftcoord import Client, ConnectionLost, InDoubt, RaftcoordError, testing
+from raftcoord.databases.timeouts import shut_down_socket
 from raftcoord.fastapi import Session, atomic, attach
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.databases.proxy import Proxy
+from tests.support.until import until
 
 with warnings.catch_warnings(action="ignore"):  # Starlette prefers another HTTP library
     from fastapi.testclient import TestClient
@@ -153,3 +156,32 @@ def test_endpoint_asks_for_a_retry_only_with_a_key(shop: Shop, key: str | None) 
             shop.proxy.is_down = False
             assert [web.post("/", headers=headers).json()] == shop.orders()
     assert len(shop.orders()) == 1
+
+
+def test_outcome_stays_unknown_while_lost_attempt_holds_the_key(shop: Shop) -> None:
+    """The retry finds the key taken. RequestInProgress would mean that the request had no effect."""
+    key, runs = secrets.token_hex(4), []
+
+    def buy(tx: Any) -> None:
+        runs.append(tx)
+        connection = tx.borrow(closing(psycopg.connect(shop.url)), "orders")
+        connection.execute("INSERT INTO slow_orders DEFAULT VALUES")
+        pool.submit(cut_during_commit, connection.fileno(), connection.info.backend_pid)
+
+    def cut_during_commit(fileno: int, pid: int) -> None:
+        until(lambda: shop.direct.execute("SELECT 1 FROM pg_locks WHERE pid = %s AND NOT granted", [pid]).fetchone())
+        shut_down_socket(fileno)
+
+    shop.direct.execute(
+        "CREATE TABLE slow_orders (); CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS "
+        "'BEGIN PERFORM pg_advisory_xact_lock(1); RETURN NULL; END'; CREATE CONSTRAINT TRIGGER wait AFTER INSERT ON "
+        "slow_orders INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION wait(); SELECT pg_advisory_lock(1)"
+    )
+    shop.client.run(lambda _: None, key=f"{key}-creates-tables", timeout=30)
+    try:
+        with ThreadPoolExecutor(1) as pool, pytest.raises(ConnectionLost):
+            shop.client.run(buy, key=key, attempts=2, timeout=2)
+    finally:
+        shop.direct.execute("SELECT pg_advisory_unlock(1)")
+    assert len(runs) == 2
+    until(lambda: shop.direct.execute("SELECT 1 FROM slow_orders").fetchone(), "the first attempt has committed")
