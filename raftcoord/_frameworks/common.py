@@ -13,7 +13,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import Integration
 from raftcoord.client.txn.retry import RetryPolicy, finalize_result, run_request
 from raftcoord.client.txn.transaction import Transaction
-from raftcoord.databases.failures import as_unavailable, transient_cause
+from raftcoord.databases.failures import as_unavailable, transient_cause, unwrap_error
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 from raftcoord.steps.request import Request
 
@@ -52,9 +52,8 @@ class CallLog:
 
 def roll_back(tx: Transaction, error: BaseException | None) -> None:
     """Roll back ``tx`` with ``error`` as the reason. ``error`` is None if the application rolled back explicitly."""
-    cause = None if error is None else error.__cause__
-    if cause is not None and transient_cause(cause):  # frameworks wrap the driver's error, such as a deadlock
-        error = cause
+    if error is not None and transient_cause(error):
+        error = unwrap_error(error)
     tx.__exit__(Exception, error)
 
 
@@ -92,7 +91,7 @@ def run_with_retries(
             if last is not None and Integration(last).has_committed:  # never retry a commit or report it as refused
                 raise after_commit(error) from error
             is_translated = isinstance(error, RaftcoordError) or not isinstance(error, wrapped)
-            if is_translated or error.__cause__ is None or not transient_cause(error.__cause__):
+            if is_translated or not transient_cause(error):
                 raise
             raise as_unavailable(error) from error
         return result

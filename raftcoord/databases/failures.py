@@ -5,7 +5,7 @@ The classification uses the exception's type, its error code and the function th
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from traceback import walk_tb
 from types import GetSetDescriptorType, MemberDescriptorType
@@ -20,10 +20,35 @@ _CODE_ATTRIBUTES: Final = ("errno", "sqlstate", "pgcode", "sqlite_errorname")
 """Where mariadb, psycopg, asyncpg, psycopg2 and sqlite3 store the error code. Other drivers use ``args[0]``."""
 _CONNECT_FUNCTIONS: Final = frozenset({"connect", "getconn"})
 """The driver and pool functions that open a connection. Case and surrounding underscores are ignored."""
+_WRAPPER_CLASSES: Final = frozenset({"sqlalchemy.exc.DBAPIError", "django.db.utils.Error"})
+"""The base classes in which frameworks wrap a driver's exception."""
+_ADAPTER_PACKAGE: Final = "sqlalchemy.dialects."
+"""SQLAlchemy's adapter for asyncpg adds a second wrapper."""
+
+
+def unwrap_error(error: BaseException) -> BaseException:
+    """Return the driver's exception if ``error`` is a framework's wrapper for one, and otherwise ``error``.
+
+    Other causes are not followed: with ``raise SeatTaken from error``, the application has handled the conflict.
+    """
+    if not any(f"{base.__module__}.{base.__name__}" in _WRAPPER_CLASSES for base in type(error).__mro__):
+        return error
+    cause = error.__cause__
+    if cause is not None and type(cause).__module__.startswith(_ADAPTER_PACKAGE):
+        cause = cause.__cause__
+    return cause if is_driver_error(cause) else error
+
+
+def group_members(error: BaseException) -> Sequence[Exception]:
+    """Return the exceptions of a group, such as a TaskGroup's. A subclass is the application's own, and has none."""
+    return error.exceptions if type(error) is ExceptionGroup else ()
 
 
 def transient_cause(error: BaseException) -> AbortCause | None:
-    """Return the abort cause for a transient database error, or None for any other error."""
+    """Return the abort cause for a transient database error, or for a group of only such errors. Otherwise None."""
+    if causes := [transient_cause(each) for each in group_members(error)]:
+        return causes[0] if all(causes) else None
+    error = unwrap_error(error)
     for database in registry.DATABASES:
         if any(driver.is_error_type(type(error)) for driver in database.drivers):
             return next(

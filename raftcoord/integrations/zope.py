@@ -193,7 +193,7 @@ class DataManager:
 
         The rules are the same as for ``Client.run``, except that InDoubt is not retried.
         """
-        self._is_retried = is_retryable(error)
+        self._is_retried = is_retryable(error) and not Integration(self._transaction).has_committed
         return self._is_retried
 
     def savepoint(self) -> _Savepoint:

@@ -10,7 +10,8 @@ What happens after a failed attempt depends on the error:
   reused, retry once, because the time may have been spent waiting for a row lock.
 - Another attempt owns the key: return its result, or retry with backoff while it is in progress.
 - A service sent no receipt: raise, because its view may have committed independently.
-- Any other exception: raise.
+- An exception group: retry if each of its exceptions is retryable, and none leaves an outcome unknown.
+- Any other exception: raise, even if its cause is a transient error.
 
 A retry starts only after the called participants have released the previous attempt's reservations, which could
 otherwise make them refuse it. A wait that times out counts as an attempt.
@@ -39,7 +40,7 @@ from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import TookTooLong
 from raftcoord.client.txn.services import BlockClient
 from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
-from raftcoord.databases.failures import transient_cause
+from raftcoord.databases.failures import group_members, transient_cause
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.errors import (
     Aborted,
@@ -96,6 +97,8 @@ def is_retryable(error: Exception, *, has_key: bool = False) -> bool:
 
     A lost connection is retryable only with an idempotency key, because the commit may have succeeded.
     """
+    if members := group_members(error):
+        return all(is_retryable(each) for each in members)  # the key does not cover another task's lost commit
     if isinstance(error, TookTooLong | Refused):
         return False
     if isinstance(error, ConnectionLost):
@@ -332,7 +335,7 @@ def _expects_client_retry(request: Request, error: Exception) -> bool:
     """Return whether a keyed HTTP request failed temporarily, so that the web client is expected to retry."""
     # After a slow step, the retry gets its stored result at once.
     can_pass = isinstance(error, TookTooLong) or is_retryable(error, has_key=True)
-    return request.is_http and request.has_key and can_pass
+    return request.is_http and request.has_key and can_pass and not group_members(error)  # a group gets 500
 
 
 # -- the asynchronous client ------------------------------------------------------------------------------------------
