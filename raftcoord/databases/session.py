@@ -150,10 +150,6 @@ class BaseSession(abc.ABC):
         if self.is_in_transaction():
             raise self.cannot_enlist_error("has an open transaction", "call commit() or rollback() before enlisting it")
 
-    def _inline_values(self, statement: Statement) -> Statement:
-        literals = tuple(map(self.database.statements.literal, statement.values))
-        return statement._replace(sql=statement.sql % literals, values=())
-
     def cannot_enlist_error(self, what: str, fix: str) -> LocalProtocolError:
         """Return the error for a connection that cannot be enlisted."""
         return LocalProtocolError(f"branch {self.branch!r}: the connection {what}; {fix}. Nothing was changed")
@@ -205,10 +201,6 @@ class DriverSession(BaseSession):
         The session may then keep state on the server, such as prepared statements.
         """
 
-    def can_bind_values(self, statement: Statement) -> bool:
-        """Return whether ``execute`` can send the values of ``statement`` as parameters. This may take a round trip."""
-        return False
-
     def discard_notifications(self) -> None:
         """Discard the LISTEN/NOTIFY notifications that the driver has queued."""
 
@@ -239,8 +231,6 @@ class DriverSession(BaseSession):
             raise
 
     def _execute_all(self, statement: Statement) -> Result:
-        if statement.values and not self.can_bind_values(statement):
-            statement = self._inline_values(statement)
         if self.preamble and not (statement.outside or statement.ahead or self.is_closed() or self.is_in_transaction()):
             statement = statement._replace(sql=self.preamble + statement.sql)
         try:
@@ -333,8 +323,6 @@ class AsyncDriverSession(BaseSession):
         return await run_async(program, self._execute_all)
 
     async def _execute_all(self, statement: Statement) -> Result:
-        if statement.values:
-            statement = self._inline_values(statement)
         if self.at_once or not statement.ahead:
             return await self.execute(statement)
         for sql in statement.ahead:

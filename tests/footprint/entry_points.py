@@ -174,8 +174,12 @@ class Program:
                     session.commit()
 
         async def request_async() -> None:
-            async with sessions.begin() as session:
-                await session.run_sync(work)
+            async with sessions() as session:
+                if self._is_order:
+                    await session.run(lambda each: each.run_sync(work), **self._key())
+                else:
+                    await session.run_sync(work)
+                    await session.commit()
 
         return request_async if self._driver.asynchronous else request
 

@@ -53,6 +53,7 @@ ROUND_TRIPS = {
     Case("sqlalchemy", "ww", "step"): 7,
     Case("sqlalchemy", "ww", "step", "asyncpg"): 12,
     Case("sqlalchemy", "w", "order"): 12,
+    Case("sqlalchemy", "w", "order", "asyncpg"): 14,
     Case("fastapi", "w", "step"): 3,
     Case("fastapi", "w", "order"): 12,
     Case("django", "w", "step"): 3,

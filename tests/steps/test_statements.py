@@ -27,13 +27,9 @@ def order(client: Client, connection: Any, key: str) -> str:
     return client.run(buy, key=key, timeout=30, attempts=1)
 
 
-def test_order_statements_use_bind_parameters(
+def test_prepared_statements_survive_deallocation_and_unusual_keys(
     config: Config, pg: PostgreSqlBank, provider: Provider, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sent, execute = [], drivers.PsycopgSession.execute
-    monkeypatch.setattr(
-        drivers.PsycopgSession, "execute", lambda own, each: sent.append(each.sql) or execute(own, each)
-    )
     monkeypatch.setattr(drivers, "_PLAN_USES", 7)
     with (
         psycopg.connect(pg.url) as connection,
@@ -43,7 +39,6 @@ def test_order_statements_use_bind_parameters(
             session.run(session.dialect.add_owner(Owner(client.cluster_id(timeout=20), "orders")))
         for number in range(10):
             order(client, connection, f"private-{number}")
-        assert not [sql for sql in sent if "private" in sql]
         connection.execute("DEALLOCATE ALL")
         connection.rollback()
         for key in ("100%s {0} $1 ' \\", "tea \N{TEACUP WITHOUT HANDLE} %s"):

@@ -13,6 +13,7 @@ import inspect
 import re
 import weakref
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from functools import cache
 from importlib import import_module
 from itertools import takewhile
@@ -69,9 +70,46 @@ _LOW_SEVERITIES: Final = ("DEBUG", "LOG", "INFO", "NOTICE")
 _PREPARED_STATEMENTS_MAX: Final = 64
 _PLAN_USES: Final = 1_000
 """Cached plans are discarded after this many statements, because a plan made for a small table scans all rows."""
+_UNPREPARED_USES: Final = 12
+"""How many statements with values run unprepared first. Preparing would slow down a short-lived connection."""
+_UNBINDABLE_PATTERN: Final = re.compile(r"[\x00\ud800-\udfff]")
 
-_is_direct: Final[weakref.WeakKeyDictionary[Any, bool]] = weakref.WeakKeyDictionary()
-"""For each of the application's psycopg connections, whether it reaches the server without a pooler."""
+
+@dataclass
+class _Usage:
+    """raftcoord's use of one of the application's connections."""
+
+    count: int = 0
+    """The number of statements with values."""
+    is_direct: bool = False
+    """Whether the connection is known to reach the server without a pooler (psycopg)."""
+    described: dict[str, Any] = field(default_factory=dict)
+    """Unnamed statements whose parameter types are known, keyed by SQL (asyncpg)."""
+
+
+_usages: Final[weakref.WeakKeyDictionary[Any, _Usage]] = weakref.WeakKeyDictionary()
+
+
+def _count_use(connection: Any) -> _Usage:
+    usage = _usages.setdefault(connection, _Usage())
+    usage.count += 1
+    return usage
+
+
+def _can_encode(statement: Statement, *, is_utf8: bool) -> bool:
+    """Return whether the values can be sent as parameters. A literal does not depend on the connection's encoding."""
+    text = "".join([each for each in statement.values if isinstance(each, str)])
+    return (is_utf8 or text.isascii()) and not _UNBINDABLE_PATTERN.search(text)
+
+
+def _inline_values(statement: Statement) -> Statement:
+    if not statement.values:
+        return statement
+    return statement._replace(sql=statement.sql % tuple(map(DATABASE.statements.literal, statement.values)), values=())
+
+
+def _number_placeholders(statement: Statement) -> str:
+    return statement.sql % tuple(f"${n + 1}" for n in range(len(statement.values)))
 
 
 def _not_replicated_error() -> NotReplicated:
@@ -214,6 +252,16 @@ class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
 class _PsycopgBase(_PostgreSqlBase):
     """The base class for synchronous and asynchronous psycopg 3 sessions."""
 
+    _prepared: dict[str, bytes] | None = None
+    """Prepared statement names on a reserved connection, keyed by SQL. None if psycopg manages them."""
+
+    def _can_bind_values(self, statement: Statement) -> bool:
+        if self.is_closed() or not _can_encode(statement, is_utf8=self.connection.info.encoding == "utf-8"):
+            return False
+        if self._prepared is not None:
+            return statement.sql in self._prepared or len(self._prepared) < _PREPARED_STATEMENTS_MAX
+        return self.is_in_transaction()  # otherwise BEGIN or the preamble would need its own round trip
+
     def check_fit(self) -> None:
         """Check that a branch can begin on the connection.
 
@@ -304,10 +352,8 @@ def _parse_command_tag(status: str | None) -> str | None:
 
 
 class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
-    """A synchronous psycopg 3 session. Binds values as parameters where that is safe, but never behind a pooler."""
+    """A synchronous psycopg 3 session. It prepares no statements behind a pooler."""
 
-    _prepared: dict[str, bytes] | None = None
-    """Prepared statement names on a reserved connection, keyed by SQL. None if psycopg manages them."""
     _uses = 0
 
     def reserve(self) -> None:
@@ -320,18 +366,14 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
             self.execute(Statement(settings.replace("SET LOCAL", "SET")))
             self.preamble, self._prepared = "", {}
 
-    def can_bind_values(self, statement: Statement) -> bool:
-        text, conn = "".join([each for each in statement.values if isinstance(each, str)]), self.connection
-        if not text.isascii() or "\0" in text:  # a literal does not depend on the connection's encoding
+    def _may_prepare(self) -> bool:
+        if self.connection.prepare_threshold is None:
             return False
-        if self._prepared is not None:
-            return statement.sql in self._prepared or len(self._prepared) < _PREPARED_STATEMENTS_MAX
-        if conn.prepare_threshold is None or not self.is_in_transaction():
-            return False
-        if conn not in _is_direct:
-            ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True)).rows
-            _is_direct[conn] = int(pid) == self.handshake_pid()
-        return _is_direct[conn]
+        if (usage := _count_use(self.connection)).count == _UNPREPARED_USES:
+            usage.is_direct = (
+                self.execute(Statement(f"SELECT 1 WHERE pg_backend_pid() = {self.handshake_pid()}")).touched == 1
+            )
+        return usage.is_direct
 
     def _execute_prepared(self, statement: Statement, names: dict[str, bytes]) -> Result:
         """Execute a prepared statement directly through libpq, which is faster than a cursor."""
@@ -340,8 +382,8 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
         if self._uses % _PLAN_USES == 0:
             self.execute(Statement("DISCARD PLANS"))
         if (name := names.get(statement.sql)) is None:
-            name, marks = b"raftcoord_%d" % len(names), tuple(f"${n + 1}" for n in range(len(statement.values)))
-            conn.pgconn.send_prepare(name, (statement.sql % marks).encode())
+            name = b"raftcoord_%d" % len(names)
+            conn.pgconn.send_prepare(name, _number_placeholders(statement).encode())
             self.read_result(statement)
             names[statement.sql] = name
         conn.pgconn.send_query_prepared(name, [None if v is None else str(v).encode() for v in statement.values])
@@ -394,6 +436,8 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
             raise _translate_error(error, error.sqlstate) from error
 
     def execute(self, statement: Statement) -> Result:
+        if statement.values and not self._can_bind_values(statement):
+            statement = _inline_values(statement)
         if not (statement.reads or statement.values):
             self.send(statement)
             return self.read_result(statement)
@@ -405,7 +449,7 @@ class PsycopgSession(_PsycopgBase, _PostgreSqlSyncSession, OverlappingSession):
             self._enable_autocommit_if_needed(statement)
             with psycopg.Cursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
                 if statement.values:
-                    cursor.execute(statement.sql, statement.values)
+                    cursor.execute(statement.sql, statement.values, prepare=None if self._may_prepare() else False)
                     return Result(cursor.fetchall() if statement.reads else [], None, cursor.rowcount)
                 cursor.execute("; ".join((*statement.ahead, statement.sql)), prepare=False)
                 while cursor.nextset():
@@ -425,15 +469,19 @@ class AsyncPsycopgSession(_PsycopgBase, AsyncDriverSession):
     async def execute(self, statement: Statement) -> Result:
         self._check_not_busy()
         psycopg, conn = _import_psycopg(), self.connection
+        if statement.values and not self._can_bind_values(statement):
+            statement = _inline_values(statement)
         try:
-            if not statement.reads:
+            if not (statement.reads or statement.values):
                 _send_simple_query(conn, statement)
                 with self._watch_standby_warning(statement):
                     return _last_result(await conn.wait(psycopg.generators.execute(conn.pgconn)), conn)
             if self._needs_autocommit(statement):
                 await self._set_autocommit(autocommit=True)
             async with psycopg.AsyncCursor(conn, row_factory=psycopg.rows.tuple_row) as cursor:
-                await cursor.execute("; ".join((*statement.ahead, statement.sql)), prepare=False)
+                await cursor.execute(
+                    "; ".join((*statement.ahead, statement.sql)), statement.values or None, prepare=False
+                )
                 while cursor.nextset():
                     pass
                 rows = await cursor.fetchall() if cursor.description else []
@@ -528,6 +576,7 @@ class Psycopg2Session(_PostgreSqlSyncSession):
         For a ``replicated`` statement, any server warning raises NotReplicated, because psycopg2 does not report which
         server function issued the warning.
         """
+        statement = _inline_values(statement)  # psycopg2 would do the same
         if not statement.replicated:
             return self._execute(statement)
         received: list[str] = []
@@ -626,6 +675,7 @@ class Pg8000Session(_PostgreSqlSyncSession):
     def execute(self, statement: Statement) -> Result:
         import pg8000.dbapi
 
+        statement = _inline_values(statement)  # parameters would take two more round trips
         is_joined = bool(
             _TRANSACTION_END_PATTERN.match(statement.sql)
         )  # other statements are sent separately, because pg8000 would merge their result rows
@@ -663,6 +713,7 @@ class AsyncpgSession(AsyncDriverSession):
     database = DATABASE
     dialect = DATABASE.dialect
     at_once = True
+    private_names = "_protocol _get_statement"
     _transaction: Any = None
 
     def __init__(self, connection: Any, branch: Branch = NO_BRANCH) -> None:
@@ -708,7 +759,7 @@ class AsyncpgSession(AsyncDriverSession):
             if statement.reads:
                 if statement.ahead:
                     await self.connection.execute("; ".join(statement.ahead))
-                rows = [tuple(row) for row in await self.connection.fetch(statement.sql)]
+                rows = [tuple(row) for row in await self.connection.fetch(_inline_values(statement).sql)]
                 return Result(rows, None, len(rows))
             inner = self._inner
             with (
@@ -716,13 +767,38 @@ class AsyncpgSession(AsyncDriverSession):
                 if statement.replicated
                 else _NULL_CONTEXT
             ):
-                status = await self.connection.execute("; ".join((*statement.ahead, statement.sql)))
+                if statement.values:
+                    status = await self._execute_with_values(statement)
+                else:
+                    status = await self.connection.execute("; ".join((*statement.ahead, statement.sql)))
         except NotReplicated:
             raise
         except Exception as error:
             raise _translate_error(error, getattr(error, "sqlstate", None)) from error
         number = status.rpartition(" ")[2]
         return Result([], _parse_command_tag(status), int(number) if number.isdigit() else -1)
+
+    async def _execute_with_values(self, statement: Statement) -> str:
+        """Execute the statement in one round trip, and return its status.
+
+        With parameters, asyncpg's ``execute`` needs a second round trip for their types, or a named statement, which a
+        pooler or DISCARD ALL would lose. So the types are read once, and the statement stays unnamed. Until then, the
+        values are literals, which are sent past the methods that tracers record.
+        """
+        inner, sql = self._inner, statement.sql
+        usage = _count_use(inner)
+        known = usage.described
+        if sql not in known and usage.count > _UNPREPARED_USES and len(known) < _PREPARED_STATEMENTS_MAX:
+            known[sql] = await inner._get_statement(
+                _number_placeholders(statement), None, use_cache=False, ignore_custom_codec=True
+            )
+        if not (hasattr(known.get(sql), "mark_unprepared") and _can_encode(statement, is_utf8=True)):
+            return str(await inner._protocol.query(_inline_values(statement).sql, None))
+        known[sql].mark_unprepared()  # so that the SQL is sent with each execution
+        _, status, _ = await inner._protocol.bind_execute(
+            state=known[sql], args=statement.values, portal_name="", limit=0, return_extra=True, timeout=None
+        )
+        return to_text(status)
 
     def _check_not_returned_to_pool(self) -> None:
         """Check that the connection has not been returned to its pool.

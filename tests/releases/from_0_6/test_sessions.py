@@ -1,0 +1,114 @@
+"""When a keyed session connects, which errors it retries, and what tracers see."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import event, make_url, text
+from sqlalchemy.exc import DBAPIError
+from sqlalchemy.ext.asyncio import create_async_engine
+
+from raftcoord import AsyncClient
+from raftcoord.integrations.sqlalchemy import AsyncSession, attach
+from tests.databases.conflicts import SPEND, Rival
+
+if TYPE_CHECKING:
+    from tests.releases.pairs import Pair
+
+
+async def count_attempts(session: Any, url: str, shape: str) -> int:
+    async def run_statements() -> None:
+        for sql in rival.statements():
+            await session.execute(text(sql))
+
+    async def work(_: object) -> None:
+        if shape == "group":
+            async with asyncio.TaskGroup() as group:
+                group.create_task(run_statements())
+            return
+        try:
+            await run_statements()
+        except DBAPIError as error:
+            if shape == "own error":
+                raise KeyError from error
+            raise
+
+    with Rival(url) as rival, suppress(DBAPIError, KeyError, ExceptionGroup):
+        await session.run(work, isolation_level="REPEATABLE READ")
+    return rival.attempts
+
+
+async def use_session(url: str, tenant: str, result: str, shapes: list[str]) -> dict[str, Any]:
+    async def bill(session: Any) -> str:
+        nonlocal tenant
+        tenant = "new"
+        await session.execute(text(SPEND))
+        return result
+
+    def trace(connection: Any, _: object) -> None:
+        connection.driver_connection.add_query_logger(lambda record: traced.append(record.query))
+
+    os.environ["RAFTCOORD_URL"], seen, traced = "none", dict[str, Any](), list[str]()
+    engine = attach(create_async_engine(url.replace("://", "+asyncpg://")), "orders")
+    event.listen(engine.sync_engine, "connect", trace)
+    event.listen(engine.sync_engine, "checkout", lambda *_: seen.setdefault("tenant", tenant))
+    async with AsyncClient.from_env(resources={"orders": url}) as client:
+        session = AsyncSession(engine, client=client, timeout=60)
+        assert await session.run(bill, key="1") == result
+        seen["attempts"] = [await count_attempts(session, url, shape) for shape in shapes]
+    await engine.dispose()
+    return {**seen, "leaks": any("secret" in sql or b"secret".hex() in sql for sql in traced)}
+
+
+@pytest.mark.slow("runs two releases")
+def test_session_connects_late_retries_conflicts_and_hides_values(pair: Pair, postgresql: Any) -> None:
+    before = {"tenant": "previous", "attempts": [1, 1], "leaks": True}
+    now = {"tenant": "new", "attempts": [3, 3], "leaks": False}
+    pair.changed(use_session, postgresql, "previous", "secret", ["plain", "group"], before=before, now=now)
+    pair.same(use_session, postgresql, "new", "public", ["own error"], result={**now, "attempts": [1]})
+
+
+def count_django_attempts(url: str, config: str) -> int:
+    import django
+    import pymysql
+    from django.conf import settings
+    from django.db import connection
+
+    pymysql.install_as_MySQLdb()
+    place = make_url(url)
+    engine = "django.db.backends." + place.drivername.replace("mariadb", "mysql")
+    database = {
+        "ENGINE": engine,
+        "HOST": place.host,
+        "PORT": place.port,
+        "USER": place.username,
+        "NAME": place.database,
+    }
+    settings.configure(
+        INSTALLED_APPS=["raftcoord.django"],
+        RAFTCOORD={"WORKER": False, "CONFIG": config},
+        DATABASES={"default": database},
+    )
+    django.setup()
+    from raftcoord.django import atomic
+
+    @atomic(attempts=3, timeout=60, isolation_level="REPEATABLE READ")
+    def work() -> None:
+        for sql in rival.statements():
+            connection.cursor().execute(sql)
+
+    with Rival(url) as rival:
+        work()
+    return rival.attempts
+
+
+@pytest.mark.slow("runs two releases")
+@pytest.mark.parametrize("server", ["postgresql", pytest.param("mariadb", marks=pytest.mark.nightly)])
+def test_django_retries_conflict_and_deadlock(
+    pair: Pair, config: Any, request: pytest.FixtureRequest, server: str
+) -> None:
+    pair.same(count_django_attempts, request.getfixturevalue(server), str(config.path), result=3)
