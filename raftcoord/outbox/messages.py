@@ -95,16 +95,17 @@ class PendingMessage:
         self._topic, self._key, self._json = validate_topic(topic), _validate_key(key), _encode_json(body)
         self.id = str(TxId.new())
 
-    def statements(self, database: Database, dialect: Dialect, table: str) -> tuple[str, ...]:
+    def statements(self, database: Database, dialect: Dialect, table: str, placeholder: str = "") -> tuple[str, ...]:
         """Return the SQL statements that insert the message into ``table``.
 
         If the database needs it, the first statement locks the message's key. The dialect may combine the lock and
-        the insert into one statement.
+        the insert into one statement. If ``placeholder`` is given, it replaces each value.
         """
-        outbox, now_ms = database.statements.outbox, time.time_ns() // 1_000_000
-        where = f"'{self._topic}', {literal(database, self._key)}"
+        outbox, now_ms = database.statements.outbox, placeholder or time.time_ns() // 1_000_000
+        own_id, topic = (placeholder or f"'{each}'" for each in (self.id, self._topic))
+        where = f"{topic}, {placeholder or literal(database, self._key)}"
         into = f"{table} (id, topic, message_key, {outbox.body}, at_ms)"
-        values = f"'{self.id}', {where}, {literal(database, self._json)}, {now_ms}"
+        values = f"{own_id}, {where}, {placeholder or literal(database, self._json)}, {now_ms}"
         if not outbox.in_turn:
             return (f"INSERT INTO {into} VALUES ({values})",)
         key = f"INSERT INTO {table}_keys (topic, message_key, at_ms) VALUES ({where}, {now_ms})"
@@ -113,7 +114,13 @@ class PendingMessage:
 
     def insert(self, database: Database, dialect: Dialect, schemas: list[str]) -> SqlProgram[None]:
         """Insert the message within a branch. ``schemas`` is the result of ``find_outbox_schemas``."""
-        for sql in self.statements(database, dialect, f"{schemas[0] if schemas else dialect.home}{TABLE}"):
+        table = f"{schemas[0] if schemas else dialect.home}{TABLE}"
+        if database.statements.steps.has_parameters and "%" not in table:
+            (sql,) = self.statements(database, dialect, table, "%s")
+            where, now_ms = (self._topic, self._key), time.time_ns() // 1_000_000
+            yield Statement(sql, given=True, values=(*where, now_ms, self.id, *where, self._json, now_ms))
+            return
+        for sql in self.statements(database, dialect, table):
             yield Statement(sql, given=True)
 
     def delete(self, database: Database, schemas: list[str]) -> SqlProgram[None]:

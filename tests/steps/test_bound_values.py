@@ -12,6 +12,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from raftcoord import AsyncClient, Client
 from raftcoord.config import Config
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
+from raftcoord.outbox.messages import ensure_tables
 from tests.databases.banks import PostgreSqlBank
 from tests.databases.connections import maybe_await
 from tests.databases.pooler import Pooler
@@ -28,6 +29,7 @@ RECORD = (
 def buy(session: Any) -> str:
     session.step(charge, SECRET, 5)
     session.after_commit(confirm, SECRET)
+    session.publish("orders", SECRET, {"token": SECRET})
     return SECRET
 
 
@@ -50,6 +52,7 @@ async def test_values_are_not_in_sql(
             assert await maybe_await(session.run(work, key=f"{SECRET}{number}", attempts=1)) == SECRET
 
     url, options, traced, resources = pg.url, dict[str, Any](), list[str](), {"orders": pg.url}
+    ensure_tables(pg.other)
     async with AsyncExitStack() as stack:
         if is_pooled:
             until((pooler := stack.enter_context(closing(Pooler(pg.server)))).is_ready)
@@ -70,7 +73,7 @@ async def test_values_are_not_in_sql(
         for number in range(9):
             await order(number)
         pg.sql(RECORD)
-        for table in ("rc_keys", "rc_steps", "rc_tasks"):
+        for table in ("rc_keys", "rc_steps", "rc_tasks", "rc_outbox"):
             pg.sql(f"CREATE TRIGGER record AFTER INSERT OR UPDATE ON raftcoord.{table} EXECUTE FUNCTION record()")
         await order(9)
     assert len(provider.paid) == 10
