@@ -71,6 +71,8 @@ SAME: Final = {
 SAME_IN_POSTGRESQL: Final = {
     "tenant refund key fail": "402 402: refund refund",
     "retry spend atomic flaky": "200: credit credit order",
+    "spend retry atomic deadlock": "200: credit order",
+    "tenant refund atomic deadlock": "402: refund",
     "notify both buy": "200: order",
     "tenant attempts flaky": "200: order",
     "retry tenant atomic fail_first_commit": "200: order",
@@ -155,6 +157,8 @@ def create_view(name: str, cluster: Any) -> Any:
         if name == "fail_first_commit" and len(calls) == 1:
             tx.after_commit(confirm)  # fail_next ignores a plain commit in one database
             cluster.fail_next("before-decision")
+        if name == "deadlock" and len(calls) == 1:
+            sql("DO 'BEGIN RAISE deadlock_detected; END'")
         if name == "roll_back":
             transaction.set_rollback(True)
         if name == "swallow":
@@ -186,8 +190,8 @@ def around(name: str, view: Callable[[], Any]) -> Any:
     earlier.get(name, str)()
     try:
         response = view()
-    except Exception:
-        if name == "retry":
+    except Exception as error:
+        if name == "retry" and isinstance(error, raftcoord.Unavailable | raftcoord.Aborted):
             return view()
         if name != "refund":
             raise
