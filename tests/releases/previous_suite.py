@@ -22,8 +22,9 @@ NOT_PUBLIC: Final = {
     "They test the operator's tools, mostly through private names.": "admin operations processes resolver tools",
     "They test that release's files, figures or test helpers.": "comparison deploy footprint networks repo support",
     "They compare that release with earlier ones.": "releases",
+    "It imports the private function that examined stack frames.": "participants/test_reloaders.py",
 }
-"""The folders of ``tests`` that do not run, keyed by the reason."""
+"""The folders and files of ``tests`` that do not run, keyed by the reason."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     "They search the source for private names, and mistake raftcoord._internal for one.": (
@@ -32,6 +33,20 @@ EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     ),
     "The shell also completes 'leader' and 'follower'.": (
         "tests/cli/test_usage.py::test_shell_completes_nodes_resources_and_drills",
+    ),
+    "They expect a caller to wait for a lock that its own transaction keeps, which broke programs of 0.5.": (
+        "tests/services/test_commit_effects.py::test_lock_is_held_until_caller_ends",
+        "tests/services/test_commit_effects.py::test_lock_outlasts_dropped_hooks",
+        "tests/services/test_commit_effects.py::test_dependency_lock_is_held_until_caller_ends",
+        "tests/services/test_commit_effects.py::test_tasks_of_one_function_share_a_lock",
+        "tests/services/test_commit_effects.py::test_django_lock_and_caches_follow_the_callers_commit",
+    ),
+    "A lock that is acquired again gets a higher token, and accepts other options, as in 0.5.": (
+        "tests/services/test_commit_effects.py::test_function_can_acquire_its_lock_again",
+        "tests/services/test_commit_effects.py::test_overlapping_lock_keeps_all_earlier_names",
+    ),
+    "It expects a stopping process to wait for its replacement, which stalled recycled workers.": (
+        "tests/services/test_stopping.py::test_last_resolver_warns_if_it_ends_between_two_calls",
     ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
