@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import signal
+import sys
 import threading
+from typing import Any
 
-from raftcoord._internal.signal_safe import call_with_lock
+from raftcoord._internal.signal_safe import Event, call_with_lock
 
 
 class Interrupted(Exception):
@@ -45,3 +48,25 @@ def test_call_with_lock_passes_result_or_error_to_caller() -> None:
         call_with_lock(lock, lambda: 1 // 0)
     except ZeroDivisionError:
         assert lock.acquire(blocking=False)
+
+
+def test_event_wakes_its_waiter_after_an_interrupted_set() -> None:
+    def interrupt(*_: object) -> Any:
+        if next(points) == chosen:
+            raise Interrupted
+        return interrupt
+
+    for chosen in range(40):  # noqa: B007
+        event, points, tracer = Event(), itertools.count(), sys.gettrace()
+        (waiter := threading.Thread(target=event.wait, daemon=True)).start()
+        assert not event.wait(0.001)
+        try:
+            sys.settrace(interrupt)
+            event.set()
+        except Interrupted:
+            pass
+        finally:
+            sys.settrace(tracer)
+        threading.Thread(target=event.set, daemon=True).start()
+        waiter.join(30)
+        assert not waiter.is_alive()
