@@ -83,9 +83,13 @@ def run_in_loop(loop: asyncio.AbstractEventLoop | None, work: Coroutine[Any, Any
 
 def call(function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
     """Call ``function`` in this thread, and return its result. An awaitable result is awaited in an event loop."""
-    result = function(*arguments, **keywords)
+    return _await_if_needed(partial(run_coroutine, function), function, function(*arguments, **keywords))
+
+
+def run_coroutine(function: Callable[..., Any], work: Coroutine[Any, Any, Any]) -> Any:
+    """Block until ``work``, which awaits the result of ``function``, has run in the event loop that ``call`` uses."""
     try:
-        return _await_if_needed(_runner.get(), function, result)
+        return _runner.get()(work)
     except CancelledError as error:
         raise RuntimeError(f"{name_of(function)} was cancelled") from error
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import Callable, Collection, Iterator, Mapping
+from contextvars import copy_context
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast
 
 from django.db import connections, transaction
@@ -165,7 +166,7 @@ class _Steps:
         for job in reversed([each for each in self._open.values() if each.id in ids]):
             is_blocked = not job.failures and any(has_strict_order(self._known, each, job) for each in left)
             if not is_blocked and (may_retry or not job.failures):
-                self._try_undo(job)
+                copy_context().run(self._try_undo, job)
             if job.id in self._open:
                 left.append(self._open[job.id])
         return left[::-1]
@@ -349,8 +350,7 @@ def operations_of(tx: Transaction | Rehearsal) -> Operations:
 def run_task(task: Task[...], key: str, arguments: str, saved: str | None) -> None:
     """Call a task with its stored arguments and context, as a worker does."""
     args, kwargs = task._load_arguments(arguments)
-    with context.activate(saved):
-        user_code.call(task.function, key, *args, **kwargs)
+    copy_context().run(context.call_job, saved, task.function, key, *args, **kwargs)
 
 
 def run_once(

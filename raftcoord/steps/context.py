@@ -9,7 +9,7 @@ from typing import Any, Final, NamedTuple, TypeVar
 from raftcoord import limits
 from raftcoord._internal.user_code import call_blocking, check_signature
 from raftcoord.errors import LocalProtocolError
-from raftcoord.steps import values
+from raftcoord.steps import orm_sessions, values
 
 _T = TypeVar("_T")
 
@@ -68,6 +68,12 @@ def serialize_current() -> str | None:
 def required_values(stored: str | None) -> dict[str, Any]:
     """Return the required values in a serialized context, keyed by name."""
     return {name: value for name, is_required, value in values.load(stored) if is_required} if stored else {}
+
+
+def call_job(stored: str | None, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+    """Call an undo, lookup or task in its serialized context, and roll back the sessions that it leaves open."""
+    with orm_sessions.roll_back_after_job() as call, activate(stored):
+        return call(function, *arguments, **keywords)
 
 
 @contextmanager

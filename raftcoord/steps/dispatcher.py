@@ -215,16 +215,16 @@ class Dispatcher(JobRunner):
     def run_job(self, kind: Kind, job: Job, fetched_at: float) -> None:
         is_leased, is_done, store = kind == "task" and job.arguments is not None, False, self._store
         try:
-            with self._around():
-                if kind == "step":
-                    Undoer(store, tries=self).undo_due(job.request, store.now_ms())
-                elif not is_leased:  # record the result immediately, because the next job may kill the process
-                    self.run(store.tasks, job, partial(self.finish_task, store, self._siblings))
-                elif self._siblings.have_committed(store, job, fetched_at):
+            if kind == "step":
+                Undoer(store, tries=self).undo_due(job.request, store.now_ms())
+            elif not is_leased:  # record the result immediately, because the next job may kill the process
+                self.run(store.tasks, job, partial(self.finish_task, store, self._siblings))
+            elif self._siblings.have_committed(store, job, fetched_at):
+                with self._around():
                     state = self.call_task(store.tasks, job)
                     if is_done := state is JobState.DONE:
                         self._done.append(job.id)
-                    self._scheduler.lane(kind, job.name).record(has_failed=state is JobState.WAITING)
+                self._scheduler.lane(kind, job.name).record(has_failed=state is JobState.WAITING)
         except RaftcoordError as error:  # the row is due again when its lease ends
             self._log.warning("the worker could not record that a job has ended: %s", str(error))
         except BaseException:  # such as SystemExit from an undo
@@ -250,7 +250,8 @@ class Dispatcher(JobRunner):
             # If it hangs, the other steps need another thread.
             self._chosen[_get_work_unit(job)] = monotonic() + self._reselect_delay_s
             try:
-                has_worked = call(leased)
+                with self._around():
+                    has_worked = call(leased)
             finally:
                 self._stop_tracking_lease(kind, leased)
             self._scheduler.lane(kind, job.name).record(has_failed=not has_worked)

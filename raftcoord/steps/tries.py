@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextvars import copy_context
 from typing import Final
 
 from raftcoord import limits
-from raftcoord._internal import failure_points, user_code
+from raftcoord._internal import failure_points
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
 from raftcoord._internal.sanitize import RateLimitedLogger
@@ -54,7 +55,7 @@ class JobRunner:
         elif (leased := jobs.lease(job)) is not None:
             if leased.expired_lease_count:
                 self._log_failure(jobs, job, leased.last_error, None)
-            call(leased)
+            copy_context().run(call, leased)  # what the job sets must not reach its caller or the next job
 
     def fail(self, jobs: Jobs, job: Job, error: BaseException) -> None:
         self._log_failure(jobs, job, format_error(error), error)
@@ -86,8 +87,7 @@ class JobRunner:
                 raise RaftcoordError(TASKS.explain_unrunnable(job.name, job.source, None, None))
             assert job.arguments is not None
             args, kwargs = task._load_arguments(job.arguments)
-            with context.activate(job.context):
-                user_code.call(task.function, job.id, *args, **kwargs)
+            context.call_job(job.context, task.function, job.id, *args, **kwargs)
         except KeyboardInterrupt:
             raise
         except Refused as error:

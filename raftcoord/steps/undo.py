@@ -25,7 +25,7 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.failure_points import Point
 from raftcoord.errors import LocalProtocolError, Refused
-from raftcoord.steps import context, legacy, restores, values
+from raftcoord.steps import context, legacy, orm_sessions, restores, values
 from raftcoord.steps.functions import STEPS, Step, is_strict
 from raftcoord.steps.jobs import format_error
 from raftcoord.steps.states import UNFINISHED, Job, JobState, RequestId, Transition, Value
@@ -253,8 +253,7 @@ class Undoer:
         if hook := failure_points.hook:
             hook.on_job_point(Point("before", "undo", _short_name(step._undo), key))
         try:
-            with context.activate(job.context):
-                user_code.call(step._undo, key, result)
+            context.call_job(job.context, step._undo, key, result)
         except Refused as refusal:
             raise _NeedsOperator(f"the undo was refused: {format_error(refusal)}") from None
         if hook := failure_points.hook:
@@ -399,8 +398,8 @@ def _query_provider(step: Step[..., Any], job: Job, key: str) -> Any:
     """Call ``fetch_provider_result`` with the job's arguments and context. Raises UnknownResult."""
     assert job.arguments is not None
     try:
-        with context.activate(job.context):
-            return fetch_provider_result(step, key, job.arguments)
+        with orm_sessions.roll_back_after_job() as call, context.activate(job.context):
+            return fetch_provider_result(step, key, job.arguments, call)
     except Exception as error:
         asked = "repeat" if step._lookup is None else "lookup"
         raise UnknownResult(
@@ -419,14 +418,16 @@ def _short_name(function: object) -> str:
     return getattr(function, "__name__", type(function).__name__)
 
 
-def fetch_provider_result(step: Step[..., Any], key: str, arguments: str) -> Any:
+def fetch_provider_result(
+    step: Step[..., Any], key: str, arguments: str, call: Callable[..., Any] = user_code.call
+) -> Any:
     """Fetch the result of an earlier call from the provider.
 
     This calls the step's lookup if it has one, and otherwise repeats the step. Return UNKNOWN if the lookup finds
     nothing.
     """
     args, kwargs = step._load_arguments(arguments)
-    result = user_code.call(step._lookup or step.function, key, *args, **kwargs)
+    result = call(step._lookup or step.function, key, *args, **kwargs)
     return UNKNOWN if result is None and step._lookup is not None else result
 
 

@@ -1,0 +1,154 @@
+"""Rolls back the SQLAlchemy transactions that a job leaves open.
+
+A ``scoped_session`` outlives the job, so its next user would commit the writes of a failed try. A transaction is left
+alone if it began before the job, if other code has used it, or if a thread or task of the job may still be using it.
+
+SQLAlchemy is used only if the application has imported it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import logging
+import sys
+import threading
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import contextmanager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from functools import cache
+from typing import Any, Final
+from weakref import WeakKeyDictionary
+
+from raftcoord._internal import user_code
+
+_log: Final = logging.getLogger("raftcoord.steps")
+
+IS_WORKER: Final = ContextVar("raftcoord_is_worker", default=False)
+"""Whether a worker runs the job. Otherwise a request or test does, and may commit what a successful job has left."""
+
+_numbers: Final = itertools.count()
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    return asyncio.current_task() if asyncio._get_running_loop() else None
+
+
+@dataclass
+class _Transaction:
+    """A session's transaction that began in a job."""
+
+    number: int = field(default_factory=_numbers.__next__)
+    thread: int = field(default_factory=lambda: threading.get_ident())  # gevent may replace the function later
+    task: asyncio.Task[Any] | None = field(default_factory=_current_task)
+    lock: threading.RLock = field(default_factory=lambda: threading.RLock())
+    is_shared: bool = False
+
+
+_of_job: Final[ContextVar[WeakKeyDictionary[Any, _Transaction] | None]] = ContextVar("raftcoord_sessions", default=None)
+"""The transactions of the running job, keyed by session."""
+_latest: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
+"""The last transaction that any job began in each session."""
+
+
+def watch() -> None:
+    """Start observing sessions, if SQLAlchemy's ORM is loaded."""
+    orm = sys.modules.get("sqlalchemy.orm")
+    if hasattr(orm, "SessionEvents") and hasattr(orm, "Session"):  # another thread may be importing it
+        _listen(orm.Session)
+
+
+@cache
+def _listen(session_class: type) -> None:
+    sys.modules["sqlalchemy.event"].listen(session_class, "after_transaction_create", _record_begin)
+
+
+def _record_begin(session: Any, transaction: Any) -> None:
+    _record_use(session)
+    if (own := _of_job.get()) is not None and transaction.parent is None:
+        if hasattr(session.bind, "in_transaction") and session.bind.in_transaction():
+            own.pop(session, None)  # a rollback would end the transaction of the connection's owner
+            return
+        if session not in _latest:
+            listen = sys.modules["sqlalchemy.event"].listen
+            listen(session, "before_attach", _record_use)
+            listen(session, "do_orm_execute", lambda state: _record_use(state.session))
+        own[session] = _latest[session] = _Transaction()
+
+
+def _record_use(session: Any, *_: object) -> None:
+    if (begun := _latest.get(session)) is not None and (
+        (own := _of_job.get()) is None or own.get(session) is not begun
+    ):
+        with begun.lock:  # wait for a rollback that has started
+            begun.is_shared = True
+
+
+@contextmanager
+def roll_back_after_job() -> Iterator[Callable[..., Any]]:
+    """Roll back the transactions that the block begins and leaves open. Outside a worker, only do so if it fails.
+
+    The block must call the job through the yielded function, because an AsyncSession needs the job's event loop.
+    """
+    watch()
+    outer = _of_job.get()  # a job's own transaction can run undos
+    job = _Job(WeakKeyDictionary() if outer is None else outer, must_roll_back=IS_WORKER.get() and outer is None)
+    token = _of_job.set(job.transactions)
+    try:
+        yield job.call
+    except BaseException:
+        job.must_roll_back = True
+        raise
+    finally:
+        _of_job.reset(token)
+        if job.must_roll_back:
+            for session, begun in job.list_abandoned():
+                _roll_back(session, begun)
+
+
+@dataclass
+class _Job:
+    transactions: WeakKeyDictionary[Any, _Transaction]
+    must_roll_back: bool
+    number: int = field(default_factory=_numbers.__next__)
+
+    def list_abandoned(self) -> Iterator[tuple[Any, _Transaction]]:
+        """Yield the job's open transactions that began in this thread, unless their task continues."""
+        for reference in self.transactions.keyrefs():
+            if (session := reference()) and session.in_transaction() and (begun := self.transactions.get(session)):
+                has_ended = begun.task is None or begun.task.done() or begun.task is _current_task()
+                if begun.number > self.number and begun.thread == threading.get_ident() and has_ended:
+                    yield session, begun
+
+    def call(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        """Call the job's function, as ``user_code.call`` does."""
+
+        def run(work: Coroutine[Any, Any, Any]) -> Any:
+            return user_code.run_coroutine(function, self._await(work, threading.get_ident()))
+
+        return user_code.call_with_runner(run, function, *arguments, **keywords)
+
+    async def _await(self, work: Coroutine[Any, Any, Any], job_thread: int) -> Any:
+        has_failed = True
+        try:
+            result, has_failed = await work, False
+            return result
+        finally:
+            extension = sys.modules.get("sqlalchemy.ext.asyncio")
+            for session, begun in self.list_abandoned() if has_failed or self.must_roll_back else ():
+                if extension and (proxy := extension.async_session(session)):
+                    await proxy.run_sync(_roll_back, begun)
+                elif has_failed:
+                    _roll_back(session, begun)
+                else:  # a job_context hook may still commit it
+                    begun.thread, begun.task = job_thread, None
+
+
+def _roll_back(session: Any, begun: _Transaction) -> None:
+    with begun.lock:
+        if not begun.is_shared:
+            try:
+                session.rollback()
+            except Exception as error:  # the job's own result stands
+                _log.warning("a session that a job left open could not be rolled back: %s", type(error).__name__)
