@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import signal
-from contextlib import nullcontext
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -91,6 +94,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
 
     If the file names resources, a resolver is started too. A running resolver is replaced if it runs an older release,
     or if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
+    SIGTERM does the same. So does closing the terminal, unless the command runs under nohup.
     """
     import asyncio
 
@@ -113,17 +117,21 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
         logs.append(_LogTail(_RESOLVER, cluster.resolver.log_path))
     output.print_progress(f"starting the nodes of {config.path}: {', '.join(names)}")
     assert config.path is not None
+    stop = _StopRequest()
+    if not detach:
+        click.get_current_context().with_resource(stop.listen(is_service=restart))
     with locked_directory(config.path.parent) if restart else nullcontext():  # programs may race to start the nodes
         started = cluster.start_all(on_reading=make_loading_reporter(output))
         try:
             resolver_started = cluster.start_resolver()
+            stop.is_starting = False
         except BaseException as error:  # including Ctrl-C
             stopped = cluster.stop_nodes(started)
             if isinstance(error, KeyboardInterrupt):
                 error.add_note(_format_stopped_processes(stopped))
             raise
     if restart:
-        _supervise_processes(config.path, logs, output)
+        _supervise_processes(config.path, logs, output, stop.event)
         return 0
     if detach:
         try:
@@ -135,9 +143,9 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     others = len(names) - len(started)
     stays = f"{others} of {len(names)} were already running and will keep running; " if others else ""
     ending = [*([_RESOLVER] if resolver_started else []), *started]
-    output.print_progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
     try:
-        asyncio.run(_ForegroundMonitor(config, cluster, logs, output).watch())
+        output.print_progress(f"{stays}Ctrl-C stops {', '.join(ending) or 'only this view'}")
+        asyncio.run(_ForegroundMonitor(config, cluster, logs, output).watch(stop.event))
     except KeyboardInterrupt:
         return INTERRUPTED
     finally:
@@ -260,7 +268,36 @@ def top(every: float, count: int | None, config: Config, output: Output) -> None
     )
 
 
-def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> None:
+class _StopRequest:
+    """Receives the signals that end ``up``. The first one interrupts the start, and later ones spare the cleanup."""
+
+    def __init__(self) -> None:
+        from raftcoord.processes.daemon import StopEvent
+
+        self.event = StopEvent()
+        self.is_starting = True
+
+    @contextmanager
+    def listen(self, *, is_service: bool) -> Iterator[None]:
+        """Handle the signals during the block. A service without a terminal keeps running after SIGHUP."""
+        from raftcoord._internal import signals
+        from raftcoord.processes import daemon
+
+        hangup = signals.unless_ignored(signal.SIGHUP) if not is_service or os.isatty(2) else []
+        with (
+            daemon.on_stop(self._receive) if is_service else nullcontext(),
+            signals.handle([signal.SIGTERM, *hangup], self._receive),
+        ):
+            yield
+
+    def _receive(self, number: int, *_: object) -> None:
+        self.event.record_signal(number)
+        if self.is_starting:
+            self.is_starting = False
+            raise KeyboardInterrupt
+
+
+def _supervise_processes(path: Path, logs: list[_LogTail], output: Output, stop: threading.Event) -> None:
     """Print the cluster's logs and restart any process that dies.
 
     On Ctrl-C or SIGTERM, stop all of the cluster's processes. This includes processes that another program started from
@@ -268,11 +305,10 @@ def _supervise_processes(path: Path, logs: list[_LogTail], output: Output) -> No
     """
     from raftcoord._internal.env import monotonic
     from raftcoord.config import Config
-    from raftcoord.processes import daemon
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.processes.supervisor import CHECK_EVERY_S, LocalSupervisor
 
-    stop, supervisor = daemon.install_stop_handlers(), LocalSupervisor(path.absolute())
+    supervisor = LocalSupervisor(path.absolute())
     output.print_progress("ready; processes that die are restarted")
     while not stop.wait(CHECK_EVERY_S):
         supervisor.restart_dead_processes(monotonic())
@@ -368,17 +404,14 @@ class _ForegroundMonitor:
         self._colours: dict[str, str] = {node.name: _COLOURS[number] for number, node in enumerate(config.nodes)}
         self._resolver_runs = bool(config.resources)
 
-    async def watch(self) -> None:
+    async def watch(self, stop: threading.Event) -> None:
         import asyncio
 
-        task = asyncio.current_task()
-        assert task is not None
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel, "SIGTERM")
-        try:
-            await self._monitor_nodes()
-        except asyncio.CancelledError as cancelled:
-            if "SIGTERM" not in cancelled.args:
-                raise
+        monitoring = asyncio.create_task(self._monitor_nodes())  # asyncio.run cancels it at the end
+        while not stop.is_set() and not monitoring.done():
+            await asyncio.wait([monitoring], timeout=_POLL_INTERVAL_S)
+        if monitoring.done():
+            monitoring.result()
 
     async def _monitor_nodes(self) -> None:
         import asyncio

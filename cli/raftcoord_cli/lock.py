@@ -123,30 +123,33 @@ def run(
     Ctrl-C, SIGTERM and SIGHUP are passed on to the command. The lock is released when the command exits. A second
     signal kills the command.
     """
+    from raftcoord._internal import signals
     from raftcoord.errors import ConfigError
 
     if shutil.which(command[0]) is None:  # checked before taking the lock
         raise ConfigError(f"the program {command[0]!r} was not found or is not executable")
-    for number in (signal.SIGTERM, signal.SIGHUP):  # like Ctrl-C, they end the wait for the lock
-        if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, signal.default_int_handler)
     with (
+        # Like Ctrl-C, they end the wait for the lock.
+        signals.handle(signals.unless_ignored(signal.SIGTERM, signal.SIGHUP), signal.default_int_handler) as handlers,
         connect(config, f"{command[0].rpartition('/')[2]} ({os.getpid()})") as client,
         client.lock(name, timeout=timeout, ttl=ttl, shared=shared, wound=wound) as held,
     ):
-        code = _run_command_under_lock(command, held, output)
+        code = _run_command_under_lock(command, held, output, handlers)
         token = held.token
     if output.as_json:
         output.print_result({"lock": name, "token": token, "exit_code": code}, "")
     return code
 
 
-def _run_command_under_lock(command: tuple[str, ...], held: Lock, output: Output) -> int:
+def _run_command_under_lock(
+    command: tuple[str, ...], held: Lock, output: Output, handlers: contextlib.ExitStack
+) -> int:
     """Run ``command`` while checking that the lock is still held, and return its exit code as a shell would.
 
     With -o json, the command's stdout goes to stderr. The first termination signal is forwarded, so that the command
     can clean up. A second signal, or the loss of the lock, kills the command.
     """
+    from raftcoord._internal import signals
     from raftcoord.errors import ConfigError
 
     received: list[int] = []  # raising instead could release the lock while the command is starting
@@ -155,9 +158,8 @@ def _run_command_under_lock(command: tuple[str, ...], held: Lock, output: Output
         if number != signal.SIGHUP or number not in received:  # closing a terminal may send it twice
             received.append(number)
 
-    for number in (signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGHUP):
-        if signal.getsignal(number) != signal.SIG_IGN:
-            signal.signal(number, record_signal)
+    numbers = signals.unless_ignored(*signals.stop_signals(), signal.SIGQUIT)
+    handlers.enter_context(signals.handle(numbers, record_signal))  # until the lock is released
     # On a terminal, the command stays in this process group. In a separate group it could not read from the terminal,
     # and Ctrl-Z would not suspend it.
     group = None if os.isatty(0) or os.isatty(1) or _is_in_foreground() else 0

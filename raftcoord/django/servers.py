@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from django.apps import apps
 
-from raftcoord._internal import greenlets
+from raftcoord._internal import greenlets, signals
 from raftcoord.django import runtime
 
 _SERVER_MODULES: Final = ("gunicorn.workers.", "uvicorn.", "hypercorn.", "daphne.", "waitress.")
@@ -107,8 +107,8 @@ def _close_listeners_after_run(worker: Any) -> None:
 
 def _exit_on_sigterm() -> None:
     """Install a SIGTERM handler if the server has none, so that the exit hooks run."""
-    if threading.current_thread() is threading.main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
+    if signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
+        signals.handle([signal.SIGTERM], lambda *_: sys.exit(0))  # it stays, because the server runs until the exit
 
 
 def _is_runserver(callers: list[str]) -> bool:

@@ -20,7 +20,7 @@ import sys
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Self
 
-from raftcoord._internal import logs, loops, permissions
+from raftcoord._internal import logs, loops, permissions, signals
 from raftcoord._internal.env import Env
 from raftcoord.config import Config, NodeConfig
 from raftcoord.consensus.consensus import Consensus
@@ -189,33 +189,36 @@ def run(
     daemon.exit_with_parent()
     os.umask(permissions.UMASK)
     logs.log_to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
-    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(_terminate_during_startup))
-    if os.getpid() == 1:  # in a container, the kernel ignores signals without a handler
-        signal.signal(signal.SIGTERM, lambda *_: os._exit(128 + signal.SIGTERM))
-    raise_open_file_limit()
-    pin_mmap_threshold()
-    if config.tls is None:
-        warn_of_open_ports(node)
-    if known_members.uses_invitations(config) and read_stored_members([node.data_dir]) is None:
-        _refresh_members(config, name)
-    manager = SystemdNotifier.from_environment(os.environ, os.getpid())
-    with ProgressReporter(manager.notify_starting) as progress:
-        db = NodeDb.open(
-            node.data_dir,
-            cluster_name=config.cluster,
-            node=node.name,
-            reading=progress.reading,
-            bounds=overrides.bounds,
-            disk=overrides.disk,
-        )
-        started.record(config, [name])
-        progress.reading.begin("the newest decisions into memory")
+    with (
+        signals.handle(signals.stop_signals(), None),
+        signals.handle([signal.SIGHUP], lambda *_: logs.on_hangup(_terminate_during_startup)),
+        # In a container, the kernel ignores signals without a handler.
+        signals.handle([signal.SIGTERM] if os.getpid() == 1 else [], lambda *_: os._exit(128 + signal.SIGTERM)),
+    ):
+        raise_open_file_limit()
+        pin_mmap_threshold()
+        if config.tls is None:
+            warn_of_open_ports(node)
+        if known_members.uses_invitations(config) and read_stored_members([node.data_dir]) is None:
+            _refresh_members(config, name)
+        manager = SystemdNotifier.from_environment(os.environ, os.getpid())
+        with ProgressReporter(manager.notify_starting) as progress:
+            db = NodeDb.open(
+                node.data_dir,
+                cluster_name=config.cluster,
+                node=node.name,
+                reading=progress.reading,
+                bounds=overrides.bounds,
+                disk=overrides.disk,
+            )
+            started.record(config, [name])
+            progress.reading.begin("the newest decisions into memory")
 
-        def ready(line: str) -> None:
-            progress.stop()
-            on_ready(line)
+            def ready(line: str) -> None:
+                progress.stop()
+                on_ready(line)
 
-        loops.run(_serve(config, node.name, db, ready, overrides, manager, no_founding))
+            loops.run(_serve(config, node.name, db, ready, overrides, manager, no_founding))
 
 
 def _refresh_members(config: Config, name: str) -> None:

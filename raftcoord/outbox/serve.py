@@ -42,8 +42,8 @@ def serve(
     ``targets`` holds the URLs and ``headers`` the webhook headers, both keyed by topic. Each topic has its own relay,
     so that a target that is down does not delay other topics.
     """
-    stop = daemon.set_up_process()
-    with run_relays(config, resource, targets, secret, stop, timeout, headers):
+    daemon.set_up_process()
+    with daemon.stop_event() as stop, run_relays(config, resource, targets, secret, stop, timeout, headers):
         on_ready(f"raftcoord outbox {resource} ready: {', '.join(targets)}")
         stop.wait()
         log.info("stopping")

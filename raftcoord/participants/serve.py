@@ -25,7 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord._internal import logs, loops, no_nodes, permissions, versions
+from raftcoord._internal import logs, loops, no_nodes, permissions, signals, versions
 from raftcoord._internal.env import Env
 from raftcoord._internal.forks import skip_in_child
 from raftcoord._internal.sanitize import sanitize
@@ -264,7 +264,7 @@ def _run_with_restarts(
         warn_of_unserved_clusters(participant, name, names)
         return split_by_cluster(participant, names)
 
-    with created:
+    with created, signals.handle(signals.stop_signals() if stop is None else [], None):
         while parts := daemon.retry_until_success(
             store, start, lambda error: describe(error) if is_outage(error) else "", stop
         ):

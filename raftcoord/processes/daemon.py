@@ -16,10 +16,10 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Final, NoReturn, TypeVar
 
-from raftcoord._internal import logs, permissions
+from raftcoord._internal import logs, permissions, signals
 from raftcoord._internal.sanitize import sanitize
 
 _log: Final = logging.getLogger("raftcoord.daemon")
@@ -36,7 +36,7 @@ _SIGNAL_POLL_S: Final = 0.1
 """The longest time for which a thread that waits for the stop event can miss a signal."""
 
 
-class _StopEvent(threading.Event):
+class StopEvent(threading.Event):
     """An event that a signal handler can set.
 
     Python runs a handler in the main thread, between two instructions. That thread may hold the event's lock, so the
@@ -44,13 +44,13 @@ class _StopEvent(threading.Event):
     after that wait, so each wait is short.
     """
 
-    _has_signal = False
+    signal_number = 0
 
-    def record_signal(self, *_: object) -> None:
-        self._has_signal = True
+    def record_signal(self, number: int) -> None:
+        self.signal_number = number
 
     def is_set(self) -> bool:
-        return self._has_signal or super().is_set()
+        return bool(self.signal_number) or super().is_set()
 
     def wait(self, timeout: float | None = None) -> bool:
         until_s = time.monotonic() + (math.inf if timeout is None else timeout)
@@ -59,27 +59,33 @@ class _StopEvent(threading.Event):
         return self.is_set()
 
 
-def set_up_process() -> threading.Event:
-    """Set up a daemon's umask, logging and signal handlers, and return its stop event.
-
-    SIGTERM and SIGINT set the stop event. SIGHUP normally reopens the log file. If stderr is a terminal, SIGHUP sets
-    the stop event instead.
-
-    Call this function in the main thread.
-    """
+def set_up_process() -> None:
+    """Set up a daemon's umask and logging."""
     exit_with_parent()
     os.umask(permissions.UMASK)
     logs.log_to_stderr("%(asctime)s %(levelname)s %(message)s")
-    return install_stop_handlers()
 
 
-def install_stop_handlers() -> threading.Event:
-    """Install the signal handlers and return the stop event, without changing logging or the umask."""
-    stop = _StopEvent()
-    for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, stop.record_signal)
-    signal.signal(signal.SIGHUP, lambda *_: logs.on_hangup(stop.record_signal))
-    return stop
+@contextmanager
+def stop_event() -> Iterator[StopEvent]:
+    """Yield an event that the stop signals set during the block; see ``on_stop``."""
+    with on_stop((stop := StopEvent()).record_signal):
+        yield stop
+
+
+def on_stop(stop: Callable[[int], object]) -> ExitStack:
+    """Pass SIGTERM and SIGINT to ``stop`` until the result is closed. Outside the main thread, do nothing.
+
+    SIGHUP is passed too if stderr is a terminal, and otherwise reopens the log file.
+    """
+
+    def receive(number: int, _: object) -> None:
+        if number in (signal.SIGTERM, signal.SIGINT):
+            stop(number)
+        else:
+            logs.on_hangup(lambda: stop(number))
+
+    return signals.handle(signals.stop_signals(), receive)
 
 
 @contextmanager
@@ -126,12 +132,7 @@ def retry_until_success(
     def interrupt_wait(*_: object) -> NoReturn:
         raise KeyboardInterrupt  # also interrupts an attempt that hangs
 
-    handlers = {
-        signal.SIGTERM: interrupt_wait,
-        signal.SIGINT: interrupt_wait,
-        signal.SIGHUP: lambda *_: logs.on_hangup(interrupt_wait),
-    }
-    earlier = {number: signal.signal(number, handler) for number, handler in handlers.items() if stop is None}
+    handlers = on_stop(interrupt_wait) if stop is None else ExitStack()
     log_at = 0.0
     try:
         while True:
@@ -155,8 +156,7 @@ def retry_until_success(
     except KeyboardInterrupt:
         return None
     finally:
-        for number, handler in earlier.items():
-            signal.signal(number, handler)
+        handlers.close()
 
 
 @functools.cache

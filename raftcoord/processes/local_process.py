@@ -22,7 +22,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, Final, NamedTuple
 
-from raftcoord._internal import file_locks, logs, permissions, portable
+from raftcoord._internal import file_locks, logs, permissions, portable, signals
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, daemon
 from raftcoord.processes.readiness import START_TIMEOUT_S, ProgressCallback, StartupLog, ignore_progress, wait_ready
@@ -185,7 +185,7 @@ class LocalProcess:
             with (
                 _open_locked(self.pid_path, "r+") as file,
                 self.log_path.open("ab") as log,
-                _defer_sigint(),
+                _defer_stop_signals(),
                 _spawn_lock,
             ):
                 if only_if_died and not self._has_died(file):  # checked under the lock that ``mark_stopped`` takes
@@ -318,20 +318,11 @@ class LocalProcess:
 
 
 @contextmanager
-def _defer_sigint() -> Iterator[None]:
-    """Delay Ctrl-C until the pid file is written, so that the caller can stop the process."""
-    usual = signal.getsignal(signal.SIGINT)
-    if threading.current_thread() is not threading.main_thread() or not callable(usual):
+def _defer_stop_signals() -> Iterator[None]:
+    """Delay the stop signals' handlers until the pid file is written, so that the caller can stop the process."""
+    usual = {number: each for number in signals.stop_signals() if callable(each := signal.getsignal(number))}
+    with ExitStack() as later, signals.handle(usual, lambda number, at: later.callback(usual[number], number, at)):
         yield
-        return
-    received: list[int] = []
-    signal.signal(signal.SIGINT, lambda number, _: received.append(number))
-    try:
-        yield
-    finally:
-        signal.signal(signal.SIGINT, usual)
-        if received:
-            signal.raise_signal(signal.SIGINT)
 
 
 def _installed_release() -> list[int]:

@@ -47,8 +47,11 @@ def serve(
 
     Raises ConfigError if a cluster has no resources or an invalid one.
     """
-    stop, clusters = daemon.set_up_process(), load_clusters(config)
-    with resolving(clusters, stop, safety_s=safety_s, metrics=metrics, hands_over=True):
+    daemon.set_up_process()
+    with (
+        daemon.stop_event() as stop,
+        resolving(clusters := load_clusters(config), stop, safety_s=safety_s, metrics=metrics, hands_over=True),
+    ):
         for each in clusters:
             names = ", ".join(resource.name for resource in each.resources)
             on_ready(f"raftcoord resolver {each.cluster} ready: {names}")

@@ -13,7 +13,7 @@ from raftcoord.config import Config
 from tests.support.paths import program_environment
 
 MANAGE = """
-import sys, threading
+import contextlib, sys, threading
 from django.conf import settings
 from django.core.management import execute_from_command_line
 from raftcoord.processes import daemon
@@ -25,7 +25,7 @@ settings.configure(
     RAFTCOORD={options!r},
 )
 (stop := threading.Event()).set()
-daemon.install_stop_handlers = lambda: stop
+daemon.stop_event = lambda: contextlib.nullcontext(stop)
 execute_from_command_line(sys.argv)
 print(sys.modules["urls"].locks._settings.worker._threads)
 """

@@ -21,7 +21,7 @@ def receive():
     time.sleep(0.2)
     signal.pthread_kill(threading.get_ident(), signal.Signals[sys.argv[1]])
 
-stop = daemon.install_stop_handlers()
+daemon.on_stop((stop := daemon.StopEvent()).record_signal)
 assert not stop.wait(0) and not stop.wait(0.01)
 threading.Thread(target=receive).start()
 assert stop.wait()
@@ -38,7 +38,8 @@ def signal_at_line(frame, event, argument):
     return signal_at_line
 
 for chosen in itertools.count():
-    stop, lines = daemon.install_stop_handlers(), itertools.count()
+    stop, lines = daemon.StopEvent(), itertools.count()
+    daemon.on_stop(stop.record_signal)
     other = threading.Thread(target=stop.wait, daemon=True)
     other.start()
     sys.settrace(signal_at_line)
@@ -58,12 +59,12 @@ import os, signal, sys
 from raftcoord.processes import daemon
 from raftcoord_cli.entry import main
 
-def install_and_signal(install=daemon.install_stop_handlers):
-    stop = install()
+def install_and_signal(stop, install=daemon.on_stop):
+    handlers, daemon.on_stop = install(stop), install
     signal.raise_signal(signal.SIGTERM)
-    return stop
+    return handlers
 
-daemon.install_stop_handlers = install_and_signal
+daemon.on_stop = install_and_signal
 os.environ.update(RAFTCOORD_URL="none", RAFTCOORD_RESOURCES=f"shop=postgresql://127.0.0.1:{sys.argv[1]}/shop")
 sys.argv[1:] = ["worker", "mail"]
 main()

@@ -16,7 +16,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from raftcoord._internal import loops
+from raftcoord._internal import loops, signals
 from raftcoord.tools.drills.cluster import ClusterPlan, DrillCluster
 
 T = TypeVar("T")
@@ -147,11 +147,5 @@ def _working_directory() -> Iterator[Path]:
 @contextlib.contextmanager
 def _ignore_signals() -> Iterator[None]:
     """Ignore termination signals during cleanup, so that a second Ctrl-C cannot leave processes behind."""
-    before = {}
-    with contextlib.suppress(ValueError):  # not the main thread
-        before = {number: signal.signal(number, signal.SIG_IGN) for number in (signal.SIGINT, *_TERMINATION_SIGNALS)}
-    try:
+    with signals.handle((signal.SIGINT, *_TERMINATION_SIGNALS), signal.SIG_IGN):
         yield
-    finally:
-        for number, handler in before.items():
-            signal.signal(number, handler)

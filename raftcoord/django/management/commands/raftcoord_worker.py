@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 import threading
 from argparse import ArgumentParser
 from typing import Any
@@ -18,6 +19,11 @@ from raftcoord.worker import function_names, import_application, serve_metrics
 
 class Command(BaseCommand):  # type: ignore[misc]
     help = "Runs raftcoord's undos and tasks until Ctrl-C."
+    _owns_process = False
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        self._owns_process = True
+        super().run_from_argv(argv)
 
     def add_arguments(self, parser: ArgumentParser) -> None:
         parser.add_argument(
@@ -51,19 +57,22 @@ class Command(BaseCommand):  # type: ignore[misc]
             runtime.import_views()
             for name in modules:
                 import_application(name)
-            # A scheduler may reach --once through a view, and only the main thread can handle signals.
-            is_main = threading.current_thread() is threading.main_thread()
-            stop = daemon.install_stop_handlers() if is_main or not once else threading.Event()
-            if once:
-                runtime.run_once(threads, stop)
-                return
-            options, address = conf.load(), None if metrics is None else Address.parse(metrics)
-            with serve_metrics(address, options.resource(options.home)):
-                runtime.start(threads)
-                running = [*function_names(), *["resolver"] * options.resolver]
-                self.stdout.write(f"raftcoord worker ready: {', '.join(running) or 'no steps or tasks'}")
-                self.stdout.flush()
-                stop.wait()
+            with daemon.stop_event() as stop:
+                if once:
+                    runtime.run_once(threads, stop)
+                else:
+                    self._serve(threads, metrics, stop)
         except RaftcoordError as error:
             raise CommandError(str(error)) from None
+        if once and stop.signal_number and not self._owns_process:
+            signal.raise_signal(stop.signal_number)  # it was meant for the caller, such as a scheduler
+
+    def _serve(self, threads: int, metrics: str | None, stop: threading.Event) -> None:
+        options, address = conf.load(), None if metrics is None else Address.parse(metrics)
+        with serve_metrics(address, options.resource(options.home)):
+            runtime.start(threads)
+            running = [*function_names(), *["resolver"] * options.resolver]
+            self.stdout.write(f"raftcoord worker ready: {', '.join(running) or 'no steps or tasks'}")
+            self.stdout.flush()
+            stop.wait()
         runtime.client().close()
