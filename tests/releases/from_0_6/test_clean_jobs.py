@@ -1,0 +1,174 @@
+"""Jobs and commands leave no transaction, context variable or signal handler behind."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import queue
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, Any
+
+import pytest
+from sqlalchemy import create_engine, orm, text
+
+import raftcoord
+
+if TYPE_CHECKING:
+    from tests.releases.pairs import Pair
+
+pytestmark = pytest.mark.slow("each test starts several programs")
+
+USER = ContextVar("user", default="nobody")
+ACTIONS: dict[str, Callable[[], Any]] = {}
+RESULTS: queue.SimpleQueue[Any] = queue.SimpleQueue()
+
+
+def act(key: str, name: str) -> Any:
+    return ACTIONS.pop(name, lambda: None)()
+
+
+def echo(key: str, name: str) -> str:
+    return name
+
+
+class Shop:
+    """Runs functions as jobs. Its worker has one thread."""
+
+    def __init__(self, url: str) -> None:
+        os.environ["RAFTCOORD_URL"] = "none"
+        self.task, self.step = raftcoord.task(act), raftcoord.step(echo)
+        self.step.undo(act)
+        self.client = raftcoord.Client.from_env(resources={"shop": url}, worker=True, worker_threads=1)
+        self.engine = create_engine(url.replace("://", "+psycopg://"))
+        self.db = orm.scoped_session(orm.sessionmaker(self.engine))
+        self.db.execute(text("CREATE TABLE notes (note text)"))
+        self.db.commit()
+
+    def write(self, note: str, session: Any = None) -> None:
+        (session or self.db).execute(text(f"INSERT INTO notes VALUES ('{note}')"))
+
+    def notes(self) -> list[str]:
+        with self.engine.connect() as connection:
+            return sorted(connection.scalars(text("SELECT note FROM notes")))
+
+    def schedule(self, action: Callable[[], Any]) -> None:
+        ACTIONS[name := os.urandom(8).hex()] = action
+        self.client.run(lambda tx: tx.after_commit(self.task, name), timeout=60)
+
+    def ask_worker(self, action: Callable[[], Any]) -> Any:
+        self.schedule(lambda: RESULTS.put(action()))
+        return RESULTS.get(timeout=60)
+
+    def undo(self, action: Callable[[], Any]) -> None:
+        ACTIONS[name := os.urandom(8).hex()] = action
+        with suppress(ValueError), self.client.transaction(timeout=60) as tx:
+            tx.step(self.step, name)
+            raise ValueError
+
+
+def commit_after_failed_jobs(url: str) -> list[Any]:
+    def fail(name: str) -> None:
+        USER.set(name)
+        shop.write(name)
+        raise ConnectionError
+
+    shop = Shop(url)
+    shop.schedule(lambda: fail("task"))
+    user = shop.ask_worker(lambda: shop.db.commit() or USER.get())
+    shop.undo(lambda: fail("undo"))
+    shop.db.commit()
+    return [user, USER.get(), shop.notes()]
+
+
+def commit_sessions_of_other_owners(url: str) -> list[str]:
+    shop, proceed = Shop(url), threading.Event()
+    USER.set("request")
+    shop.undo(lambda: shop.write(f"undo of {USER.get()}"))
+    shop.undo(lambda: 1 / 0)  # the request's session is already in its transaction
+    shop.db.commit()
+
+    with shop.engine.begin() as connection, orm.Session(connection) as joined:
+        shop.write("outer", connection)
+        shop.undo(lambda: joined.scalar(text("SELECT 1")) / 0)
+
+    shared = orm.Session(shop.engine)
+    shop.schedule(lambda: (RESULTS.put(shared.scalar(text("SELECT 1"))), proceed.wait()))
+    RESULTS.get(timeout=60)
+    shop.write("shared", shared)
+    proceed.set()
+    shop.ask_worker(shared.commit)
+
+    async def outlive_job() -> None:
+        with orm.Session(shop.engine) as own:
+            shop.write("background", own)
+            await asyncio.to_thread(shop.ask_worker, USER.get)
+            own.commit()
+        proceed.set()
+
+    async def start_background_task() -> None:
+        running.append(asyncio.create_task(outlive_job()))
+        await asyncio.sleep(0)
+
+    running: list[Any] = []
+    proceed.clear()
+    shop.schedule(start_background_task)
+    assert proceed.wait(60)
+
+    @contextmanager
+    def commit_at_end(_: bool) -> Iterator[None]:
+        yield
+        shared.commit()
+
+    async def leave_commit_to_hook() -> None:
+        shop.write("hook", shared)
+
+    raftcoord.job_context("commit", lambda: True, commit_at_end)
+    shop.schedule(leave_commit_to_hook)
+    shop.ask_worker(USER.get)
+    return shop.notes()
+
+
+def test_failed_job_leaves_nothing_behind(pair: Pair, postgresql: Any) -> None:
+    before = ["task", "undo", ["task", "undo"]]
+    pair.changed(commit_after_failed_jobs, postgresql, before=before, now=["nobody", "nobody", []])
+    pair.same(
+        commit_sessions_of_other_owners, postgresql, result=["background", "hook", "outer", "shared", "undo of request"]
+    )
+
+
+def signal_worker_command(is_called: bool) -> int:
+    """Send SIGTERM during ``--once``, and after it if a program has called it. Return how many the program receives."""
+    import django
+    from django.conf import settings
+    from django.core.management import call_command, execute_from_command_line
+
+    settings.configure(
+        BASE_DIR=".",
+        INSTALLED_APPS=["raftcoord.django"],
+        RAFTCOORD={"URL": "none", "WORKER": False},
+        DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
+    )
+    django.setup()
+    from raftcoord.django import atomic, tx
+
+    call_command("migrate", verbosity=0)
+    signal.signal(signal.SIGTERM, lambda number, _: RESULTS.put(number))
+    ACTIONS["stop"] = lambda: signal.raise_signal(signal.SIGTERM)
+    with atomic():
+        tx.after_commit(raftcoord.task(act), "stop")
+    if is_called:
+        call_command("raftcoord_worker", "--once")
+        signal.raise_signal(signal.SIGTERM)
+    else:
+        execute_from_command_line(["manage.py", "raftcoord_worker", "--once"])
+    assert not ACTIONS
+    return RESULTS.qsize()
+
+
+def test_caller_of_worker_command_receives_its_signals(pair: Pair) -> None:
+    pair.changed(signal_worker_command, True, before=0, now=2)
+    pair.same(signal_worker_command, False, result=0)
