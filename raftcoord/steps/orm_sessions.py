@@ -55,7 +55,7 @@ _latest: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
 def watch() -> None:
     """Start observing sessions, if SQLAlchemy's ORM is loaded."""
     orm = sys.modules.get("sqlalchemy.orm")
-    if hasattr(orm, "SessionEvents") and hasattr(orm, "Session"):  # another thread may be importing it
+    if orm and hasattr(orm, "SessionEvents") and hasattr(orm, "Session"):  # another thread may be importing it
         _listen(orm.Session)
 
 
