@@ -314,7 +314,8 @@ class AsyncLock:
 
         if self._loop.is_running():
             releasing = asyncio.run_coroutine_threadsafe(release(), self._loop)
-            concurrent.futures.wait([releasing], _RELEASE_TIMEOUT_S if waits else 0)
+            if waits:
+                concurrent.futures.wait([releasing], _RELEASE_TIMEOUT_S)
 
     def _expire(self) -> None:
         """Release a kept lock after its ttl. Omitting it from the renewals would release it immediately."""
@@ -690,38 +691,42 @@ class Lock(ForkGuard):
                 await lock.release()
 
         try:
-            self._run_with_cleanup(acquire_lock, release_if_acquired)
-        except BaseException:
-            use.is_waiting, use.is_over = False, True
+            self._run(acquire_lock)
+        except BaseException as error:
+            try:
+                self._clean_up(error, release_if_acquired)
+            finally:
+                use.is_waiting, use.is_over = False, True
             raise
         return self
 
     def release(self) -> None:
         """Release the lock. Raises LockLost if another program may have acquired it."""
-        self._run_with_cleanup(self._lock.release, self._lock.release)
+        try:
+            self._run(self._lock.release)
+        except BaseException as error:
+            self._clean_up(error, self._lock.release)
+            raise
 
     def __enter__(self) -> Self:
         return self.acquire()
 
     def __exit__(self, *raised: Any) -> None:
-        if raised[0] is not None and self.is_child():
-            return
-        self._run_with_cleanup(lambda: self._lock.__aexit__(*raised), self._lock.release)
-
-    def _run_with_cleanup(self, call: _CoroutineFactory, afterwards: _CoroutineFactory) -> None:
-        """Run ``call``, and clean up with ``afterwards`` if the call is interrupted.
-
-        Any exception other than RaftcoordError counts as an interruption, including Ctrl-C. The exception is re-raised
-        after the cleanup. Without the cleanup, the client could keep holding and renewing the lock until it is closed.
-        """
         try:
-            self._run(call)
-        except RaftcoordError:
+            if raised[0] is None or not self.is_child():
+                self._run(lambda: self._lock.__aexit__(*raised))
+        except BaseException as error:
+            self._clean_up(error, self._lock.release)
             raise
-        except BaseException:
+
+    def _clean_up(self, error: BaseException, release: _CoroutineFactory) -> None:
+        """Run ``release`` if ``error`` is an interruption, which is any exception other than RaftcoordError.
+
+        Without this, the client could keep holding and renewing the lock until it is closed.
+        """
+        if not isinstance(error, RaftcoordError):
             with contextlib.suppress(RaftcoordError):
-                self._run(afterwards)
-            raise
+                self._run(release)
 
 
 _flow: ContextVar[tuple[int, int, LockOwner] | None] = ContextVar("raftcoord_flow", default=None)

@@ -20,7 +20,7 @@ from raftcoord import limits
 from raftcoord._internal import portable
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.portable import KEEPIDLE
-from raftcoord._internal.signal_safe import call_with_lock
+from raftcoord._internal.signal_safe import Event, call_with_lock
 from raftcoord.databases.programs import ConnectionLost
 
 CONNECT_TIMEOUT_S: Final = limits.RESOURCE_CONNECT_MS // 1000
@@ -90,16 +90,15 @@ class _WatchdogThread:
     def __init__(self) -> None:
         self._waits: set[_StatementTimeout] = set()
         self._lock = threading.RLock()  # a finalizer may use a database while its thread holds the lock
-        self._has_waits = threading.Event()
+        self._has_waits = Event()
         self._thread: threading.Thread | None = None
 
     def add(self, wait: _StatementTimeout) -> None:
         """Monitor ``wait`` until it is removed."""
         self._waits.add(wait)
-        if not self._has_waits.is_set():
-            if self._thread is None:
-                call_with_lock(self._lock, self._start)
-            self._has_waits.set()
+        if self._thread is None:
+            call_with_lock(self._lock, self._start)
+        self._has_waits.set()  # even if it is set: an interrupted call may not have woken the thread
         wait.is_watched = True  # last, in case Ctrl-C interrupts this
 
     def remove(self, wait: _StatementTimeout) -> None:
@@ -116,8 +115,9 @@ class _WatchdogThread:
 
     def _start(self) -> None:
         if self._thread is None:
-            self._thread = threading.Thread(target=self._run, name="raftcoord patience", daemon=True)
-            self._thread.start()
+            thread = threading.Thread(target=self._run, name="raftcoord patience", daemon=True)
+            thread.start()
+            self._thread = thread  # last, so that an interrupted start is repeated
 
     def _run(self) -> None:
         while self._has_waits.wait():

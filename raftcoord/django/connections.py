@@ -52,7 +52,8 @@ class BlockConnection:
         self._savepoints: list[tuple[str, int, Scope]] = []
         """Django's open savepoints, oldest first: the id, the position in the CallLog, and the scope."""
         self._operations: Operations
-        self._restore_methods: Callable[[], None] = _do_nothing
+        self._patches = Patches()
+        self._has_left_atomic = False
         self._public: dict[str, Callable[..., Any]] = {}
         """Django's savepoint methods as they were before the block, keyed by name."""
 
@@ -120,17 +121,15 @@ class BlockConnection:
         if self._atomic is None:
             atomic = transaction.atomic(using=wrapper.alias)
             # It is entered last and sends nothing, so it cannot fail after a cache has noted the new transaction.
-            with patch_methods(wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing):
-                atomic.__enter__()
-                self._atomic = atomic
+            self._patches.call(atomic.__enter__, wrapper, get_autocommit=lambda: True, set_autocommit=_do_nothing)
+            self._atomic = atomic
         tracking = {
             "savepoint": functools.partial(self._set_savepoint, wrapper.savepoint, calls),
             "savepoint_commit": functools.partial(self._release_savepoint, wrapper.savepoint_commit),
             "savepoint_rollback": functools.partial(self._roll_back_to, wrapper.savepoint_rollback, calls),
         }
         self._public = {name: getattr(wrapper, name) for name in tracking}
-        self._restore_methods = save_methods(wrapper, "close", *tracking)
-        vars(wrapper).update(tracking, close=self._refuse_to_close)
+        self._patches.add(wrapper, **tracking, close=self._refuse_to_close)
 
     def _enlist_open_transaction(self, tx: Transaction) -> Any:
         session = drivers.session(self.raw, self.branch)
@@ -184,8 +183,8 @@ class BlockConnection:
                 if send is not None:
                     send()
 
-        with patch_methods(self.wrapper, **{private.statement_method(name): replacement}):
-            return (self._public.get(name) or getattr(self.wrapper, name))(*args)
+        method = functools.partial(self._public.get(name) or getattr(self.wrapper, name), *args)
+        return self._patches.call(method, self.wrapper, **{private.statement_method(name): replacement})
 
     def commit(self, send: Callable[[], None]) -> None:
         """Call Django's ``commit``, in which ``send`` commits the transaction."""
@@ -250,9 +249,11 @@ class BlockConnection:
     def release(self, *, is_committed: bool) -> None:
         """Reset Django's connection state as at the end of an outermost block. Safe to repeat after an interruption."""
         wrapper = self.wrapper
+        self._patches.remove()
+        if self.is_free:
+            return
         self._hooks = self._hooks or wrapper.run_on_commit
         wrapper.run_on_commit = []
-        self._restore_methods()
         self._forget_savepoints(0)
         wrapper.in_atomic_block = False
         wrapper.needs_rollback = False
@@ -268,6 +269,7 @@ class BlockConnection:
             else:
                 wrapper.set_autocommit(True)
         except Exception:
+            self._patches.remove()
             self._close_quietly()
         self.is_free = True
 
@@ -276,20 +278,22 @@ class BlockConnection:
 
         ``error`` is the reason for the rollback, or None if the work may have committed.
         """
-        if self._atomic is None:
+        if self._atomic is None or self._has_left_atomic:
             return
-        wrapper = self.wrapper
-        restore = save_methods(wrapper, "commit", "rollback", "set_autocommit")
 
         def unpatch_and_run_hooks(autocommit: bool) -> None:
             # Django runs the hooks at this point of Atomic.__exit__, and django-cacheops depends on that.
-            restore()
+            self._patches.remove()
             if run_hooks:
                 self.run_hooks()
 
         # These three methods have already been called, at the time of their statements.
-        with patch_methods(wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=unpatch_and_run_hooks):
+        self._patches.add(self.wrapper, commit=_do_nothing, rollback=_do_nothing, set_autocommit=unpatch_and_run_hooks)
+        try:
+            self._has_left_atomic = True
             self._atomic.__exit__(None if error is None else type(error), error, None)
+        finally:
+            self._patches.remove()
 
     def run_hooks(self) -> None:
         """Run the on_commit hooks of the block."""
@@ -320,6 +324,31 @@ def _make_blocking(hook: Callable[[], object]) -> Callable[[], object]:
         return call_blocking(call_and_await, advice="await its result")
 
     return run
+
+
+class Patches:
+    """A stack of overridden attributes. ``remove`` can be repeated, and also removes what an interruption has left."""
+
+    def __init__(self) -> None:
+        self._restores: list[Callable[[], None]] = []
+
+    def add(self, target: object, **attributes: object) -> None:
+        self._restores.append(save_methods(target, *attributes))
+        vars(target).update(attributes)
+
+    def remove(self, keep: int = 0) -> None:
+        while len(self._restores) > keep:
+            self._restores[-1]()
+            self._restores.pop()
+
+    def call(self, work: Callable[[], Any], target: object, **attributes: object) -> Any:
+        """Call ``work`` while these attributes of ``target`` are overridden."""
+        keep = len(self._restores)
+        try:
+            self.add(target, **attributes)
+            return work()
+        finally:
+            self.remove(keep)
 
 
 @contextlib.contextmanager

@@ -74,7 +74,7 @@ class BlockTransaction(Transaction):
 
         After it is rolled back, the outer block stays usable, and on_commit hooks registered inside it are dropped.
         """
-        before = [(held.wrapper, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
+        before = [(held, held.wrapper.needs_rollback, len(held.wrapper.run_on_commit)) for held in self._held]
         reported: list[tuple[BlockConnection, str]] = []
         is_rolled_back = False
         try:
@@ -86,9 +86,10 @@ class BlockTransaction(Transaction):
                         held.check_can_release(sid)
         except BaseException:
             is_rolled_back = True
-            for wrapper, is_broken, hooks in before:
-                wrapper.needs_rollback = is_broken
-                del wrapper.run_on_commit[hooks:]
+            for held, is_broken, hooks in before:
+                if not held.is_free:
+                    held.wrapper.needs_rollback = is_broken
+                    del held.wrapper.run_on_commit[hooks:]
             raise
         finally:
             for held, sid in reported:
@@ -113,8 +114,16 @@ def atomic_without_savepoint(aliases: Iterable[str]) -> Iterator[None]:
     """Enter Django's ``atomic(savepoint=False)`` on each alias."""
     with ExitStack() as stack:
         for alias in aliases:
-            stack.enter_context(transaction.atomic(using=alias, savepoint=False))
+            atomic = transaction.atomic(using=alias, savepoint=False)
+            atomic.__enter__()
+            stack.push(functools.partial(_exit_if_open, connections[alias], atomic))
         yield
+
+
+def _exit_if_open(wrapper: Any, atomic: Any, *error: Any) -> None:
+    """After an interruption, the garbage collector may end the block during a later transaction."""
+    if atomic in wrapper.atomic_blocks:
+        atomic.__exit__(*error)
 
 
 @contextmanager

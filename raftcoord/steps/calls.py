@@ -6,7 +6,6 @@ These undos run in another thread, so that they do not use the connections of th
 from __future__ import annotations
 
 import inspect
-import threading
 import weakref
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
@@ -17,6 +16,7 @@ from raftcoord import limits
 from raftcoord._internal import failure_points, user_code
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.failure_points import Point
+from raftcoord._internal.signal_safe import Event
 from raftcoord.databases.programs import ConnectionLost, SqlError
 from raftcoord.errors import AbortCause, LocalProtocolError, Unavailable
 from raftcoord.steps import legacy, restores, values
@@ -255,7 +255,7 @@ class StepCalls:
             left = [job for job in store.steps.list_unfinished(request.id) if job.id in chosen and may_have_effect(job)]
             if monotonic() >= until or not any(job.is_leased(store.now_ms()) for job in left):
                 return left
-            threading.Event().wait(_POLL_INTERVAL_S)  # a worker holds the lease
+            Event().wait(_POLL_INTERVAL_S)  # a worker holds the lease
 
     # -- calling ------------------------------------------------------------------------------------------------------
 
@@ -263,7 +263,7 @@ class StepCalls:
         self, store: Store, call: StepCall, claim: Claim, intent: Job, run: Callable[..., Awaitable[Any]]
     ) -> Any:
         """Call the step function, store its result or refusal in the intent, and return a copy of the result."""
-        step, known, ended = call.step, self._request.known[intent.id], threading.Event()
+        step, known, ended = call.step, self._request.known[intent.id], Event()
         try:
             known.calls.append(ended)  # before the check, so that either this call or its undo notices the other
             self._operations.check(is_work=False, is_rolled_back=claim.is_rolled_back)

@@ -9,12 +9,13 @@ import asyncio
 import sys
 import threading
 from collections.abc import Callable, Coroutine
-from concurrent.futures import Future
+from concurrent.futures import CancelledError, Future
+from contextlib import suppress
 from functools import partial
 from typing import Any, TypeVar
 
 from raftcoord._internal import loops
-from raftcoord._internal.signal_safe import call_with_lock
+from raftcoord._internal.signal_safe import Event, call_with_lock
 from raftcoord.errors import LocalProtocolError
 
 _T = TypeVar("_T")
@@ -35,12 +36,29 @@ class BackgroundLoop:
 
     def run(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> _T:
         """Run ``call`` in the background loop, and wait for its result."""
-        future = self.submit(call)
+        # A concurrent Future keeps its lock if its waiter is interrupted, and would then block the loop permanently.
+        is_done, tasks = Event(), list[asyncio.Task[_T]]()
+
+        def start(work: Coroutine[Any, Any, _T]) -> None:
+            tasks.append(asyncio.create_task(work))
+            tasks[0].add_done_callback(lambda _: is_done.set())
+
+        def cancel() -> None:
+            for task in tasks:
+                task.cancel()
+                task.add_done_callback(lambda done: done.cancelled() or done.exception())  # or asyncio logs it
+
         try:
-            return future.result()
-        except BaseException:
-            future.cancel()  # after Ctrl-C, for example
+            call_with_lock(self._lock, lambda: self._require_loop().call_soon_threadsafe(start, call()))
+            is_done.wait()
+        except BaseException:  # such as Ctrl-C
+            if self.loop is not None:
+                with suppress(RuntimeError):  # the loop is closed
+                    self.loop.call_soon_threadsafe(cancel)
             raise
+        if tasks[0].cancelled():
+            raise CancelledError
+        return tasks[0].result()
 
     def submit(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
         """Schedule ``call`` in the background loop, and return its future."""
@@ -49,10 +67,14 @@ class BackgroundLoop:
         )  # so that ``close`` sees every earlier call
 
     def _schedule_call(self, call: Callable[[], Coroutine[Any, Any, _T]]) -> Future[_T]:
+        loop = self._require_loop()
+        return asyncio.run_coroutine_threadsafe(call(), loop)
+
+    def _require_loop(self) -> asyncio.AbstractEventLoop:
         loop = None if self._closed else self._ensure_loop()
         if loop is None or self._closed:
             raise LocalProtocolError("this client is closed; create a new one")
-        return asyncio.run_coroutine_threadsafe(call(), loop)
+        return loop
 
     def close(self) -> None:
         """Run ``on_close`` in the loop, wait for the pending calls to finish, and stop the thread."""

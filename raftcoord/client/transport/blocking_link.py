@@ -16,7 +16,7 @@ from typing import Any, TypeVar, cast
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
-from raftcoord._internal.signal_safe import call_with_lock
+from raftcoord._internal.signal_safe import Event, call_with_lock
 from raftcoord.client.transport.link import CONNECT_S_MAX, PING_TIMEOUT_S, LeaderListener, Link
 from raftcoord.client.transport.runtime import Timer, run_now
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
@@ -60,7 +60,7 @@ class BlockingLink(Link):
         if self.conn is not None or self.closed:
             return None
         if self._dialed is None or self._dialed.is_set():
-            dialed = threading.Event()
+            dialed = Event()
             spawn(lambda: self._dial(dialed), f"dial {self}")
             self._dialed = dialed
         return self._dialed

@@ -6,7 +6,9 @@ finishes without yielding.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from typing import Any, Protocol, TypeVar, cast
 
 from raftcoord._internal.forks import ProcessBound
@@ -39,6 +41,18 @@ class Runtime(Protocol):
 
         Return the results so far, in completion order.
         """
+
+
+async def wait_until_done(future: asyncio.Future[Any]) -> None:
+    """Wait for ``future``. Any number of cancellations is deferred until it is done, and the first is then raised."""
+    try:
+        await asyncio.wait((future,))  # avoid shield(), which logs a later error in Python 3.14
+    except asyncio.CancelledError:
+        while not future.done():  # anyio repeats a cancellation at every await
+            with suppress(asyncio.CancelledError):
+                await asyncio.wait((future,))
+        _ = future.cancelled() or future.exception()  # read it, or asyncio logs a warning
+        raise
 
 
 def run_now(work: Coroutine[Any, Any, _T]) -> _T:

@@ -126,6 +126,11 @@ class Integration(NamedTuple):
         """Wait up to the timeout for the resolver to commit the branches that the commit has left prepared."""
         run_now(wait_for_databases(self.tx._coordinator))
 
+    def clean_up(self, error: BaseException) -> None:
+        """Finish a transaction whose end was interrupted or skipped. This changes nothing after a complete end."""
+        tx: Any = self.tx
+        tx._clean_up(error)
+
     def postpone_undo(self) -> None:
         """Leave the undo of uncommitted steps to ``undo``, so that the framework can first release its connections."""
         self.tx._defers_undo = True

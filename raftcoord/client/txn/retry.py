@@ -157,8 +157,13 @@ class Attempt(Transaction):
 
     def carry_out(self, work: Callable[[Attempt], _T]) -> _T:
         """Call ``work`` in the transaction, and return its result once the transaction is committed."""
-        with self._borrowed, self:
-            return finalize_result(self, call_blocking(work, self, advice="use AsyncClient"))
+        with self._borrowed:
+            try:
+                with self:
+                    return finalize_result(self, call_blocking(work, self, advice="use AsyncClient"))
+            except BaseException as error:  # a signal handler can raise it at the start of __exit__
+                self._clean_up(error)
+                raise
 
 
 def finalize_result(tx: TransactionBlock, result: _T) -> _T:

@@ -17,6 +17,7 @@ from typing import Final
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.forks import ProcessBound
+from raftcoord._internal.signal_safe import call_with_lock
 from raftcoord.api import operations
 from raftcoord.client.transport.side_channel import SideChannel
 from raftcoord.errors import Overloaded, RaftcoordError
@@ -52,7 +53,8 @@ class WaitingHooks(ProcessBound):
 
     def __init__(self, side_channel: SideChannel) -> None:
         self._side_channel = side_channel
-        self._changed = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
         self._waiting: dict[tuple[TxId, str], _HookEntry] = {}
         self._ready: deque[Callable[[], None]] = deque()
         self._is_watching = self._is_registered = False
@@ -75,18 +77,20 @@ class WaitingHooks(ProcessBound):
 
         The hook receives True only if the COMMIT includes ``branch``, and only after every branch has applied it.
         """
-        with self._changed:
+
+        def register() -> None:
             self._waiting.setdefault((txid, branch), _HookEntry()).hooks.append(hook)
             self._is_watching = self._is_watching or _start_thread(self._poll_outcomes)
             if not self._is_registered:
                 self._is_registered = True
                 atexit.register(self.close)
 
+        call_with_lock(self._lock, register)
+
     def add_early(self, txid: TxId, branch: str, needed: Collection[str], hook: Hook) -> None:
         """Call ``hook`` if the branches ``needed`` have committed, and another one delays the hooks from ``add``."""
-        with self._changed:
-            if (entry := self._waiting.get((txid, branch))) is not None:
-                entry.early.append((needed, hook))
+        if (entry := self._waiting.get((txid, branch))) is not None:
+            entry.early.append((needed, hook))
 
     def wait(self, seconds: float) -> bool:
         """Wait up to ``seconds`` for all hooks to run. Return False on timeout."""

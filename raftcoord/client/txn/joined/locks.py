@@ -135,6 +135,7 @@ class JoinedLocks:
         self._is_running, self.is_finished = True, False
         self._defer: Callable[[Hook], None] | None = None
         """Set from the prepare until the outcome is known."""
+        self._has_ended = False
         self._blocks = 0
         self._uses: list[LockUse] = []
         self._kept: list[tuple[LockUse, KeptLock]] = []
@@ -209,9 +210,10 @@ class JoinedLocks:
     def end(self, defer: Callable[[Hook], None] | None) -> None:
         """End the transaction's function. ``defer`` is None if nothing was prepared."""
         with self._mutex:
-            if not self._is_running:
+            if self._has_ended:
                 return
-            self._is_running, self._defer = False, defer if self._uses else None
+            if self._is_running:
+                self._is_running, self._defer = False, defer if self._uses else None
         for use in self._uses:  # the thread's next request must wait for these locks, which is not a deadlock
             use.owner.reset()
         if self._defer is not None:
@@ -219,6 +221,7 @@ class JoinedLocks:
             self._defer(self._finish)
         else:
             self._finish(False, waits=False)  # this may be the thread of the lock's event loop
+        self._has_ended = True  # last, so that an interrupted call can be repeated
 
     @property
     def has_locks(self) -> bool:
@@ -241,9 +244,10 @@ class JoinedLocks:
                 if not use.is_over and self in use.transactions:  # a lock can outlast many transactions
                     use.transactions.remove(self)
         with self._mutex:
-            kept, self._kept, self._uses = self._kept, [], []
+            kept, self._uses = self._kept, []
         for use, lock in kept:
             use.finish(lock, is_committed, waits=waits)
+        self._kept = []
 
     def _finish_late(self, use: LockUse, is_committed: bool | None, *, waits: bool = True) -> None:
         with self._mutex:
