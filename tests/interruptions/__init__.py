@@ -1,0 +1,1 @@
+"""Interrupts a transaction at every point, and checks the books and the next transactions."""
