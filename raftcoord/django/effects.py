@@ -28,33 +28,6 @@ _NO_EFFECT_PATTERN: Final = re.compile(
 )
 _POSTGRESQL_EFFECT_FUNCTIONS: Final = re.compile(r'\b(set_config|pg_notify|pg_\w*advisory_xact_lock\w*)"?\s*\(', re.I)
 _MYSQL_LOCKS: Final = re.compile(r"\b(FOR\s+(UPDATE|SHARE)|LOCK\s+IN\s+SHARE)\b", re.I)
-_LOCAL_STATE_PATTERN: Final = re.compile(
-    rf"(^|;){_LEADING_COMMENTS}(SET\s+(LOCAL|CONSTRAINTS|TRANSACTION)|LOCK)\b"
-    r"|\bset_config\s*\((?![^()]*,\s*false\s*\))|advisory_xact_lock",
-    re.I | re.S,
-)
-_ROW_LOCK_PATTERN: Final = re.compile(r"\bFOR\s+(NO\s+)?(KEY\s+)?(UPDATE|SHARE)\b", re.I)
-_UNPREPARABLE_PATTERN: Final = re.compile(
-    rf"^{_LEADING_COMMENTS}(NOTIFY|LISTEN|UNLISTEN|CREATE\s+TEMP(ORARY)?)\b|\bpg_notify\s*\(", re.I | re.S
-)
-
-
-def is_query(sql: str) -> bool:
-    """Return whether ``sql`` looks like a plain query, or only concerns a savepoint or the search path."""
-    return bool(_QUERY_PATTERN.match(sql) or _NO_EFFECT_PATTERN.match(sql))
-
-
-def sets_local_state(sql: str) -> bool:
-    """Return whether PostgreSQL keeps a setting, table lock or advisory lock of ``sql`` until the transaction ends."""
-    return bool(_LOCAL_STATE_PATTERN.search(sql))
-
-
-def locks_rows(sql: str) -> bool:
-    return bool(_ROW_LOCK_PATTERN.search(sql))
-
-
-def prevents_prepare(sql: str) -> bool:
-    return bool(_UNPREPARABLE_PATTERN.search(sql))
 
 
 @dataclass

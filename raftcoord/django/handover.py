@@ -19,28 +19,9 @@ from raftcoord.errors import LocalProtocolError
 
 _OFFERED_ATTRIBUTE: Final = "_raftcoord_is_offered"
 """The attribute that marks a request's Atomic as available for raftcoord's block to continue."""
-OUTER_ATTRIBUTE: Final = "_raftcoord_get_outer"
-"""The attribute of the default connection that returns the request's OuterTransaction (outer.py)."""
 
 
-def get_outer_transaction() -> Any:
-    """Return the OuterTransaction of this thread's request, or None."""
-    return getattr(connections["default"], OUTER_ATTRIBUTE, lambda: None)()
-
-
-def end_outer_transaction() -> None:
-    """Let a decorator above a view's ``@atomic`` open its own outermost block."""
-    if (outer := get_outer_transaction()) is not None:
-        outer.end_early()
-
-
-def can_join(alias: str) -> bool:
-    """Return whether a block can continue a transaction that has already begun on ``alias``."""
-    return any(each.joins and each.django == connections[alias].vendor for each in registry.DATABASES)
-
-
-def has_work(wrapper: Any, block: Any) -> bool:
-    """Return whether the open Atomic ``block`` has on_commit hooks, or may have done more than read."""
+def _has_work(wrapper: Any, block: Any) -> bool:
     savepoints = set(wrapper.savepoint_ids)  # a TestCase keeps the hooks of earlier requests
     return any(savepoints <= sids for sids, *_ in wrapper.run_on_commit) or effects.has_effects(wrapper, block)
 
@@ -62,8 +43,9 @@ def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool)
     If a transaction cannot be handed over, raises LocalProtocolError. With ``can_be_savepoint``, it yields False
     instead.
     """
-    used = [alias for alias, block in blocks.items() if has_work(connections[alias], block)]
-    if unfit := [alias for alias in used if not can_join(alias)]:
+    used = [alias for alias, block in blocks.items() if _has_work(connections[alias], block)]
+    vendors = [each.django for each in registry.DATABASES if each.joins]
+    if unfit := [alias for alias in used if connections[alias].vendor not in vendors]:
         if not can_be_savepoint:
             raise LocalProtocolError(
                 "the handler did not run, because the request has already written or locked rows in "
@@ -78,21 +60,12 @@ def hand_over_transactions(blocks: Mapping[str, Any], *, can_be_savepoint: bool)
         for alias, block in blocks.items():
             stack.callback(_reenter_block, connections[alias], block)
             if alias in used:
-                stack.enter_context(offer({alias: block}))
+                setattr(block, _OFFERED_ATTRIBUTE, True)
+                stack.callback(_roll_back_if_unclaimed, connections[alias])
             else:
                 block.__exit__(None, None, None)
             stack.callback(effects.clear_effects, block)
         yield bool(used)
-
-
-@contextmanager
-def offer(blocks: Mapping[str, Any]) -> Iterator[None]:
-    """Let raftcoord's next block continue these Atomic objects, which are keyed by alias."""
-    with ExitStack() as stack:
-        for alias, block in blocks.items():
-            setattr(block, _OFFERED_ATTRIBUTE, True)
-            stack.callback(_roll_back_if_unclaimed, connections[alias])
-        yield
 
 
 def _reenter_block(wrapper: Any, block: Any) -> None:

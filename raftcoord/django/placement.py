@@ -14,7 +14,7 @@ from django.http import HttpRequest, HttpResponse
 from raftcoord._internal import user_code
 from raftcoord.django import private
 from raftcoord.django.block import get_open_transactions
-from raftcoord.django.handover import get_outer_transaction, is_offered
+from raftcoord.django.handover import is_offered
 
 _OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
 """The attribute of the request that holds django-ninja's Operation."""
@@ -63,8 +63,6 @@ class ViewCall:
         needs a rollback.
         """
         exempt = private.non_atomic_aliases(self._view)
-        if (outer := get_outer_transaction()) is not None:
-            exempt -= set(outer.aliases)
         found = {alias: blocks for alias in aliases if (blocks := get_open_atomics(alias))}
         are_of_request = all(
             connections.settings[alias]["ATOMIC_REQUESTS"]

@@ -30,23 +30,7 @@ from raftcoord._internal.versions import require_names
 
 def is_from_testcase(block: Any) -> bool:
     """Return whether a TestCase has opened this Atomic."""
-    return not isinstance(block, YieldingAtomic) and bool(block._from_testcase)
-
-
-class YieldingAtomic(transaction.Atomic):  # type: ignore[misc]
-    """An Atomic that calls ``end`` before a durable block begins inside it. ``end`` returns whether it has ended."""
-
-    def __init__(self, alias: str, end: Callable[[], bool]) -> None:
-        super().__init__(alias, savepoint=True, durable=False)
-        self._end = end
-        self.was_rolled_back = False
-
-    def __exit__(self, kind: type[BaseException] | None, *error: object) -> None:
-        self.was_rolled_back |= kind is not None
-        super().__exit__(kind, *error)
-
-    # Django reads this only to check a durable block, and before it looks for an open transaction.
-    _from_testcase = property(lambda self: self._end(), lambda self, value: None)
+    return bool(block._from_testcase)
 
 
 def statement_method(public: str) -> str:
@@ -79,22 +63,11 @@ def activated_time_zone() -> Any:
 
 def non_atomic_aliases(view: Any) -> set[str]:
     """Return the aliases for which ``view`` is exempt from ATOMIC_REQUESTS."""
-    return set(get_exemption(view))
-
-
-def get_exemption(view: Any) -> Any:
-    """Return the original collection of which ``non_atomic_aliases`` returns a copy."""
-    return getattr(view, "_non_atomic_requests", ())
+    return set(getattr(view, "_non_atomic_requests", ()))
 
 
 def set_non_atomic_aliases(view: Any, aliases: set[str]) -> None:
     view._non_atomic_requests = aliases
-
-
-def intercept_views(wrap: Callable[[Any], Any]) -> None:
-    """Patch Django to apply ``wrap`` to each request's view, before it applies ATOMIC_REQUESTS."""
-    original = BaseHandler.make_view_atomic
-    BaseHandler.make_view_atomic = functools.wraps(original)(lambda handler, view: original(handler, wrap(view)))
 
 
 def intercept_template_hooks(wrap: Callable[[Any], Any], before_view: Callable[[Any, list[Any]], None]) -> None:
@@ -226,9 +199,7 @@ def check_django() -> None:
     require_names("Django", transaction.non_atomic_requests(lambda: None), "_non_atomic_requests")
     require_names("Django", transaction, "mark_for_rollback_on_error")
     require_names("Django", backend_utils, "debug_transaction")
-    require_names(
-        "Django", BaseHandler, "_template_response_middleware resolve_request get_response_async make_view_atomic"
-    )
+    require_names("Django", BaseHandler, "_template_response_middleware resolve_request get_response_async")
     require_names("Django", timezone, "_active")
 
 

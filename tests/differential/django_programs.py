@@ -925,15 +925,6 @@ def writes_around_failed_block(run: Run) -> None:
     run.see(hook(run, "after"), authors.update(points=7), in_other_thread(lambda: list(authors.all())))
 
 
-@on_postgresql
-def decorator_sets_tenant(run: Run) -> None:
-    run.request(
-        lambda: [run.mark(), sql("SELECT * FROM tenant")],
-        lambda view: [sql("SET LOCAL search_path = acme, public"), hook(run, "hook"), view()],
-    )
-    run.see(sql("SHOW search_path"))
-
-
 @program
 def decorator_writes_before_failed_view(run: Run) -> None:
     run.request(lambda: [run.mark(), throw()], lambda view: [add("cy"), view()])

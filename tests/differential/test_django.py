@@ -39,7 +39,6 @@ LISTED: dict[str, str] = {
     "snapshot_begins_with_first_query": "An early snapshot",
     "serialization_failure_before_mark": "An earlier serialization failure",
     "decorator_writes_before_failed_view": "Django: decorators above atomic",
-    "decorator_catches_error_of_view": "Django: decorators above atomic",
     "decorator_fails_after_view": "Django: decorators above atomic",
     "writer_during_reading_block": "SQLite: the write lock",
     "schema_change": "SQLite: unsupported features",
@@ -78,14 +77,8 @@ def listed_difference(name: str, kind: str, extra: str, host: dict[str, Any]) ->
             return {"seen": ["[1, None]"]}
         case "serialization_failure_before_mark", _, "step" | "task" | "message":
             return {"seen": [each for each in seen if each != "after"]}
-        case ("decorator_fails_after_view", _, _) | (
-            "decorator_writes_before_failed_view",
-            "sqlite" | "mariadb" | "mysql",
-            _,
-        ):
+        case "decorator_fails_after_view" | "decorator_writes_before_failed_view", _, _:
             return {"seen": [*seen[:-1], "3"], "data": [[*_UNCHANGED, [3, "cy", 0]], *host["data"][1:]]}
-        case "decorator_catches_error_of_view", _, "joined service":
-            return {"seen": [*seen[:-1], "Aborted"], "data": rolled_back}
         case "writer_during_reading_block", _, _:
             return {"seen": ["OperationalError", *seen]}
         case "schema_change", "sqlite", _:
