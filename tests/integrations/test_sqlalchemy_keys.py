@@ -1,4 +1,4 @@
-"""When a keyed session connects, and where its duplicates wait."""
+"""When a keyed session with a pool listener connects, and where its duplicates wait."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ SPEND = text("UPDATE accounts SET amount = amount - 1")
 
 @pytest.fixture
 def sessions(services: Services) -> Any:
-    return services.sessions("stock", client=services.enter_context(services.cluster.client(home="stock")))
+    made = services.sessions("stock", client=services.enter_context(services.cluster.client(home="stock")))
+    event.listen(made.kw["bind"], "checkout", lambda *_: None)
+    return made
 
 
 @pytest.mark.parametrize("services", ["postgresql", "mariadb", "sqlite"], indirect=True)
@@ -59,6 +61,7 @@ def test_duplicates_share_a_small_pool(services: Services, sessions: Any, provid
 
     engine: Any = attach(create_engine(services.url("stock"), pool_size=size, max_overflow=0), "stock")
     services.callback(engine.dispose)
+    event.listen(engine, "checkout", lambda *_: None)
     key, all_started = uuid4().hex, Barrier(4)
     with ThreadPoolExecutor(4) as pool:
         assert len(set(pool.map(send, range(4)))) == 1

@@ -69,9 +69,8 @@ def test_level_applies_to_one_run_only(services: Services, sessions: Any, key: s
             assert session.run(sees_later_commit) != is_pg
 
 
-def test_keyed_function_can_repeat_its_level_after_a_task(services: Services, sessions: Any, key: str) -> None:
+def test_keyed_function_can_repeat_its_level_after_a_task(sessions: Any, key: str) -> None:
     def work(session: Session) -> str:
-        session.connection(bind_arguments={"bind": services.orders.kw["bind"]})  # the key connects early
         session.after_commit(confirm, 1)
         session.connection(execution_options={"isolation_level": "READ COMMITTED"})
         return level_of(session)
@@ -114,7 +113,6 @@ def test_duplicate_that_overtakes_the_restart_wins(services: Services, sessions:
             duplicate.run(work, key=key)
 
     def first(session: Session) -> str:
-        session.connection(bind_arguments={"bind": services.orders.kw["bind"]})  # the key connects early
         event.listen(sessions.kw["bind"], "checkout", overtake, once=True)
         return work(session)
 
@@ -148,7 +146,6 @@ def test_joined_view_gets_its_level(services: Services, sessions: Any, in_functi
 
 def test_level_that_cannot_be_applied_is_refused(services: Services, sessions: Any, key: str) -> None:
     def after_task(session: Session) -> None:
-        session.connection(bind_arguments={"bind": services.orders.kw["bind"]})  # the key connects early
         session.after_commit(confirm, 1)
         session.connection(execution_options=SERIALIZABLE)
 

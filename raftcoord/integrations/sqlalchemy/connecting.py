@@ -1,8 +1,8 @@
 """Opens the connections of ``Session.run`` with the options that the caller and the function ask for.
 
-A key is inserted when the function first uses the home database, so the pool's listeners see what the function has set.
-A duplicate must wait for the key before it has any effect. The session therefore connects early if the function begins
-with a step, a call or another database. A joined request always connects before its function runs.
+A keyed or joined request connects before its function runs, so that a duplicate waits there. If connecting runs
+listeners, they must see what a keyed function has set. The key is then inserted at the function's first statement, step
+or call.
 
 The function must not notice an early connection. Its first use therefore applies ``execution_options`` and fires
 ``after_begin``. An option such as the isolation level needs a new transaction, so the branch, which contains only the

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import event, make_url, text
+from sqlalchemy import create_engine, event, make_url, text
 from sqlalchemy.exc import DBAPIError
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftcoord import AsyncClient
-from raftcoord.integrations.sqlalchemy import AsyncSession, attach
+from raftcoord import AsyncClient, testing
+from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from tests.databases.conflicts import SPEND, Rival
 
 if TYPE_CHECKING:
@@ -112,3 +113,28 @@ def test_django_retries_conflict_and_deadlock(
     pair: Pair, config: Any, request: pytest.FixtureRequest, server: str
 ) -> None:
     pair.same(count_django_attempts, request.getfixturevalue(server), str(config.path), result=3)
+
+
+def click_twice(url: str) -> int:
+    """Return how often the function runs if a duplicate arrives before its first statement."""
+
+    def buy(session: Session) -> None:
+        runs.append(session)
+        if len(runs) == 1:
+            with ThreadPoolExecutor(1) as thread:
+                thread.submit(click, 1).exception()
+
+    def click(timeout: float) -> None:
+        with Session(engine, client=client, timeout=timeout) as session:
+            session.run(buy, key="order-1", attempts=1)
+
+    runs: list[Session] = []
+    engine = attach(create_engine(url.replace("://", "+psycopg://")), "shop")
+    with testing.cluster({"shop": url}) as cluster, cluster.client() as client:
+        click(60)
+    return len(runs)
+
+
+@pytest.mark.slow("it starts two programs")
+def test_duplicate_waits_before_function_unless_engine_has_listeners(pair: Pair, postgresql: Any) -> None:
+    pair.same(click_twice, postgresql, result=1)
