@@ -44,6 +44,7 @@ class _Transaction:
     task: asyncio.Task[Any] | None = field(default_factory=_current_task)
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())
     is_shared: bool = False
+    may_have_written: bool = False
 
 
 _of_job: Final[ContextVar[WeakKeyDictionary[Any, _Transaction] | None]] = ContextVar("raftcoord_sessions", default=None)
@@ -65,7 +66,7 @@ def _listen(session_class: type) -> None:
 
 
 def _record_begin(session: Any, transaction: Any) -> None:
-    _record_use(session)
+    _record_use(session)  # a flush creates a transaction too
     if (own := _of_job.get()) is not None and transaction.parent is None:
         if hasattr(session.bind, "in_transaction") and session.bind.in_transaction():
             own.pop(session, None)  # a rollback would end the transaction of the connection's owner
@@ -73,14 +74,15 @@ def _record_begin(session: Any, transaction: Any) -> None:
         if session not in _latest:
             listen = sys.modules["sqlalchemy.event"].listen
             listen(session, "before_attach", _record_use)
-            listen(session, "do_orm_execute", lambda state: _record_use(state.session))
+            listen(session, "do_orm_execute", lambda state: _record_use(state.session, is_read=state.is_select))
         own[session] = _latest[session] = _Transaction()
 
 
-def _record_use(session: Any, *_: object) -> None:
-    if (begun := _latest.get(session)) is not None and (
-        (own := _of_job.get()) is None or own.get(session) is not begun
-    ):
+def _record_use(session: Any, *_: object, is_read: bool = False) -> None:
+    if (begun := _latest.get(session)) is None:
+        return
+    begun.may_have_written |= not is_read
+    if (own := _of_job.get()) is None or own.get(session) is not begun:
         with begun.lock:  # wait for a rollback that has started
             begun.is_shared = True
 
@@ -149,6 +151,9 @@ def _roll_back(session: Any, begun: _Transaction) -> None:
     with begun.lock:
         if not begun.is_shared:
             try:
-                session.rollback()
+                if begun.may_have_written or session.new or session.dirty or session.deleted:
+                    session.rollback()
+                else:  # this also rolls back, but does not expire objects that the application has cached
+                    session.get_transaction().close()
             except Exception as error:  # the job's own result stands
                 _log.warning("a session that a job left open could not be rolled back: %s", type(error).__name__)

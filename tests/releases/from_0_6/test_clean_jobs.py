@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import create_engine, orm, text
+from sqlalchemy import MetaData, Table, create_engine, orm, text
 
 import raftcoord
 
@@ -140,11 +140,25 @@ def test_failed_job_leaves_nothing_behind(pair: Pair, postgresql: Any) -> None:
     )
 
 
-def signal_worker_command(is_called: bool) -> int:
-    """Send SIGTERM during ``--once``, and after it if a program has called it. Return how many the program receives."""
+def read_object_that_a_job_has_cached(url: str) -> list[int]:
+    class Account:
+        amount: int
+
+    shop = Shop(url)
+    orm.registry().map_imperatively(Account, Table("accounts", MetaData(), autoload_with=shop.engine))
+    cached = shop.ask_worker(lambda: shop.db.get(Account, "alice"))
+    shop.ask_worker(shop.db.remove)
+    return [cached.amount]
+
+
+def test_job_that_only_reads_keeps_its_objects(pair: Pair, postgresql: Any) -> None:
+    pair.same(read_object_that_a_job_has_cached, postgresql, result=[100])
+
+
+def set_up_django() -> None:
     import django
     from django.conf import settings
-    from django.core.management import call_command, execute_from_command_line
+    from django.core.management import call_command
 
     settings.configure(
         BASE_DIR=".",
@@ -153,9 +167,16 @@ def signal_worker_command(is_called: bool) -> int:
         DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "shop.db"}},
     )
     django.setup()
+    call_command("migrate", verbosity=0)
+
+
+def signal_worker_command(is_called: bool) -> int:
+    """Send SIGTERM during ``--once``, and after it if a program has called it. Return how many the program receives."""
+    set_up_django()
+    from django.core.management import call_command, execute_from_command_line
+
     from raftcoord.django import atomic, tx
 
-    call_command("migrate", verbosity=0)
     signal.signal(signal.SIGTERM, lambda number, _: RESULTS.put(number))
     ACTIONS["stop"] = lambda: signal.raise_signal(signal.SIGTERM)
     with atomic():
@@ -172,3 +193,25 @@ def signal_worker_command(is_called: bool) -> int:
 def test_caller_of_worker_command_receives_its_signals(pair: Pair) -> None:
     pair.changed(signal_worker_command, True, before=0, now=2)
     pair.same(signal_worker_command, False, result=0)
+
+
+def count_cache_backends() -> int:
+    """Return how many backends, each with its own connections, three tasks of one thread use."""
+    set_up_django()
+    from django.core.cache import caches
+    from django.core.management import call_command
+
+    from raftcoord.django import atomic, tx
+
+    task, backends = raftcoord.task(act), list[Any]()
+    with atomic():
+        for name in "abc":
+            ACTIONS[name] = lambda: backends.append(caches["default"])
+            tx.after_commit(task, name)
+    call_command("raftcoord_worker", "--once", "--threads=1")
+    assert not ACTIONS
+    return len(set(backends))
+
+
+def test_jobs_of_one_thread_share_their_cache_connections(pair: Pair) -> None:
+    pair.same(count_cache_backends, result=1)
