@@ -136,7 +136,7 @@ def _make_combined_class(ours: Any, theirs: Any, is_theirs_first: bool) -> Any:
     slots = [name for name in dir(theirs) if isinstance(getattr(theirs, name, None), _C_FIELD_TYPES)]
     forwarded = {name: forward(name) for name in slots if not name.startswith("_") and name != "args"}
     bases = (theirs, ours) if is_theirs_first else (ours, theirs)
-    made = type(theirs.__name__, (_Combined, *bases), {"__doc__": theirs.__doc__, **forwarded})
+    made = type(theirs.__name__, (_Combined, *bases), {"__doc__": theirs.__doc__, "__module__": __name__, **forwarded})
     made.__module__ = theirs.__module__  # afterwards, because asyncpg rejects a second class with the same name
     return made
 

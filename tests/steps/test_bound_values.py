@@ -5,12 +5,14 @@ from __future__ import annotations
 from contextlib import AsyncExitStack, closing
 from typing import Any
 
+import asyncpg
 import pytest
 from sqlalchemy import create_engine, event
 from sqlalchemy.ext.asyncio import create_async_engine
 
-from raftcoord import AsyncClient, Client
+from raftcoord import Aborted, AsyncClient, Client, TxId
 from raftcoord.config import Config
+from raftcoord.databases.failures import as_aborted
 from raftcoord.integrations.sqlalchemy import AsyncSession, Session, attach
 from raftcoord.outbox.messages import ensure_tables
 from tests.databases.banks import PostgreSqlBank
@@ -79,3 +81,21 @@ async def test_values_are_not_in_sql(
     assert len(provider.paid) == 10
     assert name != "asyncpg" or not find_leaks(traced)
     assert not find_leaks([sql for (sql,) in pg.sql("SELECT query FROM received")])
+
+
+async def test_asyncpg_stores_text_that_its_encoding_lacks(config: Config, pg: PostgreSqlBank) -> None:
+    async def work(tx: Any) -> str:
+        await tx.enlist(connection, "orders")
+        return SECRET
+
+    connection = await asyncpg.connect(pg.url, server_settings={"client_encoding": "LATIN1"})
+    async with AsyncClient.from_config(config, resources={"orders": pg.url}) as client:
+        for number in range(15):
+            assert await client.run(work, key=f"{SECRET}{number}", timeout=60) == SECRET
+    await connection.close()
+
+
+def test_asyncpg_error_about_a_parameter_is_also_aborted() -> None:
+    error = as_aborted(Aborted(TxId.new(), "invalid value"), asyncpg.DataError("invalid value"))
+    assert isinstance(error, Aborted)
+    assert isinstance(error, asyncpg.DataError)

@@ -792,7 +792,8 @@ class AsyncpgSession(AsyncDriverSession):
             known[sql] = await inner._get_statement(
                 _number_placeholders(statement), None, use_cache=False, ignore_custom_codec=True
             )
-        if not (hasattr(known.get(sql), "mark_unprepared") and _can_encode(statement, is_utf8=True)):
+        is_utf8 = inner.get_settings().client_encoding == "UTF8"
+        if not (hasattr(known.get(sql), "mark_unprepared") and _can_encode(statement, is_utf8=is_utf8)):
             return str(await inner._protocol.query(_inline_values(statement).sql, None))
         known[sql].mark_unprepared()  # so that the SQL is sent with each execution
         _, status, _ = await inner._protocol.bind_execute(
