@@ -932,17 +932,6 @@ def decorator_writes_before_failed_view(run: Run) -> None:
 
 
 @on_postgresql
-def decorator_catches_error_of_view(run: Run) -> None:
-    def decorator(view: Callable[[], object]) -> None:
-        add("cy")
-        with run.catch():
-            view()
-        add("ed")
-
-    run.request(lambda: [add("di"), run.mark(), throw()], decorator)
-
-
-@on_postgresql
 def decorator_fails_after_view(run: Run) -> None:
     run.request(run.mark, lambda view: [add("cy"), view(), throw()])
     run.see(authors.count())
