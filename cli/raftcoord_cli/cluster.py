@@ -94,7 +94,8 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
 
     If the file names resources, a resolver is started too. A running resolver is replaced if it runs an older release,
     or if the file has changed. Without -d the command shows the logs, and Ctrl-C stops the nodes that it has started.
-    SIGTERM does the same. So does closing the terminal, unless the command runs under nohup.
+    SIGTERM does the same. So does closing the terminal, unless the command runs under nohup, or has --restart and
+    its output is redirected.
     """
     import asyncio
 
