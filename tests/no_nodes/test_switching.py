@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import shlex
+from collections.abc import Iterator
 from typing import Any
 
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, Config, InDoubt
+from raftcoord import Client, InDoubt, testing
 from raftcoord.steps.states import ALL_BRANCHES
 from raftcoord_cli.main import main
 from tests.no_nodes.shop import Shop, charge, provider
@@ -27,8 +28,11 @@ def charge_and_stop(tx: Any) -> None:
 
 
 @pytest.fixture
-def cluster_url(config: Config) -> str:
-    return f"raftcoord://{config.nodes[0].client}"
+def cluster_url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """A new cluster, because a resolver reports the branches that other tests have left on the shared server."""
+    monkeypatch.delenv("RAFTCOORD_URL", raising=False)
+    with testing.cluster() as cluster:
+        yield f"raftcoord://{cluster.addresses[0]}"
 
 
 @pytest.mark.parametrize("grows", [True, False])
