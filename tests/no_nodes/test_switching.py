@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from raftcoord import Client, InDoubt, testing
+from raftcoord import Client, InDoubt
+from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.steps.states import ALL_BRANCHES
 from raftcoord_cli.main import main
 from tests.no_nodes.shop import Shop, charge, provider
@@ -27,12 +28,13 @@ def charge_and_stop(tx: Any) -> None:
     raise KeyboardInterrupt  # this leaves the undo to a worker
 
 
-@pytest.fixture
-def cluster_url(monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+@pytest.fixture(scope="module")
+def cluster_url(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     """A new cluster, because a resolver reports the branches that other tests have left on the shared server."""
-    monkeypatch.delenv("RAFTCOORD_URL", raising=False)
-    with testing.cluster() as cluster:
-        yield f"raftcoord://{cluster.addresses[0]}"
+    config = write_local_config(tmp_path_factory.mktemp("switching"), nodes=1)
+    (cluster := LocalCluster(config, throwaway=True)).start_all()
+    yield f"raftcoord://{config.nodes[0].client}"
+    cluster.kill("n1")
 
 
 @pytest.mark.parametrize("grows", [True, False])
