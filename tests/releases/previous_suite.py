@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,9 @@ NOT_PUBLIC: Final = {
     "It imports the private function that examined stack frames.": "participants/test_reloaders.py",
 }
 """The folders and files of ``tests`` that do not run, keyed by the reason."""
+
+DOUBLES: Final = ("tests/node/local_consensus.py",)
+"""Helpers that implement a private interface, and therefore come from this release."""
 
 EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     "They search the source for private names, and mistake raftcoord._internal for one.": (
@@ -48,6 +52,15 @@ EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
     "It expects a stopping process to wait for its replacement, which stalled recycled workers.": (
         "tests/services/test_stopping.py::test_last_resolver_warns_if_it_ends_between_two_calls",
     ),
+    "They expect silent two-phase listeners, and a keyed session that connects before the function has run.": (
+        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[psycopg-key]",
+        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[asyncpg-step]",
+        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[pymysql-task]",
+        "tests/differential/test_sqlalchemy.py::test_programs_observe_the_same[pysqlite-second database]",
+    ),
+    "It fails if an earlier test has left a prepared branch on the shared server.": (
+        "tests/no_nodes/test_switching.py::test_start_names_the_command_that_finishes_prepared_branches[postgresql]",
+    ),
 }
 """The tests that do not run, keyed by the reason. A correct program that fails is not a valid reason."""
 
@@ -60,6 +73,8 @@ def main() -> int:
         subprocess.run(["tar", "-x"], input=packed.stdout, cwd=directory, check=True)
         for package in ("raftcoord", "cli"):
             Path(directory, package).symlink_to(ROOT / package)
+        for name in DOUBLES:
+            shutil.copy(ROOT / name, Path(directory, name))
         options = [f"--ignore=tests/{name}" for names in NOT_PUBLIC.values() for name in names.split()]
         deselected = shlex.join(f"--deselect={name}" for names in EXCLUDED.values() for name in names)
         os.environ["PYTEST_ADDOPTS"] = f"{os.environ.get('PYTEST_ADDOPTS', '')} {deselected}"  # for nested runs too
