@@ -191,6 +191,11 @@ def get_signature(function: Callable[..., Any], **options: Any) -> inspect.Signa
     return inspect.signature(function, **options)
 
 
+def current_task() -> asyncio.Task[Any] | None:
+    """Return the running task, or None outside of an event loop."""
+    return None if asyncio._get_running_loop() is None else asyncio.current_task()
+
+
 def name_of(function: object) -> str:
     """Return the name of ``function`` for a message."""
     return getattr(function, "__qualname__", None) or f"{function!r:.80}"

@@ -31,17 +31,13 @@ IS_WORKER: Final = ContextVar("raftcoord_is_worker", default=False)
 _numbers: Final = itertools.count()
 
 
-def _current_task() -> asyncio.Task[Any] | None:
-    return asyncio.current_task() if asyncio._get_running_loop() else None
-
-
 @dataclass
 class _Transaction:
     """A session's transaction that began in a job."""
 
     number: int = field(default_factory=_numbers.__next__)
     thread: int = field(default_factory=lambda: threading.get_ident())  # gevent may replace the function later
-    task: asyncio.Task[Any] | None = field(default_factory=_current_task)
+    task: asyncio.Task[Any] | None = field(default_factory=user_code.current_task)
     lock: threading.RLock = field(default_factory=lambda: threading.RLock())
     is_shared: bool = False
     may_have_written: bool = False
@@ -119,7 +115,7 @@ class _Job:
         """Yield the job's open transactions that began in this thread, unless their task continues."""
         for reference in self.transactions.keyrefs():
             if (session := reference()) and session.in_transaction() and (begun := self.transactions.get(session)):
-                has_ended = begun.task is None or begun.task.done() or begun.task is _current_task()
+                has_ended = begun.task is None or begun.task.done() or begun.task is user_code.current_task()
                 if begun.number > self.number and begun.thread == threading.get_ident() and has_ended:
                     yield session, begun
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import warnings
 from contextvars import ContextVar
 from typing import Final, Protocol
 from weakref import ref
+
+from raftcoord._internal.user_code import current_task
 
 
 class _Block(Protocol):
@@ -31,10 +32,7 @@ _runners: Final[ContextVar[tuple[tuple[ref[_Block], ref[object]], ...]]] = Conte
 
 
 def _get_runner() -> object:
-    try:
-        return asyncio.current_task() or threading.current_thread()
-    except RuntimeError:  # no event loop is running
-        return threading.current_thread()
+    return current_task() or threading.current_thread()
 
 
 def _list_open_blocks() -> list[tuple[_Block, ref[object]]]:

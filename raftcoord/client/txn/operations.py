@@ -22,6 +22,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar, cast
 
+from raftcoord._internal.user_code import current_task
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.errors import LocalProtocolError, RaftcoordError
 
@@ -299,8 +300,3 @@ def track_operation(subject: str) -> Callable[[_Method], _Method]:
         return cast("_Method", start)
 
     return decorate
-
-
-def current_task() -> asyncio.Task[Any] | None:
-    """Return the running task, or None outside of an event loop."""
-    return None if asyncio._get_running_loop() is None else asyncio.current_task()
