@@ -20,6 +20,9 @@ from typing import Any, Final
 _EFFECTS_ATTRIBUTE: Final = "_raftcoord_seen"
 """The attribute of Django's Atomic that records its effects. It is set by the first statement."""
 
+_REQUEST_ATTRIBUTE: Final = "_raftcoord_request_has_effects"
+"""The attribute of a connection that records an effect in the current request, even outside a transaction."""
+
 _LEADING_COMMENTS: Final = r"(?:[\s(]|/\*(?!M?!).*?\*/|--[^\n]*)*+"
 _QUERY_PATTERN: Final = re.compile(_LEADING_COMMENTS + r"((SELECT|WITH)\b.*\bFROM\b|SELECT VERSION\()", re.I | re.S)
 """Matches plain queries. FROM is required, because a SELECT without it usually calls a function for its effect."""
@@ -55,8 +58,10 @@ def _execute_and_track_effects(execute: Callable[..., Any], sql: object, params:
         ):  # a failed procedure keeps its earlier writes
             _record_effect(seen)
         raise
-    if seen and _has_effect(wrapper.vendor, sql, context["cursor"]):
+    if _has_effect(wrapper.vendor, sql, context["cursor"]):
         _record_effect(seen)
+        if wrapper.vendor != "mysql" or context["cursor"].rowcount > 0:  # Django sends SET on each new connection
+            setattr(wrapper, _REQUEST_ATTRIBUTE, True)
     return result
 
 
@@ -93,6 +98,11 @@ def has_effects(wrapper: Any, block: Any) -> bool:
             cursor.execute("SELECT txid_current_if_assigned()")
             return cursor.fetchone()[0] is not None
     return bool(getattr(wrapper.connection, "total_changes", 0) != seen.total_changes)
+
+
+def pop_request_effects(wrapper: Any) -> bool:
+    """Return whether a statement on the connection may have done more than read since the last call."""
+    return bool(vars(wrapper).pop(_REQUEST_ATTRIBUTE, False))
 
 
 def clear_effects(block: Any) -> None:

@@ -31,6 +31,7 @@ def watch_requests(**_: Any) -> None:
     for alias, entry in connections.settings.items():
         if entry["ATOMIC_REQUESTS"]:
             effects.install_tracker(connections[alias])
+            effects.pop_request_effects(connections[alias])
 
 
 @contextmanager

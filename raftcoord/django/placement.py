@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from inspect import unwrap
 from typing import Any, Final
@@ -12,9 +13,12 @@ from django.db import connections
 from django.http import HttpRequest, HttpResponse
 
 from raftcoord._internal import user_code
-from raftcoord.django import private
+from raftcoord._internal.log_once import warn_once
+from raftcoord.django import effects, private
 from raftcoord.django.block import get_open_transactions
 from raftcoord.django.handover import is_offered
+
+_log: Final = logging.getLogger("raftcoord.http")
 
 _OPERATION_ATTRIBUTE: Final = "_raftcoord_operation"
 """The attribute of the request that holds django-ninja's Operation."""
@@ -29,6 +33,7 @@ class ViewCall:
     def __init__(self, function: Callable[..., Any], request: Any, kwargs: Mapping[str, Any]) -> None:
         self.request = request
         self._function, self._kwargs = unwrap(function), kwargs
+        self._decorated = function
         self._match: Any = getattr(request, "resolver_match", None)
         self._view: Any = getattr(self._match, "func", function)
         owner = getattr(self._function, "__self__", None)
@@ -74,6 +79,21 @@ class ViewCall:
         if found and are_of_request and self._match is not None and self.is_handler and not get_open_transactions():
             return {alias: block for alias, (block,) in found.items()}
         return {}
+
+    def warn_about_earlier_work(self, aliases: Iterable[str]) -> None:
+        """Warn if ``atomic`` exempted the view from ATOMIC_REQUESTS, and a decorator above it may have written."""
+        has_outer_decorator = getattr(self._view, "__wrapped__", None) is not self._decorated
+        exempt = set(aliases).intersection(getattr(self._view, "_raftcoord_aliases", ()))
+        if not (has_outer_decorator and exempt and self.is_handler) or iscoroutinefunction(self._decorated):
+            return
+        if any(effects.pop_request_effects(connections[alias]) and not get_open_atomics(alias) for alias in exempt):
+            warn_once(
+                _log,
+                f"{self._function.__module__}.{user_code.name_of(self._function)} is exempt from ATOMIC_REQUESTS, and "
+                "a decorator or middleware did more than read before its transaction began. Such writes remain if the "
+                "view fails, and SET LOCAL has no effect. Move that decorator below @atomic, or read about "
+                'RAFTCOORD["EXEMPT_VIEWS"] in the manual. Set it to True to turn this warning off',
+            )
 
     def as_response(self, result: Any) -> Any:
         """Convert a django-ninja handler's result to a response, and return any other result unchanged.
