@@ -1,0 +1,96 @@
+"""Stores a task through the application's connection, in a transaction that raftcoord does not manage.
+
+The task is an ordinary row, so it shares the outcome of that transaction and its savepoints. The ledger takes no part.
+"""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Callable
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final
+
+from raftcoord._internal.log_once import warn_once
+from raftcoord.client.txn.integration import services_of
+from raftcoord.databases import drivers, programs, schema
+from raftcoord.databases.programs import Result, Statement
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError
+from raftcoord.steps import context, setup, tables
+from raftcoord.steps.functions import Task
+from raftcoord.steps.origin import Origin
+from raftcoord.steps.pool import SessionPool
+from raftcoord.steps.states import Job, JobState, first_owner
+from raftcoord.steps.store import Store
+from raftcoord.steps.tables import Table
+from raftcoord.types import TxId
+
+if TYPE_CHECKING:
+    from raftcoord.steps.home import Home
+
+_log: Final = logging.getLogger("raftcoord.http")
+
+Execute = Callable[[Statement], Result]
+"""Runs a statement on the application's connection."""
+
+
+def insert(execute: Execute, table: Table, now_ms: int, task: Task[...], arguments: str, saved: str | None) -> None:
+    """Insert the task's row. ``arguments`` and the job context ``saved`` are already serialized."""
+    if not table.has_column("context") and context.required_values(saved):
+        raise ConfigError("a job context cannot be stored until raftcoord's tables are migrated; run `migrate`")
+    key, scope, txid, state = str(TxId.new()), secrets.token_hex(16), str(TxId.new()), JobState.WAITING
+    job = Job(key, "", scope, task.name, arguments, state, first_owner(state, txid), txid, now_ms, now_ms, 0, None)
+    programs.run(table.insert_new(job._replace(source=task._source, context=saved).to_row(is_step=False)), execute)
+
+
+def warn_of_search_path(execute: Execute, store: Store) -> None:
+    """Warn if the connection has a search path that the task will not have."""
+    changed_path = store.database.statements.steps.changed_path
+    if changed_path and not context.has_required_hook() and query(execute, changed_path):
+        warn_once(
+            _log,
+            "a task was scheduled on a connection whose search_path was changed, so it may use tables in the "
+            "wrong schema. Use raftcoord.job_context to set the same search_path in the worker",
+        )
+
+
+def open_sqlite_table(execute: Execute, resource: ResourceConfig, error_class: type[Exception]) -> tuple[Table, int]:
+    """Return SQLite's task table and current time (ms), creating raftcoord's tables if they are missing.
+
+    This uses only the application's connection, whose write lock could block a second one. ``execute`` must raise
+    ``error_class`` for a missing table, and leave the transaction usable.
+    """
+    database, url = resource.database(), resource.url()
+    list_columns = database.statements.schema.columns.format(table=tables.TASKS)
+    # Write first: a transaction that has read fails at once, instead of waiting, if another one has the write lock.
+    lock = Statement(f"DELETE FROM {tables.TASKS} WHERE 1 = 0")
+    try:
+        execute(lock)
+    except error_class as error:
+        if getattr(error.__cause__, "sqlite_errorname", "SQLITE_ERROR") != "SQLITE_ERROR":  # such as a lock timeout
+            raise
+        for sql in setup.home_sql(database):
+            execute(Statement(sql))
+    columns = {name for (name,) in query(execute, list_columns)}
+    missing = {each.name for each in schema.MIGRATIONS if each.table == tables.TASKS} - columns
+    origin = Origin(SessionPool(partial(drivers.connect, url), is_file=True), database.place.file_path(url))
+    ((now_ms,),) = query(execute, f"SELECT {database.statements.steps.now_ms}")
+    return Table(database, tables.TASKS, in_branch=True, missing=missing, origin=origin.text), int(now_ms)
+
+
+def query(execute: Execute, sql: str) -> list[tuple[Any, ...]]:
+    return execute(Statement(sql, reads=True)).rows
+
+
+def get_home(client: Any) -> Home:
+    home = services_of(client).settings.home
+    assert home is not None
+    return home
+
+
+def wake_worker(client: Any) -> None:
+    """Wake the client's worker, or else those of other processes. This does not block."""
+    worker = services_of(client).settings.worker
+    if not (worker and worker.wake()) and (store := get_home(client).opened):
+        store.wakeups.send()

@@ -1,0 +1,232 @@
+"""Tasks in SQLAlchemy's own sessions. See _frameworks/tasks.py."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Coroutine, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar, cast, overload
+
+import sqlalchemy
+from sqlalchemy import Connection, event, exc, orm
+
+from raftcoord._frameworks import tasks
+from raftcoord._internal.log_once import warn_once
+from raftcoord.client.asynchronous import AsyncClient
+from raftcoord.client.synchronous import Client
+from raftcoord.databases import programs
+from raftcoord.databases.database import read_database_identity
+from raftcoord.databases.programs import Result, Statement
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.errors import ConfigError, LocalProtocolError
+from raftcoord.integrations.sqlalchemy import internals
+from raftcoord.integrations.sqlalchemy.atomic import _is_in_greenlet
+from raftcoord.integrations.sqlalchemy.session import Session
+from raftcoord.steps import context, tables
+from raftcoord.steps.functions import Task, dump_task_arguments
+from raftcoord.steps.store import Store
+
+if TYPE_CHECKING:
+    from sqlalchemy.ext.asyncio import AsyncSession, async_scoped_session
+
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
+_log: Final = logging.getLogger("raftcoord.http")
+
+_WRITE: Final = sqlalchemy.Table(tables.TASKS, sqlalchemy.MetaData()).insert()
+"""Makes a session that routes reads to a replica choose the primary."""
+_VERIFIED_KEY: Final = "raftcoord_verified"
+"""The key in ``Connection.info`` of the Store that is known to use the same database."""
+
+
+@overload
+def after_commit(
+    client: Client | AsyncClient,
+    session: orm.Session | orm.scoped_session[Any],
+    task: Task[_P],
+    /,
+    *args: _P.args,
+    **kwargs: _P.kwargs,
+) -> None: ...
+@overload
+def after_commit(
+    client: Client | AsyncClient,
+    session: AsyncSession | async_scoped_session[Any],
+    task: Task[_P],
+    /,
+    *args: _P.args,
+    **kwargs: _P.kwargs,
+) -> Coroutine[Any, Any, None]: ...
+def after_commit(client: Client | AsyncClient, session: Any, task: Task[...], /, *args: Any, **kwargs: Any) -> Any:
+    """Schedule a task, which a worker runs if the session's transaction commits.
+
+        after_commit(client, session, send_receipt, order.id)
+        session.commit()
+
+    ``session`` is any SQLAlchemy session or scoped session. If it is asynchronous, await the result.
+
+    Raises:
+        ConfigError: The session does not use the client's home database.
+        LocalProtocolError: An argument is invalid.
+        Unavailable: The client cannot reach its home database.
+    """
+    if hasattr(session, "session_factory") and callable(session):
+        session = session()
+    blocking = getattr(session, "sync_session", session)
+    if not isinstance(client, Client | AsyncClient) or not isinstance(blocking, orm.Session):
+        raise LocalProtocolError(
+            "after_commit() takes a client, a SQLAlchemy session and a task, but its first arguments are "
+            f"{type(client).__name__} and {type(session).__name__}"
+        )
+    if isinstance(blocking, Session):
+        if blocking._atomic.client is not client:
+            raise LocalProtocolError(
+                "the task was not stored, because the session has another client; call session.after_commit(task, ...)"
+            )
+        if hasattr(session, "after_commit"):
+            return session.after_commit(task, *args, **kwargs)
+    if blocking is session:
+        return schedule(session, lambda: client, task, args, kwargs)
+    unfinished = _Listeners.of(blocking).unfinished
+    unfinished.add(call := object())
+
+    async def store_task() -> None:
+        try:
+            await session.run_sync(schedule, lambda: client, task, args, kwargs)
+        finally:
+            unfinished.discard(call)
+
+    return store_task()
+
+
+def schedule(
+    session: orm.Session,
+    get_client: Callable[[], Client | AsyncClient],
+    task: Task[...],
+    args: tuple[Any, ...],
+    kwargs: Mapping[str, Any],
+    home: ResourceConfig | None = None,
+) -> None:
+    """Store a task in the session's transaction.
+
+    Pass ``home`` only if the client does not exist yet. With SQLite, it is then not created, because its start would
+    wait for the session's write lock.
+    """
+    if isinstance(session, Session):
+        session.after_commit(task, *args, **kwargs)
+        return
+    arguments, saved, client = dump_task_arguments(task, args, kwargs), context.serialize_current(), None
+    if home is None or not _is_sqlite(home):
+        choice = tasks.get_home(client := get_client())
+        home = next((each for each in choice.resources if choice.is_named(each.name)), None)
+        home = home or _call_blocking(choice.open).resource
+    store = None if _is_sqlite(home) else choice.opened or _call_blocking(choice.open)
+    for connection in _connect_to_candidates(session, home):
+        execute = partial(_execute, connection)
+        if store is None and _uses_file(execute, home):
+            table, now_ms = tasks.open_sqlite_table(execute, home, exc.OperationalError)
+        elif store is not None and _uses_server(connection, store):
+            table, now_ms = store.table_in_branch(tables.TASKS), store.now_ms()
+        else:
+            continue
+        tasks.insert(execute, table, now_ms, task, arguments, saved)
+        _Listeners.of(session).clients.add(client)
+        return
+    raise ConfigError(
+        f"the task was not stored, because the session does not write to the home database {str(home.name)!r} "
+        f"({home.shown()}), where workers look for tasks. Give the session and the client the same database"
+    )
+
+
+def _is_sqlite(home: ResourceConfig) -> bool:
+    return home.database().statements.steps.has_one_writer
+
+
+def _connect_to_candidates(session: orm.Session, home: ResourceConfig) -> Iterator[Connection]:
+    """Yield the session's connections that may lead to the home database, the most likely first."""
+    binds = []
+    with suppress(exc.UnboundExecutionError):
+        binds.append(session.get_bind(clause=_WRITE))
+    if transaction := session.get_transaction():
+        binds += internals.connections_of(transaction)
+    binds += getattr(session, "binds", getattr(session, "_Session__binds", {})).values()  # private in SQLAlchemy 2.0
+    name = home.shown().rpartition("/")[2]
+    for bind in sorted(dict.fromkeys(binds), key=lambda each: str(each.engine.url.database).rpartition("/")[2] != name):
+        if bind.dialect.name.replace("mariadb", "mysql") == home.database().django:
+            yield session.connection(bind_arguments={"bind": bind})
+
+
+def _uses_file(execute: tasks.Execute, home: ResourceConfig) -> bool:
+    file, own = home.database().place.file_path(home.url()), tasks.query(execute, "PRAGMA database_list")[0][2]
+    with suppress(OSError):
+        return file is not None and file.samefile(own)
+    return False
+
+
+def _uses_server(connection: Connection, store: Store) -> bool:
+    if connection.info.get(_VERIFIED_KEY) is not store:
+        execute = partial(_execute, connection)
+        identity = programs.run(read_database_identity(store.database), execute)
+        with store.convert_errors():
+            if not _call_blocking(partial(store.has_identity, identity)):
+                return False
+        tasks.warn_of_search_path(execute, store)
+        connection.info[_VERIFIED_KEY] = store
+    return True
+
+
+def _call_blocking(function: Callable[[], _T]) -> _T:
+    """Call ``function``. In an AsyncSession, use a thread, so that the event loop keeps running."""
+    return internals.await_only(asyncio.to_thread(function)) if _is_in_greenlet() else function()
+
+
+def _execute(connection: Connection, statement: Statement) -> Result:
+    sql, values = statement.sql, tuple(statement.values or ())
+    if values and connection.dialect.paramstyle == "numeric_dollar":
+        sql %= tuple(f"${number + 1}" for number in range(len(values)))
+    result = connection.exec_driver_sql(sql, values or None, {"no_parameters": not values})
+    return Result([tuple(row) for row in result] if statement.reads else [], None, result.rowcount)
+
+
+class _Listeners:
+    """Listens to one session that has scheduled a task. Its state lasts for one transaction."""
+
+    def __init__(self, session: orm.Session) -> None:
+        self.clients: set[Client | AsyncClient | None] = set()
+        self.unfinished: set[object] = set()
+        """A token for each asynchronous call that has not returned."""
+        event.listen(session, "before_commit", self._check_awaited)
+        event.listen(session, "after_commit", self._wake_workers)
+        event.listen(session, "after_transaction_end", self._reset)
+
+    @classmethod
+    def of(cls, session: orm.Session) -> _Listeners:
+        if "_raftcoord_tasks" not in vars(session):  # ``session.info`` belongs to the application
+            vars(session)["_raftcoord_tasks"] = cls(session)
+        return cast("_Listeners", vars(session)["_raftcoord_tasks"])
+
+    def _check_awaited(self, _: orm.Session) -> None:
+        if self.unfinished:
+            raise LocalProtocolError("after_commit() was not awaited, so nothing was committed; add `await`")
+
+    def _wake_workers(self, session: orm.Session) -> None:
+        if not self.clients or session.in_nested_transaction() or not (transaction := session.get_transaction()):
+            return
+        # A replica has the name of its primary's database, and deserves no warning.
+        names = {(each.dialect.name, each.engine.url.database) for each in internals.connections_of(transaction)}
+        if len(names) > 1 and not isinstance(session, Session):
+            warn_once(
+                _log,
+                "a task commits with the home database, so it may run before the session's other database commits, or "
+                "even if that commit fails. To commit them together, use raftcoord's Session",
+            )
+        for client in filter(None, self.clients):
+            tasks.wake_worker(client)
+
+    def _reset(self, _: orm.Session, transaction: orm.SessionTransaction) -> None:
+        if transaction.parent is None:
+            self.clients.clear()
+            self.unfinished.clear()
