@@ -37,8 +37,9 @@ class Connector:
     def require_level(self, transaction: SessionTransaction, engines: Iterable[Any], level: str | None) -> None:
         """Use ``level`` in all of the transaction's databases. Raises LocalProtocolError if that is impossible."""
         if level is not None:
-            for bind in {*engines, *_open_connections(transaction)}:
-                _check_level(bind, level)
+            for bind in {*engines, *open_connections(transaction)}:
+                if not self._atomic.is_outside(bind):
+                    _check_level(bind, level)
         self._atomic.isolation_level = level
 
     def connect_early(self, transaction: SessionTransaction, bind: Engine | Connection) -> None:
@@ -51,7 +52,7 @@ class Connector:
     def insert_key(self, transaction: SessionTransaction, *connecting: Engine | Connection) -> None:
         """Connect to the key's database, unless the transaction already uses it or is ``connecting`` to it."""
         if self.key_bind is not None:
-            used = {Attached.of(each.dialect) for each in (*connecting, *_open_connections(transaction))}
+            used = {Attached.of(each.dialect) for each in (*connecting, *open_connections(transaction))}
             if Attached.of(self.key_bind.dialect) not in used:
                 self.connect_early(transaction, self.key_bind)
 
@@ -70,7 +71,7 @@ class Connector:
     ) -> Connection:
         self.insert_key(transaction, bind)
         level = self._atomic.isolation_level
-        if level is None and self._early is None:
+        if (level is None and self._early is None) or self._atomic.is_outside(bind):
             return connect(bind, execution_options)
         options = dict(execution_options or {})
         if level is not None and normalize_level(asked := options.pop("isolation_level", level)) != level:
@@ -123,11 +124,11 @@ class Connector:
 
 def has_level(transaction: SessionTransaction, level: str) -> bool:
     """Return whether the connections that ``transaction`` already uses have this isolation level."""
-    return all(_has_level(each, level) for each in _open_connections(transaction))
+    return all(_has_level(each, level) for each in open_connections(transaction))
 
 
-def _open_connections(transaction: SessionTransaction) -> set[Connection]:
-    return {connection for connection, *_ in internals.connections_of(transaction).values()}
+def open_connections(transaction: SessionTransaction) -> list[Connection]:
+    return [each for each in internals.connections_of(transaction) if isinstance(each, Connection)]
 
 
 def _has_level(connection: Connection, level: str) -> bool:

@@ -75,6 +75,12 @@ class DelayedEvents:
         """Whether the listeners were scheduled, and the session has not begun other work."""
         self._mutex = threading.RLock()
 
+    @property
+    def uses_session(self) -> bool:
+        """Whether listeners are still going to receive the request's session."""
+        with self._mutex:
+            return self._is_waiting
+
     def wait_for_caller(self) -> None:
         """Schedule the listeners, if there are any. Call this after the prepare."""
         self._listeners = {

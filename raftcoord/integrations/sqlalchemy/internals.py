@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from typing import Any, cast
@@ -36,6 +37,32 @@ def intercept_loads(
         return super(kind, session)._get_impl(entity, *args, **options)
 
     kind._execute_internal, kind._get_impl = execute, get
+
+
+def keep_listener_order(kind: Any, subclass: type) -> None:
+    """Give ``subclass`` the listeners of ``kind`` last, in their order. Inheritance would sort them by class."""
+    for each in kind.dispatch._event_descriptors:
+        each.update_subclass(kind)
+        each.update_subclass(subclass)
+        own = each._clslevel[kind]
+        each._clslevel[subclass] = deque([*(one for one in each._clslevel[subclass] if one not in own), *own])
+
+
+def set_session_class(session: Any, kind: type) -> None:
+    """Change the session's class, and with it the class's listeners. The listeners of the session itself stay."""
+    before = session.dispatch
+    session.__class__ = kind
+    del session.dispatch
+    for each in before._event_descriptors:
+        if each.listeners:
+            each.parent_listeners = getattr(session.dispatch, each.name).parent_listeners
+            setattr(session.dispatch, each.name, each)
+
+
+def binds_of(session: Any) -> list[Any]:
+    binds = session.binds if hasattr(session, "binds") else session._Session__binds  # SQLAlchemy 2.0
+    of_flask = getattr(getattr(session, "_db", None), "engines", {})
+    return [session.bind, *binds.values(), *of_flask.values()]
 
 
 def autoflush(session: orm.Session) -> None:
@@ -247,6 +274,9 @@ def check_names() -> None:
     """Raise ConfigError if SQLAlchemy lacks a name of its sessions or statements."""
     session = orm.Session()
     require_names("SQLAlchemy", session, "_execute_internal _get_impl _autoflush _flushing _trans_context_manager")
+    require_names("SQLAlchemy", session.dispatch, "_event_descriptors")
+    require_names("SQLAlchemy", session.dispatch.after_begin, "listeners parent_listeners")
+    require_names("SQLAlchemy", orm.Session.dispatch.after_begin, "_clslevel update_subclass")
     # The application's listeners for all sessions must not run for this one.
     with filter_listeners(session, ("after_transaction_create", "after_transaction_end"), lambda _: False), session:
         require_names(

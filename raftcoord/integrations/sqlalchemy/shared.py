@@ -26,6 +26,7 @@ from raftcoord.databases.isolation import parse_isolation_level
 from raftcoord.errors import LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.connecting import has_level
+from raftcoord.integrations.sqlalchemy.rollbacks import FailedAfterCommit, ViewCall
 from raftcoord.steps.request import Request
 
 _log: Final = logging.getLogger("raftcoord.http")
@@ -42,14 +43,14 @@ class SharedSession:
     def __init__(self, session: Session, name: str, isolation_level: str | None = None) -> None:
         self.session = session
         self._level = parse_isolation_level(isolation_level)
-        self._name = name
+        self.name = name
         self._earlier = session.get_transaction()
         self._block = internals.get_block(session)
         self._expires = session.expire_on_commit
-        self._has_work = not session._atomic.has_only_loaded or bool(session.new or session.dirty or session.deleted)
+        self._has_work = session._has_work
         self._loaded: list[Any] = []
         self._is_committed = False
-        self._has_deferred_commit = False
+        self.has_deferred_commit = False
         self.defer: Callable[[Hook], None] | None = None
         """A function that defers a hook until the joined branches have committed.
 
@@ -74,16 +75,16 @@ class SharedSession:
             if isinstance(self._block, SessionTransaction):
                 # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
                 internals.redirect_block(self._block, session)
-        if self._has_deferred_commit and not self._is_committed:
+        if self.has_deferred_commit and not self._is_committed:
             warn_once(
                 _log,
-                f"{self._name} called session.commit() and then failed, so even the changes made before that call "
+                f"{self.name} called session.commit() and then failed, so even the changes made before that call "
                 "were rolled back. Use a separate session for a change that must survive a failure",
             )
         if self._has_work and not self._is_committed:
             warn_once(
                 _log,
-                f"a request to {self._name} failed or was answered with a stored response, so any uncommitted changes "
+                f"a request to {self.name} failed or was answered with a stored response, so any uncommitted changes "
                 "made by the endpoint's dependencies were rolled back. If a dependency must write on every request, "
                 "commit in that dependency",
             )
@@ -125,7 +126,7 @@ class SharedSession:
 
     def _defer_commit(self) -> None:
         self.session.flush()
-        self._has_deferred_commit = True
+        self.has_deferred_commit = True
         if self._expires:
             self.session.expire_all()
 
@@ -136,11 +137,19 @@ class SharedSession:
         request.join = join
         if session.in_nested_transaction() or (atomic.has_txid and self._has_work):
             raise LocalProtocolError(
-                f"{self._name} cannot join its caller, because the session has already begun another transaction, "
+                f"{self.name} cannot join its caller, because the session has already begun another transaction, "
                 "and has done more in it than load objects. Move those statements into the view"
             )
         if atomic.has_txid:  # a branch cannot be renamed
             self._roll_back_dependency_transaction()
+
+    def call_view(self, view: Callable[[], _T], is_failure: Callable[[_T], bool]) -> _T:
+        """Inside ``run``, call a view that may roll back and continue. Flush, unless its response ``is_failure``.
+
+        After a rollback, this raises ErrorResponse with the view's response.
+        """
+        self.has_deferred_commit = False
+        return ViewCall(self).run(view, is_failure)
 
     def run(self, request: Request, work: Callable[[], _T], attempts: int, join: Join | None = None) -> _T:
         """Run ``work`` with retries, continuing the dependencies' transaction, and return its result.
@@ -163,7 +172,7 @@ class SharedSession:
             attempts = 1
             warn_once(
                 _log,
-                f"{self._name} gets only one attempt, because its dependencies have written rows, taken locks or "
+                f"{self.name} gets only one attempt, because its dependencies have written rows, taken locks or "
                 "changed settings, and a retry would lose that work. Move those statements into the endpoint, or "
                 "commit them in the dependency",
             )
@@ -181,6 +190,8 @@ class SharedSession:
 
         try:
             return run_with_retries(request, attempt, work, attempts, DBAPIError)
+        except FailedAfterCommit as failure:
+            raise failure.error from failure.error.__cause__
         finally:
             self._is_committed = last is not None and Integration(last).has_committed
             if last is not None and self._is_committed:
