@@ -23,7 +23,8 @@ from sqlalchemy.util import await_only, greenlet_spawn
 
 import raftcoord
 from raftcoord import testing
-from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, attach
+from raftcoord._frameworks.tasks import get_home
+from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, after_commit, attach
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe
 
@@ -37,6 +38,7 @@ FAILED_COMMITS = (
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
+    "statement_events": "SQLAlchemy: a task on a plain session",
     "two_phase_events": "SQLAlchemy: two-phase events",
     "listeners_of_pending_object": "A step or a service call flushes the session",
     **dict.fromkeys(STREAMS, "Unfinished result"),
@@ -71,18 +73,21 @@ DEFAULT = {
 """The combinations that do not wait for the nightly run."""
 
 SPEND = sa.text("UPDATE accounts SET amount = amount - 1")
+INSERT_NOTE = "INSERT INTO notes VALUES (1)"
+NOTES = "CREATE TABLE notes (id INT PRIMARY KEY)"
 REVIEWS = "CREATE TABLE reviews (author_id INT REFERENCES authors (id) DEFERRABLE INITIALLY DEFERRED)"
 SCHEMA = {
     "postgresql": (
         REVIEWS,
+        NOTES,
         "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN RAISE ''no''; END'",
         "CREATE CONSTRAINT TRIGGER refuse AFTER INSERT ON reviews INITIALLY DEFERRED FOR EACH ROW "
         "WHEN (NEW.author_id = 2) EXECUTE FUNCTION refuse()",
         "CREATE SCHEMA tenant",
         "CREATE TABLE tenant.authors (LIKE authors INCLUDING DEFAULTS)",
     ),
-    "mariadb": ("CREATE TABLE reviews (author_id INT)",),
-    "sqlite": (REVIEWS,),
+    "mariadb": ("CREATE TABLE reviews (author_id INT)", NOTES),
+    "sqlite": (REVIEWS, NOTES),
 }
 RESTART_IDS = {
     "postgresql": ("SELECT setval('authors_id_seq', 3), setval('books_id_seq', 1)",),
@@ -232,6 +237,35 @@ def _sync_engine(engine: Any) -> Any:
     return getattr(engine, "sync_engine", engine)
 
 
+class PlainSide(Side):
+    """Runs programs in SQLAlchemy's session. The extra is a task, or an ordinary INSERT if ``client`` is None."""
+
+    def __init__(self, world: World, scheme: str, client: Any) -> None:
+        super().__init__(world, scheme, None)
+        self._task_client = client
+
+    def _run_extra(self, p: Probe, extra: str) -> None:
+        if extra != "task":
+            super()._run_extra(p, extra)
+        elif self._task_client is None:
+            p.session.connection().exec_driver_sql(INSERT_NOTE)
+        else:
+            self._schedule(p)
+
+    def _schedule(self, p: Probe) -> None:
+        wait(after_commit(self._task_client, p.outer, confirm))
+
+    def observe(self, name: str, extra: str) -> list[Any]:
+        """Also return the number of committed extras, and omit the SQL of the extra."""
+        orders, prefix = self._world.banks["orders"], get_home(self._world.client).open().prefix
+        table = "notes" if self._task_client is None else f"{prefix}rc_tasks"
+        orders.sql(f"DELETE FROM {table}")
+        seen = super().observe(name, extra)
+        if name == "statement_events" and extra != "nothing":
+            seen = [each for each in seen if not isinstance(each, str) or "authors" in each]
+        return [*seen, orders.sql(f"SELECT count(*) FROM {table}")]
+
+
 @pytest.fixture(scope="module")
 def worlds() -> Iterator[dict[tuple[str, bool], World]]:
     yield (found := dict[tuple[str, bool], World]())
@@ -258,12 +292,14 @@ def world(
     return worlds[kind, has_nodes]
 
 
-def observe_all(world: World, driver: str, extra: str) -> dict[str, tuple[list[Any], list[Any]]]:
+def observe_all(
+    world: World, driver: str, extra: str, side: type[Side] = Side
+) -> dict[str, tuple[list[Any], list[Any]]]:
     """Return each program's observations without raftcoord and with it."""
     scheme = DRIVERS[driver][0]
 
     def observe(client: Any) -> dict[str, tuple[list[Any], list[Any]]]:
-        with Side(world, scheme, None) as plain, Side(world, scheme, client) as ours:
+        with side(world, scheme, None) as plain, side(world, scheme, client) as ours:
             return {
                 name: (plain.observe(name, extra), ours.observe(name, extra))
                 for name, each in PROGRAMS.items()
@@ -317,10 +353,24 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
     ],
 )
 def test_programs_observe_the_same(world: World, driver: str, extra: str) -> None:
-    wrong = []
-    for name, (plain, ours) in observe_all(world, driver, extra).items():
-        expected = expect(name, driver, extra, plain)
-        if ours != expected:
-            wrong.append(f"{name}\n  expected {expected}\n  observed {ours}")
+    observed = observe_all(world, driver, extra)
+    compare({name: (expect(name, driver, extra, plain), ours) for name, (plain, ours) in observed.items()})
+
+
+@pytest.mark.parametrize("has_nodes", [True])
+@pytest.mark.parametrize("extra", ["task", pytest.param("savepoint", marks=pytest.mark.nightly)])
+@pytest.mark.parametrize(
+    "driver", [pytest.param(each, marks=() if each == "asyncpg" else pytest.mark.nightly) for each in DRIVERS]
+)
+def test_task_on_plain_session_acts_like_an_insert(world: World, driver: str, extra: str) -> None:
+    compare(observe_all(world, driver, extra, PlainSide))
+
+
+def compare(observed: dict[str, tuple[list[Any], list[Any]]]) -> None:
+    wrong = [
+        f"{name}\n  expected {expected}\n  observed {ours}"
+        for name, (expected, ours) in observed.items()
+        if ours != expected
+    ]
     if wrong:
         pytest.fail("\n".join(wrong), pytrace=False)

@@ -36,7 +36,7 @@ _T = TypeVar("_T")
 
 _log: Final = logging.getLogger("raftcoord.http")
 
-_WRITE: Final = sqlalchemy.Table(tables.TASKS, sqlalchemy.MetaData()).insert()
+_WRITE: Final = sqlalchemy.Table(tables.TASKS, sqlalchemy.MetaData()).update()
 """Makes a session that routes reads to a replica choose the primary."""
 _VERIFIED_KEY: Final = "raftcoord_verified"
 """The key in ``Connection.info`` of the Store that is known to use the same database."""
@@ -90,14 +90,13 @@ def after_commit(client: Client | AsyncClient, session: Any, task: Task[...], /,
             return session.after_commit(task, *args, **kwargs)
     if blocking is session:
         return schedule(session, lambda: client, task, args, kwargs)
-    unfinished = _Listeners.of(blocking).unfinished
-    unfinished.add(call := object())
+    mark_awaited = _Listeners.of(blocking).require_await(blocking)
 
     async def store_task() -> None:
         try:
             await session.run_sync(schedule, lambda: client, task, args, kwargs)
         finally:
-            unfinished.discard(call)
+            mark_awaited()
 
     return store_task()
 
@@ -122,7 +121,7 @@ def schedule(
     if home is None or not _is_sqlite(home):
         choice = tasks.get_home(client := get_client())
         home = next((each for each in choice.resources if choice.is_named(each.name)), None)
-        home = home or _call_blocking(choice.open).resource
+        home = home or _call_blocking(choice.choose_resource)
     store = None if _is_sqlite(home) else choice.opened or _call_blocking(choice.open)
     for connection in _connect_to_candidates(session, home):
         execute = partial(_execute, connection)
@@ -149,7 +148,7 @@ def _connect_to_candidates(session: orm.Session, home: ResourceConfig) -> Iterat
     """Yield the session's connections that may lead to the home database, the most likely first."""
     binds = []
     with suppress(exc.UnboundExecutionError):
-        binds.append(session.get_bind(clause=_WRITE))
+        binds.append(session.get_bind(mapper=None, clause=_WRITE))
     if transaction := session.get_transaction():
         binds += internals.connections_of(transaction)
     binds += getattr(session, "binds", getattr(session, "_Session__binds", {})).values()  # private in SQLAlchemy 2.0
@@ -196,9 +195,8 @@ class _Listeners:
 
     def __init__(self, session: orm.Session) -> None:
         self.clients: set[Client | AsyncClient | None] = set()
-        self.unfinished: set[object] = set()
+        self._unfinished: set[object] = set()
         """A token for each asynchronous call that has not returned."""
-        event.listen(session, "before_commit", self._check_awaited)
         event.listen(session, "after_commit", self._wake_workers)
         event.listen(session, "after_transaction_end", self._reset)
 
@@ -208,8 +206,16 @@ class _Listeners:
             vars(session)["_raftcoord_tasks"] = cls(session)
         return cast("_Listeners", vars(session)["_raftcoord_tasks"])
 
+    def require_await(self, session: orm.Session) -> Callable[[], None]:
+        """Refuse the commit until the returned function is called."""
+        # This cannot be in __init__, which may run inside the application's listener for the same event.
+        if self._check_awaited not in internals.get_listeners(session, "before_commit"):
+            event.listen(session, "before_commit", self._check_awaited)
+        self._unfinished.add(call := object())
+        return partial(self._unfinished.discard, call)
+
     def _check_awaited(self, _: orm.Session) -> None:
-        if self.unfinished:
+        if self._unfinished:
             raise LocalProtocolError("after_commit() was not awaited, so nothing was committed; add `await`")
 
     def _wake_workers(self, session: orm.Session) -> None:
@@ -229,4 +235,4 @@ class _Listeners:
     def _reset(self, _: orm.Session, transaction: orm.SessionTransaction) -> None:
         if transaction.parent is None:
             self.clients.clear()
-            self.unfinished.clear()
+            self._unfinished.clear()
