@@ -71,7 +71,8 @@ def worker(
     """Run the undos and tasks that MODULE defines, until Ctrl-C.
 
     Any number of workers can run. With --to, it also sends the messages in the outbox of the home database. For a
-    program with Client.local, pass its directory to -c. A Django project uses `manage.py raftcoord_worker`.
+    program with Client.local, pass its directory to -c. A Django project uses `manage.py raftcoord_worker`, and
+    Flask's extension has `flask raftcoord worker`.
 
     With --once, the exit code is 0 even if a job fails, and 5 if the database cannot be reached.
     """

@@ -6,8 +6,11 @@ Callers use it only if they have no explicit setting. An empty variable counts a
 from __future__ import annotations
 
 import os
+import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
+from urllib.parse import quote
 
 from raftcoord._internal import no_nodes
 from raftcoord.errors import ConfigError
@@ -58,3 +61,8 @@ def resource_urls() -> dict[str, str]:
             )
         found[name] = url
     return found
+
+
+def format_resource_urls(urls: Mapping[str, str]) -> str:
+    """Return the value of RAFTCOORD_RESOURCES for these database URLs."""
+    return " ".join(re.sub(r"\s", lambda found: quote(found[0]), f"{name}={url}") for name, url in urls.items())

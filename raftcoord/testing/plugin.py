@@ -15,6 +15,8 @@ from raftcoord import testing
 from raftcoord.errors import ConfigError, Unavailable
 
 if TYPE_CHECKING:
+    from flask import Flask
+
     from raftcoord.client.synchronous import Client
     from raftcoord.testing.one_node import OneNodeCluster
 
@@ -22,6 +24,7 @@ __all__ = [
     "raftcoord_client",
     "raftcoord_cluster",
     "raftcoord_django",
+    "raftcoord_flask",
     "raftcoord_resources",
     "raftcoord_session_cluster",
 ]
@@ -64,4 +67,13 @@ def raftcoord_django(transactional_db: None) -> Iterator[OneNodeCluster]:
     from raftcoord.django.testing import cluster
 
     with cluster() as made:
+        yield made
+
+
+@pytest.fixture
+def raftcoord_flask(app: Flask) -> Iterator[OneNodeCluster]:
+    """Provide a cluster for the Flask application that your fixture ``app`` returns."""
+    from raftcoord.flask.testing import cluster
+
+    with cluster(app) as made:
         yield made

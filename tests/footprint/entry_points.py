@@ -199,6 +199,30 @@ class Program:
         browser = self.stack.enter_context(TestClient(app))
         return lambda: browser.post("/", headers={"Idempotency-Key": str(uuid4())}).raise_for_status()
 
+    async def flask(self) -> Request:
+        from flask import Flask
+        from flask_sqlalchemy import SQLAlchemy
+        from sqlalchemy import text
+
+        from raftcoord.flask import Raftcoord, runtime
+
+        app, url = Flask(__name__), self._urls[NAMES[0]].replace(":", f"+{self._case.driver}:", 1)
+        app.config.update(SQLALCHEMY_DATABASE_URI=url, RAFTCOORD_BINDS={None: NAMES[0]}, TESTING=True)
+        raft, state = Raftcoord(SQLAlchemy(app), app), runtime.get_state(app)
+        state.test_client = await self._client()
+        self.stack.callback(state.engines[NAMES[0]].dispose)
+
+        @app.post("/")
+        @raft.atomic(**({"key": "Idempotency-Key", "scope": None} if self._is_order else {}))
+        def view() -> str:
+            self._do(raft.session, lambda _, sql: raft.session.execute(text(sql)))
+            return ""
+
+        def request() -> None:
+            assert app.test_client().post("/", headers={"Idempotency-Key": str(uuid4())}).status_code == 200
+
+        return request
+
     async def django(self) -> Request:
         import django
         from django.conf import settings

@@ -56,6 +56,8 @@ ROUND_TRIPS = {
     Case("sqlalchemy", "w", "order", "asyncpg"): 14,
     Case("fastapi", "w", "step"): 3,
     Case("fastapi", "w", "order"): 12,
+    Case("flask", "w", "step"): 3,
+    Case("flask", "w", "order"): 12,
     Case("django", "w", "step"): 3,
     Case("django", "w", "new step"): 5,
     Case("django", "r-", "step"): 5,

@@ -34,6 +34,7 @@ for module, names in {
         delattr(module, name)
 sys.modules.update(dict.fromkeys(["fcntl", "pwd", "grp", "resource", "termios", "uvloop"]))
 
+import raftcoord.flask.testing
 import raftcoord.testing.plugin, raftcoord.outbox, raftcoord.fastapi, raftcoord.django.apps, raftcoord.django.testing
 from raftcoord import *
 from raftcoord_cli.entry import main

@@ -41,7 +41,7 @@ LEVELS = (
     ("integrations", "node.http", "resolver.listing", "resolver.serve"),
     ("fastapi", "node.main", "resolver.__main__", "resolver.lost", "worker"),
     ("admin", "node.__main__", "testing"),
-    ("django",),
+    ("django", "flask"),
     ("integrations.django", "integrations.django_requests", "testing.plugin", "tools"),
     ("raftcoord_cli",),
     ("databases.resolver", "lab", "metrics_port", "sim"),  # former names, which only forward
@@ -141,7 +141,7 @@ def client_imports() -> dict[str, set[str]]:
 
 def test_frameworks_use_no_private_name_of_the_client() -> None:
     """They use client/txn/integration.py instead. A name that the frameworks define themselves is not the client's."""
-    frameworks = {"django", "fastapi", "integrations", "_frameworks", "testing"}
+    frameworks = {"django", "fastapi", "flask", "integrations", "_frameworks", "testing"}
 
     def is_in(path: Path, packages: set[str]) -> bool:
         return path.relative_to(ROOT).parts[1] in packages

@@ -12,6 +12,7 @@ import pytest
 
 import raftcoord.django
 import raftcoord.fastapi
+import raftcoord.flask
 from raftcoord import Client, transactional
 from raftcoord.client.admin import Admin
 from raftcoord.integrations import django as older_django
@@ -30,6 +31,7 @@ WAYS: dict[str, Callable[..., Any]] = {
     "`session.run`": Session.run,
     "Django's `@atomic`": raftcoord.django.atomic,
     "FastAPI's `@atomic`": raftcoord.fastapi.atomic,
+    "Flask's `@atomic`": raftcoord.flask.Raftcoord.atomic,
     "`with client.transaction()`": Client.transaction,
     "`session.commit`": Session.__init__,
     "`with atomic()`": raftcoord.django.atomic,

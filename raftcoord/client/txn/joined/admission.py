@@ -38,7 +38,8 @@ class ResolverCheck:
         if owner.name == "default":
             raise ConfigError(
                 "a service cannot join as the resource 'default', which other projects may use too. Give its database "
-                'a name; in Django, set RAFTCOORD = {"DATABASES": {"default": "stock"}}'
+                'a name; in Django, set RAFTCOORD = {"DATABASES": {"default": "stock"}}; in Flask, set '
+                'RAFTCOORD_BINDS = {None: "stock"}'
             )
         if (resource := next((each for each in resources if each.name == owner.name), None)) is None:
             raise ConfigError(

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import os
-import re
 from argparse import ArgumentParser
 from importlib.metadata import entry_points
 from typing import Any
-from urllib.parse import quote
 
 from django.core.management import BaseCommand, CommandError
 
@@ -39,10 +37,9 @@ class Command(BaseCommand):  # type: ignore[misc]
 
 
 def _cli_environment(options: conf.AppSettings) -> dict[str, str]:
-    urls = {name: re.sub(r"\s", lambda found: quote(found[0]), url) for name, url in options.urls().items()}
     return {
         environment.URL: options.cluster_url,
         environment.CONFIG: "" if options.cluster_url else str(options.config or options.directory),
-        environment.RESOURCES: " ".join(f"{name}={url}" for name, url in urls.items()),
+        environment.RESOURCES: environment.format_resource_urls(options.urls()),
         **({CREDENTIALS_ENV_VAR: str(options.credentials)} if options.credentials else {}),
     }
