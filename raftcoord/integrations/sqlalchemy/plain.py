@@ -151,7 +151,7 @@ def _connect_to_candidates(session: orm.Session, home: ResourceConfig) -> Iterat
         binds.append(session.get_bind(mapper=None, clause=_WRITE))
     if transaction := session.get_transaction():
         binds += internals.connections_of(transaction)
-    binds += internals.binds_of(session)
+    binds += filter(None, internals.binds_of(session))
     name = home.shown().rpartition("/")[2]
     for bind in sorted(dict.fromkeys(binds), key=lambda each: str(each.engine.url.database).rpartition("/")[2] != name):
         if bind.dialect.name.replace("mariadb", "mysql") == home.database().django:
