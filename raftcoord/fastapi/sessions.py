@@ -77,7 +77,7 @@ class SessionSource:
                 "operation into the endpoint. The endpoint did not run"
             )
         raise LocalProtocolError(
-            f"{self.name} needs exactly one session, and the session's factory must use "
+            f"{self.name} needs exactly one session. Its dependency must call adopt(), or its factory must use "
             f"class_=raftcoord.fastapi.{self._kind.__name__} or a subclass. An `async def` endpoint takes an "
             "AsyncSession, and a `def` endpoint takes a Session"
         )

@@ -32,8 +32,13 @@ def web_client(app: Any) -> httpx.AsyncClient:
     return httpx.AsyncClient(transport=httpx.ASGITransport(app), base_url="http://shop")
 
 
+def plain_engine_of(bank: Bank, *, is_async: bool = False, **options: Any) -> Any:
+    url = make_url(bank.url).set(drivername=(_ASYNC if is_async else _SYNC)[bank.kind])
+    return (create_async_engine if is_async else create_engine)(url, **{"poolclass": NullPool, **options})
+
+
 def engine_of(bank: Bank, name: str) -> Any:
-    return attach(create_engine(make_url(bank.url).set(drivername=_SYNC[bank.kind]), poolclass=NullPool), name)
+    return attach(plain_engine_of(bank), name)
 
 
 def sessions_of(shop: Shop) -> Any:
@@ -41,5 +46,5 @@ def sessions_of(shop: Shop) -> Any:
 
 
 def async_sessions_of(shop: Shop, client: AsyncClient) -> Any:
-    engine = create_async_engine(make_url(shop.orders.url).set(drivername=_ASYNC[shop.orders.kind]), poolclass=NullPool)
+    engine = plain_engine_of(shop.orders, is_async=True)
     return async_sessionmaker(attach(engine, "orders"), class_=AsyncSession, client=client, timeout=60)

@@ -37,6 +37,52 @@ USER_ID = uuid.uuid4()
 with engine.begin() as connection:
     connection.execute(User.__table__.insert().values(id=USER_ID))
 """
+DB = """
+import os, sqlmodel
+
+engine = sqlmodel.create_engine(URL := os.environ["DATABASE_URL"])
+
+def get_session():
+    with sqlmodel.Session(engine) as session:
+        yield session
+"""
+ASYNC_DB = """
+import os
+from sqlalchemy.ext.asyncio import create_async_engine
+from sqlmodel.ext.asyncio.session import AsyncSession
+
+engine = create_async_engine(URL := os.environ["DATABASE_URL"])
+
+async def get_session():
+    async with AsyncSession(engine) as session:
+        yield session
+"""
+DB_OF_0_6 = """
+import os
+from contextlib import asynccontextmanager
+
+import sqlmodel
+from sqlalchemy.orm import sessionmaker
+
+from raftcoord.fastapi import Client, Session, attach
+
+class AppSession(sqlmodel.Session, Session):  # without SQLModel, use Session itself
+    pass
+
+URL = os.environ["DATABASE_URL"]  # such as postgresql+psycopg://shop:secret@db/shop
+engine = attach(sqlmodel.create_engine(URL), "orders")
+sessions = sessionmaker(engine, class_=AppSession, timeout=30)
+
+def get_session():
+    with sessions() as session:
+        yield session
+
+@asynccontextmanager
+async def lifespan(app):
+    with Client.from_env(resources={"orders": URL}, worker=True) as client:
+        sessions.configure(client=client)
+        yield
+"""
 AUTH = """
 from fastapi import Depends
 from db import get_session
@@ -132,13 +178,13 @@ def make_async(code: str) -> str:
 def fastapi_project(project: Project, postgresql: DatabaseServer, request: pytest.FixtureRequest) -> Project:
     url = postgresql.create_database(f"guide_{secrets.token_hex(4)}")
     project.environment["DATABASE_URL"] = url.replace("://", f"+{request.param}://")
-    db, conftest = block("python fastapi_db"), block("python fastapi_conftest")
+    db, setup, conftest = DB, block("python fastapi_db"), block("python fastapi_conftest")
     modules = {"main": block("python fastapi_checkout"), "auth": AUTH, "test_order": FASTAPI_TEST}
     if request.param == "asyncpg":
-        db = db.partition("engine = ")[0] + block("python fastapi_async")
+        db, setup = ASYNC_DB, setup + block("python fastapi_async")
         conftest += block("python fastapi_async_conftest")
         modules = {name: make_async(code) for name, code in modules.items()}
-    project.write(db=db, conftest=conftest, models=MODELS, **modules)
+    project.write(db=db, transactions=setup, conftest=conftest, models=MODELS, **modules)
     return project
 
 
@@ -170,6 +216,12 @@ def test_testing_guide_tests_pass(project: Project) -> None:
 
 
 def test_fastapi_checkout_needs_no_setup(fastapi_project: Project) -> None:
+    assert fastapi_project.run("-c", FASTAPI_REQUESTS) == "confirmed order 1\n"
+
+
+@pytest.mark.parametrize("fastapi_project", ["psycopg"], indirect=True)
+def test_fastapi_setup_of_0_6_keeps_working(fastapi_project: Project) -> None:
+    fastapi_project.write(db=DB_OF_0_6, transactions="from db import get_session as atomic_session, lifespan")
     assert fastapi_project.run("-c", FASTAPI_REQUESTS) == "confirmed order 1\n"
 
 
