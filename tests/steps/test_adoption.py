@@ -194,7 +194,7 @@ def test_view_continues_after_rollback(shop: Shop, session: Any, provider: Provi
     cases = [(200, session.rollback, 0), (409, session.flush, 0), (402, session.commit, 1), (201, session.flush, 2)]
     for status, end, spent in cases:
         assert (post(shop, session, partial(view, status, end)), shop.spent[0], provider.paid) == (status, spent, [])
-    assert (shop.run_worker(), sorted(provider.mails)) == ([], [201, 402])
+    assert (shop.run_worker(), sorted(provider.mails.values())) == ([], [201, 402])
 
 
 @SQLITE

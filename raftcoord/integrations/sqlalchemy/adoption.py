@@ -13,7 +13,7 @@ from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.synchronous import Client
 from raftcoord.client.transport.deadlines import TIMEOUT_S
 from raftcoord.errors import LocalProtocolError
-from raftcoord.integrations.sqlalchemy import branches, internals
+from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.atomic import Attached
 from raftcoord.integrations.sqlalchemy.connecting import open_connections
 from raftcoord.integrations.sqlalchemy.session import Session
@@ -133,7 +133,9 @@ def _restore(session: orm.Session, kind: type, twophase: bool) -> None:
 def _check_can_continue(session: orm.Session, connection: Connection) -> None:
     if (attached := Attached.of(connection.dialect)) is None:
         return
-    if session.twophase or not (attached.joins or branches.session(connection, attached.branch).is_idle()):
+    driver: Any = connection.connection.driver_connection
+    has_only_read = connection.dialect.name == "sqlite" and not driver.in_transaction
+    if session.twophase or not (attached.joins or has_only_read):
         raise LocalProtocolError(
             f"the session has already begun a transaction in {attached.branch!r}, which raftcoord cannot continue. "
             "Adopt the session before its first statement, or commit first. Nothing was changed"

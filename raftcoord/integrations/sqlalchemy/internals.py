@@ -9,6 +9,7 @@ from typing import Any, cast
 
 from sqlalchemy import Select, column, orm
 from sqlalchemy.engine import Connection, Engine, Transaction
+from sqlalchemy.exc import MissingGreenlet
 from sqlalchemy.orm.session import SessionTransaction, SessionTransactionState
 from sqlalchemy.util import await_only as await_only
 from sqlalchemy.util import greenlet_spawn as greenlet_spawn
@@ -60,9 +61,10 @@ def set_session_class(session: Any, kind: type) -> None:
 
 
 def binds_of(session: Any) -> list[Any]:
+    """Return the engines and connections that the session was given, including those of Flask-SQLAlchemy."""
     binds = session.binds if hasattr(session, "binds") else session._Session__binds  # SQLAlchemy 2.0
     of_flask = getattr(getattr(session, "_db", None), "engines", {})
-    return [session.bind, *binds.values(), *of_flask.values()]
+    return [each for each in (session.bind, *binds.values(), *of_flask.values()) if each is not None]
 
 
 def autoflush(session: orm.Session) -> None:
@@ -245,6 +247,18 @@ def wrap_driver_error(connection: Any, begun: Any, error: Exception) -> Exceptio
 
 
 # -- adapters of asynchronous drivers
+
+
+def is_in_greenlet() -> bool:
+    """Return whether the caller runs in SQLAlchemy's greenlet, where ``await_only`` is allowed."""
+
+    async def noop() -> None: ...
+
+    try:
+        await_only(noop())
+    except MissingGreenlet:
+        return False
+    return True
 
 
 def _raise_through_adapter(adapted: Any, error: Exception) -> None:

@@ -22,7 +22,6 @@ from raftcoord.databases.programs import Result, Statement
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.integrations.sqlalchemy import internals
-from raftcoord.integrations.sqlalchemy.atomic import _is_in_greenlet
 from raftcoord.integrations.sqlalchemy.session import Session
 from raftcoord.steps import context, tables
 from raftcoord.steps.functions import Task, dump_task_arguments
@@ -179,7 +178,7 @@ def _uses_server(connection: Connection, store: Store) -> bool:
 
 def _call_blocking(function: Callable[[], _T]) -> _T:
     """Call ``function``. In an AsyncSession, use a thread, so that the event loop keeps running."""
-    return internals.await_only(asyncio.to_thread(function)) if _is_in_greenlet() else function()
+    return internals.await_only(asyncio.to_thread(function)) if internals.is_in_greenlet() else function()
 
 
 def _execute(connection: Connection, statement: Statement) -> Result:
