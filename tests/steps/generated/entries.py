@@ -15,13 +15,14 @@ from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connections, transaction
 from django.http import HttpResponse
 from django.test import RequestFactory
-from sqlalchemy import NullPool, insert, make_url
-from sqlalchemy.ext.asyncio import create_async_engine
+from sqlalchemy import NullPool, insert, make_url, orm
+from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
 import raftcoord
 import raftcoord.django
 import raftcoord.fastapi
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.integrations.sqlalchemy import adopt, after_commit
 from raftcoord.testing import OneNodeCluster
 from tests.databases.banks import Bank
 from tests.databases.connections import ASYNC, connected, execute_sql, maybe_await
@@ -36,6 +37,7 @@ _STYLES = {
 }
 ENTRIES = [f"{kind}-{style}{mode}" for kind in _STYLES for style in _STYLES[kind] for mode in ("", "-async")]
 ENTRIES.append("django-native")  # a transaction that Django starts, which can have tasks only
+ENTRIES += ["sqlalchemy-native", "sqlalchemy-native-async", "sqlalchemy-adopted-run-async"]
 
 _ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql", "sqlite": "sqlite+aiosqlite"}
 _HEADER = "Idempotency-Key"
@@ -117,10 +119,10 @@ class Entries(ExitStack):
 
     async def sqlalchemy(self, run: Run, style: str, stack: AsyncExitStack, is_async: bool) -> int:
         engines, request = self.async_engines if is_async else self.engines, run.request
+        client: Any = self.async_client if is_async else self.sync_client
 
         def new_session() -> Any:
             kind = raftcoord.fastapi.AsyncSession if is_async else raftcoord.fastapi.Session
-            client = self.async_client if is_async else self.sync_client
             session = kind(engines["default"], client=client, timeout=run.timeout)
             stack.push_async_callback(_close, session)
             return session
@@ -130,11 +132,20 @@ class Entries(ExitStack):
                 bind = engines[name].sync_engine if is_async else engines[name]
                 return session.execute(insert(Account).values(name=row), bind_arguments={"bind": bind})
 
+            if style == "native":
+                return _with_tasks_only(partial(after_commit, client, session), session.begin_nested, write)
             return Operations(
                 session.step, session.after_commit, session.call, session.publish, session.begin_nested, write
             )
 
         work = _function(run, operations, is_async)
+        if style in ("native", "adopted"):
+            plain: Any = (AsyncSession if is_async else orm.Session)(engines["default"])
+            stack.push_async_callback(_close, plain)
+            if style == "native":
+                return await _in_block(run, plain.begin(), lambda _: operations(plain), is_async)
+            await maybe_await(adopt(plain, client, timeout=run.timeout))
+            return await maybe_await(plain.run(work, key=request.key, attempts=request.attempts))
         if style == "run":
             return await maybe_await(new_session().run(work, key=request.key, attempts=request.attempts))
         if style == "block":
@@ -178,6 +189,11 @@ class Entries(ExitStack):
         view = decorator(_function(run, operations, is_async, HttpResponse))
         posted = RequestFactory().post(f"/{request.function}", headers={_HEADER: request.key or ""})
         return _result(await maybe_await(view(posted)))
+
+
+def _with_tasks_only(task: Any, savepoint: Any, write: Any) -> Operations:
+    missing: Any = None
+    return Operations(missing, task, missing, missing, savepoint, write)
 
 
 def _function(run: Run, operations: Callable[[Any], Operations], is_async: bool, result: Any = int) -> Any:

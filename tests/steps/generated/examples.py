@@ -56,7 +56,10 @@ EXAMPLES = [
     requests("client-run", [Task(), Write("second"), Interrupt("worker", "before commit second")]),
     Story([Request([], key="a", decision="after-decision")], "django-view"),
     Story([Request([Step(), CRASH]), Worker(is_eager=True, crash_at="call"), Wait(25 * HOUR)], "client-run"),
-    Story([Request([Task(), rolled_back(Task()), Task()]), Request([Task(), Raise()])], "django-native"),
+    *(
+        Story([Request([Task(), rolled_back(Task()), Task()]), Request([Task(), Raise()])], entry)
+        for entry in ("django-native", "sqlalchemy-native", "sqlalchemy-native-async")
+    ),
     # The failure points that crash_test uses
     *(
         requests("client-run", [Interrupt("crash", at), Step(), Task(), Write("second")])

@@ -202,7 +202,9 @@ class Author:
 
     def story(self) -> Story:
         if "native" in self.entry:
-            first, second = (Request(self.native(2), order=self.pick("first", "last")) for _ in range(2))
+            # Without an earlier write, sqlite3 sends no BEGIN, and releasing a plain session's savepoint commits.
+            orders = ("first", "last") if "django" in self.entry else ("first",)
+            first, second = (Request(self.native(2), order=self.pick(*orders)) for _ in range(2))
             return Story([first, *self.interval(), second], self.entry)
         events: list[Part] = [request := self.request()]
         if self.has_worker and "block" not in self.entry and self.one_in(3):  # a retry that meets open steps
@@ -215,7 +217,7 @@ class Author:
         return Story(events + self.interval(), self.entry)
 
     def native(self, depth: int) -> list[Part]:
-        """The statements of a transaction or savepoint that Django starts."""
+        """The statements of a transaction or savepoint that Django or SQLAlchemy starts."""
         body: list[Part] = []
         for _ in range(self.pick(1, 2, 3)):
             if depth and self.one_in(2):
