@@ -133,6 +133,7 @@ class Raftcoord:
     @overload
     def atomic(
         self,
+        /,
         *,
         key: str | Callable[[], object] | None = ...,
         scope: Callable[[], object] | None = ...,

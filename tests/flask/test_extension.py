@@ -9,6 +9,7 @@ import sys
 import threading
 from contextlib import closing, nullcontext
 from http.client import HTTPConnection
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -58,7 +59,9 @@ def test_undecorated_page_sends_the_same_sql(shop: Shop, make_app: Any, tmp_path
 
             assert post(app, "/page").text == "Refused"
             engine.dispose()
-        return [line.partition("\tF\t")[2] for line in Path(file.name).read_text().splitlines() if "\tF\t" in line]
+        sent = [line.partition("\tF\t")[2] for line in Path(file.name).read_text().splitlines() if "\tF\t" in line]
+        # SQLite reports a statement again for each trigger, and the purchase has installed raftcoord's.
+        return [sql for sql, _ in groupby(sent)] if engine.name == "sqlite" else sent
 
     plain = trace(make_app(shop.engine_url, is_plain=True))
     assert "COMMIT" in str(plain)
@@ -139,6 +142,18 @@ def test_command_lists_jobs_and_starts_no_worker(shop: Shop, make_app: Any) -> N
     assert (dict(os.environ), shop.orders) == (variables, [])
     with pytest.raises(ConfigError, match="TESTING"), testing.cluster(app):
         pass
+
+
+@on_sqlite
+def test_serving_process_runs_the_resolver_that_a_joined_view_needs(shop: Shop, make_app: Any) -> None:
+    with raftcoord.testing._run_cluster({}, has_nodes=True) as cluster:
+        url = f"raftcoord://{cluster.addresses[0]}"
+        app = make_app(shop.url, RAFTCOORD_URL=url, RAFTCOORD_BINDS={None: "stock"}, RAFTCOORD_WORKER=True, LABEL="ran")
+        app.post("/join", endpoint="join")(raft.atomic(join=True)(schedule))
+        cluster.client().run(lambda tx: tx.http("stock", app.test_client().post, "/join"), timeout=60)
+        until(lambda: shop.orders == ["ran"])
+        with app.app_context():
+            raft.close()
 
 
 @pytest.mark.real_start
