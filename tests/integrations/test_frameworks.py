@@ -237,8 +237,8 @@ def test_framework_pages_have_no_unknown_code_blocks() -> None:
     pages += [f"{folder}/{name}" for folder in ("guides", "reference") for name in ("django", "fastapi")]
     text = "".join((ROOT / "docs" / f"{page}.md").read_text() for page in pages)
     others = [name for name in re.findall(r"^```python ?(.*)", text, re.MULTILINE) if name not in EXAMPLES]
-    # tests/steps/test_guides.py runs seven, and tests/django three. The one for tenants needs django-tenants.
-    assert len(others) == 11, others
+    # tests/steps/test_guides.py runs eight, and tests/django four. The one for tenants needs django-tenants.
+    assert len(others) == 13, others
 
 
 @pytest.mark.nightly

@@ -1,4 +1,4 @@
-"""The manual's set-up for Flask-SQLAlchemy."""
+"""The setup for Flask-SQLAlchemy that users have pasted from the manual of 0.6."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.steps import provider as providers
 from tests.steps.engines import Account, engine_of
 from tests.steps.provider import Provider, charge
 from tests.steps.shop import Shop
-from tests.support.pages import block
+from tests.support.paths import ROOT
 
 SPEND = text("UPDATE accounts SET amount = amount - 1")
 
@@ -47,7 +47,7 @@ def test_views_and_jobs_can_use_db_session(shop: Shop, provider: Provider, monke
         SQLALCHEMY_ENGINE_OPTIONS={"poolclass": NullPool},
     )
     names: dict[str, Any] = {"app": app, "Order": order, "current_user": SimpleNamespace(id=1)}
-    exec(block("python flask_sqlalchemy") + block("python flask_form"), names)
+    exec((ROOT / "tests/releases/flask-setup-of-35106629.txt").read_text(), names)
     names["init_app"](app)
     db, names["client"] = names["db"], lambda: shop.client
     provider.hooks["refund"] = lambda: db.session.execute(text("SELECT 1"))

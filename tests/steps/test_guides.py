@@ -119,23 +119,55 @@ def test_order(client, raftcoord_cluster, order_id):
     assert response.json()["order"] == provider.mails[-1] == order_id
 """
 FLASK_APP = """
-import flask, types
+import flask, flask_sqlalchemy, jinja2, types
+
+app, current_user, login_required = flask.Flask(__name__), types.SimpleNamespace(id=1), lambda view: view
+app.config.update(SQLALCHEMY_DATABASE_URI="sqlite:///shop.db", TESTING=True)
+app.jinja_loader = jinja2.DictLoader({"pay.html": "{{ error }} {{ idempotency_key() }}"})
+db = flask_sqlalchemy.SQLAlchemy(app)
 
 class Order(db.Model):
     id, user_id = db.Column(db.Integer, primary_key=True), db.Column(db.Integer)
-    item, charge = db.Column(db.Text), db.Column(db.Text)
+    state, charge = db.Column(db.Text, default="paid"), db.Column(db.Text)
 
-app, current_user = flask.Flask(__name__), types.SimpleNamespace(id=1)
-app.config["SQLALCHEMY_DATABASE_URI"] = "sqlite:///shop.db"
-init_app(app)
+class Refund(db.Model):
+    id, order_id = db.Column(db.Integer, primary_key=True), db.Column(db.Integer)
+
 with app.app_context():
     db.create_all()
 """
-FLASK_REQUESTS = """
-import wsgi
-forms = [{"key": "1" * 32, "item": "tea", "card": card} for card in ("declined", "visa", "visa", "other")]
-assert [wsgi.app.test_client().post("/pay", data=form).status_code for form in forms] == [402, 302, 302, 422]
-wsgi.client().close()
+FLASK_TESTS = """
+import pytest, wsgi
+from wsgi import Order, Refund, db
+
+app = pytest.fixture(lambda: wsgi.app, name="app")
+client = pytest.fixture(lambda app: app.test_client(), name="client")
+
+def test_declined_card_shows_the_form_again(client, raftcoord_flask):
+    assert "idempotency_key" in client.get("/pay").text
+    first, second = (client.post("/pay", data={"idempotency_key": "k", "card": each}) for each in ("declined", "visa"))
+    assert (first.status_code, "declined" in first.text, second.status_code) == (200, True, 302)
+
+def test_refund_is_paid_and_booked_once(app, raftcoord_flask):
+    def setup():
+        provider.reset()
+        with app.app_context():
+            Order.query.delete(), Refund.query.delete()
+            db.session.add(Order(charge=provider.charge("visa", 950)))
+            db.session.commit()
+
+    def request_twice(key):
+        for _ in range(2):
+            with app.app_context():
+                wsgi.request_refund(Order.query.one())
+
+    def check():
+        with app.app_context():
+            books.append((Order.query.one().state, Refund.query.count(), len(provider.refunds)))
+
+    books = []
+    raftcoord_flask.crash_test(request_twice, check, setup=setup)
+    assert len(books) > 3 and set(books) - {("paid", 0, 0)} == {("refunded", 1, 1)}
 """
 
 
@@ -230,7 +262,7 @@ def test_fastapi_fixtures_replace_the_lifespan(fastapi_project: Project) -> None
     assert "2 passed" in fastapi_project.run_pytest()
 
 
-@pytest.mark.nightly
-def test_flask_checkout_needs_no_setup(project: Project) -> None:
-    project.write(wsgi=block("python flask_sqlalchemy") + FLASK_APP + block("python flask_form"))
-    assert project.run("-c", FLASK_REQUESTS) == "confirmed order 1\n"
+def test_flask_checkout_and_refund_keep_exact_books(project: Project) -> None:
+    wsgi = FLASK_APP + "".join(block(f"python flask_{name}") for name in ("setup", "checkout", "refund"))
+    project.write(wsgi=wsgi, test_shop=block("python flask_test") + FLASK_TESTS)
+    assert "3 passed" in project.run_pytest()
