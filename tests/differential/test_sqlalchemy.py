@@ -7,7 +7,7 @@ import importlib.util
 import inspect
 import os
 import warnings
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,6 +17,8 @@ from uuid import uuid4
 
 import pytest
 import sqlalchemy as sa
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as sa_asyncio
 from sqlalchemy.util import await_only, greenlet_spawn
@@ -24,7 +26,9 @@ from sqlalchemy.util import await_only, greenlet_spawn
 import raftcoord
 from raftcoord import testing
 from raftcoord._frameworks.tasks import get_home
+from raftcoord.flask import Raftcoord, runtime
 from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, after_commit, attach
+from raftcoord.steps import context
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
 from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe
 
@@ -38,6 +42,8 @@ FAILED_COMMITS = (
 LISTED: dict[str, str] = {
     "pending_object": "A step or a service call flushes the session",
     "early_connection": "An early connection",  # tests/integrations/test_sqlalchemy_keys.py
+    "states_after_commit": "Flask: commit() in a decorated view",
+    "failed_commit_in_view": "Flask: a failed commit",
     "statement_events": "SQLAlchemy: a task on a plain session",
     "two_phase_events": "SQLAlchemy: two-phase events",
     "listeners_of_pending_object": "A step or a service call flushes the session",
@@ -72,6 +78,7 @@ DEFAULT = {
 }
 """The combinations that do not wait for the nightly run."""
 
+POOL = {"pool_size": 1, "max_overflow": 0, "pool_timeout": 10}
 SPEND = sa.text("UPDATE accounts SET amount = amount - 1")
 INSERT_NOTE = "INSERT INTO notes VALUES (1)"
 NOTES = "CREATE TABLE notes (id INT PRIMARY KEY)"
@@ -164,9 +171,11 @@ class World(ExitStack):
 class Side(ExitStack):
     """Runs programs in raftcoord's session, or in SQLAlchemy's if ``client`` is None."""
 
+    uses_own_session = True
+
     def __init__(self, world: World, scheme: str, client: Any) -> None:
         super().__init__()
-        self._world, self._client = world, client
+        self._world, self._client = world, client if self.uses_own_session else None
         self.is_async = world.url("orders", scheme).get_dialect().is_async
         self._orders = self._create_engine("orders", scheme)
         self._stock = self._create_engine("stock", "sqlite+aiosqlite" if self.is_async else "sqlite")
@@ -175,12 +184,16 @@ class Side(ExitStack):
         create: Any = sa_asyncio.create_async_engine if self.is_async else sa.create_engine
         pool = sa.AsyncAdaptedQueuePool if self.is_async else sa.QueuePool  # older releases have no pool for aiosqlite
         url = self._world.url(name, scheme)
-        engine = create(url, poolclass=pool, pool_size=1, max_overflow=0, pool_timeout=10, logging_name=name)
+        engine = create(url, poolclass=pool, logging_name=name, **POOL)
+        self._prepare_engine(engine)
+        return engine if self._client is None else attach(engine, name)
+
+    def _prepare_engine(self, engine: Any) -> Any:
         self.callback((inner := _sync_engine(engine)).dispose)
         with inner.connect() as connection:
-            if scheme.startswith("sqlite"):
+            if inner.name == "sqlite":
                 connection.exec_driver_sql("PRAGMA foreign_keys = ON")
-        return engine if self._client is None else attach(engine, name)
+        return engine
 
     def _create_session(self, options: dict[str, Any]) -> Any:
         if self._client is None:
@@ -205,6 +218,14 @@ class Side(ExitStack):
         elif extra == "joined service":
             wait(p.outer.http("points", lambda headers: self._world.serve(headers)))
 
+    def _run_transaction(self, p: Probe, work: Callable[[object], None], extra: str) -> None:
+        if extra == "key" and self._client is not None:
+            function = (lambda session: session.run_sync(work)) if self.is_async else work
+            wait(p.outer.run(function, key=str(uuid4()), attempts=1))
+        else:
+            with p.session.begin():
+                work(p.outer)
+
     def observe(self, name: str, extra: str) -> list[Any]:
         """Run a program, and return its observations and warnings, the pool's state and the final rows."""
         self._world.reset()
@@ -223,12 +244,7 @@ class Side(ExitStack):
                 warnings.filterwarnings("ignore", "transaction already deassociated")
             next(running)
             with p.catch():
-                if extra == "key" and self._client is not None:
-                    function = (lambda session: session.run_sync(work)) if self.is_async else work
-                    wait(session.run(function, key=str(uuid4()), attempts=1))
-                else:
-                    with p.session.begin():
-                        work(session)
+                self._run_transaction(p, work, extra)
             next(running, None)
         return [*p.seen, [each.category for each in warned], engine.pool.checkedout(), self._world.rows()]
 
@@ -240,8 +256,10 @@ def _sync_engine(engine: Any) -> Any:
 class PlainSide(Side):
     """Runs programs in SQLAlchemy's session. The extra is a task, or an ordinary INSERT if ``client`` is None."""
 
+    uses_own_session = False
+
     def __init__(self, world: World, scheme: str, client: Any) -> None:
-        super().__init__(world, scheme, None)
+        super().__init__(world, scheme, client)
         self._task_client = client
 
     def _run_extra(self, p: Probe, extra: str) -> None:
@@ -261,9 +279,65 @@ class PlainSide(Side):
         table = "notes" if self._task_client is None else f"{prefix}rc_tasks"
         orders.sql(f"DELETE FROM {table}")
         seen = super().observe(name, extra)
-        if name == "statement_events" and extra != "nothing":
+        if name == "statement_events" and extra in ("task", "savepoint"):
             seen = [each for each in seen if not isinstance(each, str) or "authors" in each]
         return [*seen, orders.sql(f"SELECT count(*) FROM {table}")]
+
+
+class FlaskSide(Side):
+    """Runs programs in a decorated view, or in an application without the extension if ``client`` is None."""
+
+    def __init__(self, world: World, scheme: str, client: Any) -> None:
+        self._app, self._db = Flask(__name__), SQLAlchemy()
+        self._app.config.update(
+            TESTING=True,
+            SQLALCHEMY_DATABASE_URI=world.url("orders", scheme),
+            SQLALCHEMY_ENGINE_OPTIONS={"logging_name": "orders", **POOL},
+            SQLALCHEMY_BINDS={"stock": world.url("stock", "sqlite")},
+            RAFTCOORD_BINDS={None: "orders", "stock": "stock"},
+        )
+        self._db.init_app(self._app)
+        self._app.add_url_rule("/", "view", methods=["POST"])
+        super().__init__(world, scheme, client)
+        if client is not None:
+            self.enter_context(patch.dict(context.HOOKS))
+            self._raft = Raftcoord(self._db, self._app)
+            runtime.get_state(self._app).test_client = client
+
+    def _create_engine(self, name: str, scheme: str) -> Any:
+        with self._app.app_context():
+            return self._prepare_engine(self._db.engines[None if name == "orders" else name])
+
+    def _create_session(self, options: dict[str, Any]) -> Any:
+        return self._db.session(**options)
+
+    def _run_transaction(self, p: Probe, work: Callable[[object], None], extra: str) -> None:
+        def view() -> str:
+            try:
+                work(p.session)
+                self._db.session.commit()
+            except Exception:
+                self._db.session.rollback()
+                raise
+            return "done"
+
+        self._app.view_functions["view"] = view
+        if self._client is not None:
+            options: Any = {"key": "Idempotency-Key", "scope": None} if extra == "key" else {}
+            self._app.view_functions["view"] = self._raft.atomic(timeout=60, **options)(view)
+        if (status := self._app.full_dispatch_request().status_code) != 200:
+            p.see(status)
+
+    def observe(self, name: str, extra: str) -> list[Any]:
+        with self._app.test_request_context(method="POST", headers={"Idempotency-Key": str(uuid4())}):
+            return super().observe(name, extra)
+
+
+class UndecoratedSide(PlainSide, FlaskSide):
+    """Runs programs in an undecorated view."""
+
+    def _schedule(self, p: Probe) -> None:
+        self._raft.after_commit(confirm)
 
 
 @pytest.fixture(scope="module")
@@ -364,6 +438,41 @@ def test_programs_observe_the_same(world: World, driver: str, extra: str) -> Non
 )
 def test_task_on_plain_session_acts_like_an_insert(world: World, driver: str, extra: str) -> None:
     compare(observe_all(world, driver, extra, PlainSide))
+
+
+def expect_in_view(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
+    """Return the observations expected in a decorated view, given those in an application without the extension."""
+    if name in FAILED_COMMITS:
+        at = next(at for at, each in enumerate(plain) if isinstance(each, list) and "DBAPIError" in each)
+        rest = [["transient", "expired"] if each == ["transient"] else each for each in plain[at + 2 :]]
+        return [*plain[:at], 503 if "SerializationFailure" in plain else 409, *rest]
+    if name == "states_after_commit":
+        return [["deleted"] if each == ["detached"] else each for each in plain if each != "deleted_to_detached"]
+    if name == "listeners_of_pending_object":
+        updates = ["after_update"] if extra in ("step", "joined service", "savepoint") else []
+        return [*updates, 0, *plain[-3:]]
+    return expect(name, driver, "key" if extra == "nothing" else extra, plain)  # a view always has a branch
+
+
+def flask_cases(extras: tuple[str, ...], *default: str) -> list[Any]:
+    return [
+        pytest.param(driver, extra, True, marks=() if driver == "psycopg" and extra in default else pytest.mark.nightly)
+        for driver in ("psycopg", "pymysql", "pysqlite")
+        for extra in extras
+    ]
+
+
+@pytest.mark.parametrize(
+    ("driver", "extra", "has_nodes"), flask_cases(("nothing", "task", "savepoint", "second database"), "nothing")
+)
+def test_undecorated_flask_view_observes_the_same(world: World, driver: str, extra: str) -> None:
+    compare(observe_all(world, driver, extra, UndecoratedSide))
+
+
+@pytest.mark.parametrize(("driver", "extra", "has_nodes"), flask_cases(EXTRAS, "key"))
+def test_decorated_flask_view_observes_the_same(world: World, driver: str, extra: str) -> None:
+    observed = observe_all(world, driver, extra, FlaskSide)
+    compare({name: (expect_in_view(name, driver, extra, plain), ours) for name, (plain, ours) in observed.items()})
 
 
 def compare(observed: dict[str, tuple[list[Any], list[Any]]]) -> None:
