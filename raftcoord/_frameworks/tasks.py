@@ -47,7 +47,7 @@ def insert(execute: Execute, table: Table, now_ms: int, task: Task[...], argumen
 def warn_of_search_path(execute: Execute, store: Store) -> None:
     """Warn if the connection has a search path that the task will not have."""
     changed_path = store.database.statements.steps.changed_path
-    if changed_path and not context.has_required_hook() and query(execute, changed_path):
+    if changed_path and not context.may_set_search_path() and query(execute, changed_path):
         warn_once(
             _log,
             "a task was scheduled on a connection whose search_path was changed, so it may use tables in the "

@@ -163,7 +163,7 @@ class HomeBranch:
                 "SQL for the migration. Nothing was called"
             )
         sql, facts = self._store.database.statements.steps.changed_path, branch.facts
-        if not sql or branch.is_internal or context.has_required_hook():
+        if not sql or branch.is_internal or context.may_set_search_path():
             return
 
         def has_changed() -> SqlProgram[bool]:

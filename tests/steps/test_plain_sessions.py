@@ -7,9 +7,12 @@ import re
 from collections.abc import Iterator
 from contextlib import closing, suppress
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import sqlalchemy as sa
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 from sqlalchemy.ext import asyncio as sa_asyncio
 
@@ -17,7 +20,9 @@ import raftcoord
 from raftcoord import ConfigError, LocalProtocolError, testing
 from raftcoord._frameworks.tasks import get_home
 from raftcoord._internal.log_once import warn_once
+from raftcoord.flask import Raftcoord
 from raftcoord.integrations.sqlalchemy import after_commit
+from raftcoord.steps import context
 from raftcoord.steps.home import find_homes
 from raftcoord.steps.wakeups import Wakeups
 from raftcoord.steps.worker import StepWorker
@@ -209,11 +214,19 @@ def test_listeners_can_schedule_tasks(shop: Shop) -> None:
 
 @POSTGRESQL
 def test_changed_search_path_gives_warning(shop: Shop, caplog: pytest.LogCaptureFixture) -> None:
-    with orm.Session(engine(shop.orders)) as session, session.begin():
-        session.execute(sa.text("SET LOCAL search_path = tenant"))
-        after_commit(shop.client, session, note, "tenant")
+    def schedule(session: orm.Session) -> None:
+        with session, session.begin():
+            session.execute(sa.text("SET LOCAL search_path = tenant"))
+            after_commit(shop.client, session, note, "tenant")
+
+    shop.enter_context(patch.dict(context.HOOKS))
+    (app := Flask(__name__)).config["SQLALCHEMY_DATABASE_URI"] = engine(shop.orders).url
+    Raftcoord(SQLAlchemy(app), app)  # its job context sets no path
+    schedule(orm.Session(engine(shop.orders)))
     assert "search_path was changed" in caplog.text
-    assert settle(shop) == ["tenant"]
+    with pytest.warns(RuntimeWarning, match="search_path was changed"):
+        schedule(sessions_of(shop)())
+    assert settle(shop) == ["tenant", "tenant"]
 
 
 @POSTGRESQL
