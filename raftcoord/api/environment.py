@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Mapping
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Final, NamedTuple
 from urllib.parse import quote
@@ -19,6 +20,12 @@ URL: Final = "RAFTCOORD_URL"
 CONFIG: Final = "RAFTCOORD_CONFIG"
 RESOURCES: Final = "RAFTCOORD_RESOURCES"
 
+URL_OVERRIDE: Final = ContextVar("raftcoord_url", default="")
+"""Passes a framework's setting to ``Client.from_env``.
+
+A new parameter would change the stored identity of each step and task that has captured that method.
+"""
+
 
 class ClusterSource(NamedTuple):
     """A cluster URL or a configuration file path. At most one is set."""
@@ -29,6 +36,8 @@ class ClusterSource(NamedTuple):
 
 def cluster_source() -> ClusterSource:
     """Return the cluster URL or configuration path set in the environment. Raise ConfigError if both are set."""
+    if URL_OVERRIDE.get():
+        return ClusterSource(URL_OVERRIDE.get())
     url, config = os.environ.get(URL, "").strip(), os.environ.get(CONFIG, "")
     if url and config:
         raise ConfigError(f"both {URL} and {CONFIG} are set, and could refer to different clusters; unset one of them")

@@ -126,7 +126,11 @@ class AppState:
             return self.test_client
         with (process := self._process).lock:
             if process.client is None:
-                process.client = Client.from_env(url=self.url, resources=self.urls, home=self.home_name, **self.options)
+                token = environment.URL_OVERRIDE.set(self.url or "")
+                try:
+                    process.client = Client.from_env(resources=self.urls, home=self.home_name, **self.options)
+                finally:
+                    environment.URL_OVERRIDE.reset(token)
                 weakref.finalize(self._app(), skip_in_child(process.client.close))  # it also runs at exit
             return process.client
 
