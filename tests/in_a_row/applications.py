@@ -6,10 +6,12 @@ import asyncio
 import contextlib
 import threading
 from collections.abc import Callable
-from functools import wraps
+from functools import partial, wraps
+from types import SimpleNamespace
 from typing import Any, Final
 
 import django
+import flask
 import psycopg
 from asgiref.sync import sync_to_async
 from django.conf import settings
@@ -20,11 +22,13 @@ from django.http import HttpResponse
 from django.test import RequestFactory
 from django.urls import path
 from django.utils import timezone, translation
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import create_engine, event, make_url, orm, text
 from sqlalchemy.ext.asyncio import async_scoped_session, async_sessionmaker, create_async_engine
 
 from raftcoord import Client
-from raftcoord.integrations.sqlalchemy import Session, attach
+from raftcoord.flask import Raftcoord
+from raftcoord.integrations.sqlalchemy import Session, after_commit, attach
 
 Work = Callable[[Any, Callable[[str], Any]], None]
 """The body of a transaction. It receives the owner of ``step`` and ``after_commit``, and a function that runs SQL."""
@@ -71,6 +75,7 @@ class Alchemy(Driver):
         self.client, self.tenant = Client.from_env(resources={"shop": url}, worker=True), ""
         self.engine = attach(create_engine(url.replace("://", "+psycopg://")), "shop")
         self.db = orm.scoped_session(orm.sessionmaker(self.engine, class_=Session, client=self.client, timeout=60))
+        self.plain = orm.Session(self.engine)
         sessions = async_sessionmaker(create_async_engine(self.engine.url))
         self.async_db = async_scoped_session(sessions, asyncio.current_task)
 
@@ -82,6 +87,12 @@ class Alchemy(Driver):
     def transact(self, work: Work, key: str | None) -> None:
         self.tenant = "with key" if key else "without key"
         self.db().run(lambda session: work(session, lambda sql: session.execute(text(sql))), key=key)
+
+    def transact_plainly(self, work: Work) -> None:
+        self.tenant = "plain"
+        with self.plain.begin():
+            owner = SimpleNamespace(after_commit=partial(after_commit, self.client, self.plain))
+            work(owner, lambda sql: self.plain.execute(text(sql)))
 
     def write_without_raftcoord(self) -> None:
         self.tenant = "guest"
@@ -102,6 +113,78 @@ class Alchemy(Driver):
 
     def thread_state(self) -> Any:
         return self.db().in_transaction(), sorted(map(str, self.db.info))
+
+    def state(self) -> Any:
+        return self.thread_state()
+
+
+class Flask(Driver):
+    """The extension, with hooks. As in many test suites, all requests share an application context and its session."""
+
+    def __init__(self, url: str) -> None:
+        self.app = app = flask.Flask(__name__)
+        app.config["SQLALCHEMY_DATABASE_URI"] = url.replace("://", "+psycopg://")
+        self.db = db = SQLAlchemy(app)
+        self.raft = raft = Raftcoord(db, app)
+
+        @app.before_request
+        def before() -> None:
+            self._execute(f"SET LOCAL app.tenant = '{flask.request.path}'")
+            self._execute(NOTE.format(f"before {isinstance(db.session(), Session)}"))
+
+        @app.after_request
+        def after(response: flask.Response) -> flask.Response:
+            db.session.rollback()
+            self._execute(NOTE.format(f"after {response.status_code}"))
+            db.session.commit()
+            return response
+
+        def view() -> str:
+            flask.request.environ["test.work"](raft if flask.request.path == "/plain" else raft.session, self._execute)
+            db.session.commit()
+            return ""
+
+        app.teardown_request(lambda _: db.session.rollback())
+        app.post("/key", endpoint="key")(raft.atomic(key="Idempotency-Key", scope=None, timeout=60)(view))
+        app.post("/bare", endpoint="bare")(raft.atomic(timeout=60)(view))
+        app.post("/plain")(view)
+        app.app_context().push()
+
+    def _execute(self, sql: str) -> None:
+        self.db.session.execute(text(sql))
+
+    def _post(self, route: str, work: Work, key: str = "") -> None:
+        response = self.app.test_client().post(
+            route, headers={"Idempotency-Key": key}, environ_base={"test.work": work}
+        )
+        if response.status_code != 200:
+            raise ValueError(response.status)
+
+    def transact(self, work: Work, key: str | None) -> None:
+        self._post("/key" if key else "/bare", work, key or "")
+
+    def transact_plainly(self, work: Work) -> None:
+        self._post("/plain", work)
+
+    def write_without_raftcoord(self) -> None:
+        self._post("/plain", lambda _, execute: execute(NOTE.format("plain")))
+
+    def write_in_job(self, before_commit: Callable[[], None]) -> None:
+        flask.g.user = "the user of a job"
+        self._execute(NOTE.format("job"))
+        before_commit()
+        self.db.session.commit()
+
+    def thread_state(self) -> Any:
+        session = self.db.session()
+        listeners = len(session.dispatch.before_commit) > 1  # a plain task adds one
+        return (
+            isinstance(session, Session),
+            session.in_transaction(),
+            session.expire_on_commit,
+            listeners,
+            list(flask.g),
+        )
 
     def state(self) -> Any:
         return self.thread_state()

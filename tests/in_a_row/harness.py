@@ -111,10 +111,25 @@ def run_transaction(has_extras: bool, end: str) -> None:
             execute("SELECT 1 / 0")
         elif end == "fails at commit":
             execute("INSERT INTO notes VALUES ('twin', 1), ('twin', 1)")
+        elif end == "rolls back and writes":
+            tx.rollback()
+            execute(applications.NOTE.format("failure"))
         else:
             finish(end)
 
     app.transact(work, str(uuid.uuid4()) if has_extras else None)
+
+
+def run_plain_session(end: str) -> Any:
+    def work(owner: Any, execute: Callable[[str], Any]) -> None:
+        execute(applications.NOTE.format("order"))
+        owner.after_commit(mail, "task", plan)
+        finish(end)
+
+    assert isinstance(app, applications.Alchemy | applications.Flask)
+    planned[plan := str(uuid.uuid4())] = "succeeds"
+    app.transact_plainly(work)
+    return seen.get(timeout=30)
 
 
 def run_job(kind: str, end: str) -> Any:
@@ -145,6 +160,10 @@ def list_things(name: str) -> dict[str, Callable[[], Any]]:
     for kind in ("task", "async task", "undo", "async undo", "worker's undo", "worker's async undo", "worker's lookup"):
         for end in ("succeeds", "fails") if "async" in kind else ("succeeds", "fails", "is interrupted"):
             things[f"{kind} {end}"] = partial(run_job, kind, end)
+    if name in ("Alchemy", "Flask"):
+        things |= {f"plain session {end}": partial(run_plain_session, end) for end in ENDS}
+    if name == "Flask":
+        things["order rolls back and writes"] = partial(run_transaction, True, "rolls back and writes")
     if name == "Django":
         things["command succeeds"] = partial(run_command, "raftcoord_worker --once")
         things["command fails"] = partial(run_command, "raftcoord_worker --once missing_module")
@@ -198,7 +217,7 @@ def main(name: str, url: str, width: str) -> None:
     firsts = list(list_things(name))
     seconds = [each for each in firsts if each.endswith("succeeds")]
     if width == "common":
-        seconds = ["order succeeds", "task succeeds"]
+        seconds = ["order succeeds", "plain session succeeds" if name == "Flask" else "task succeeds"]
     for second in seconds:
         (alone,) = in_new_process(second)
         if alone["error"] or not alone["idle"]:

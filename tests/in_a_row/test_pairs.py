@@ -16,7 +16,7 @@ from tests.support.paths import program_environment
 
 @pytest.mark.slow("it runs many pairs")
 @pytest.mark.parametrize("width", ["common", pytest.param("all", marks=pytest.mark.nightly)])
-@pytest.mark.parametrize("name", ["Driver", "Alchemy", "Django"])
+@pytest.mark.parametrize("name", ["Driver", "Alchemy", "Django", "Flask"])
 def test_second_thing_behaves_as_it_does_alone(
     postgresql: DatabaseServer, tmp_path: Path, name: str, width: str
 ) -> None:

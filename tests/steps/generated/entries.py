@@ -10,11 +10,13 @@ from functools import partial
 from typing import Any
 
 import fastapi
+import flask
 import httpx
 from asgiref.sync import ThreadSensitiveContext, async_to_sync, sync_to_async
 from django.db import connections, transaction
 from django.http import HttpResponse
 from django.test import RequestFactory
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import NullPool, insert, make_url, orm
 from sqlalchemy.ext.asyncio import AsyncSession, create_async_engine
 
@@ -22,6 +24,7 @@ import raftcoord
 import raftcoord.django
 import raftcoord.fastapi
 from raftcoord.client.transport.runtime import run_now
+from raftcoord.flask import Raftcoord, runtime
 from raftcoord.integrations.sqlalchemy import adopt, after_commit
 from raftcoord.testing import OneNodeCluster
 from tests.databases.banks import Bank
@@ -37,7 +40,13 @@ _STYLES = {
 }
 ENTRIES = [f"{kind}-{style}{mode}" for kind in _STYLES for style in _STYLES[kind] for mode in ("", "-async")]
 ENTRIES.append("django-native")  # a transaction that Django starts, which can have tasks only
-ENTRIES += ["sqlalchemy-native", "sqlalchemy-native-async", "sqlalchemy-adopted-run-async"]
+ENTRIES += [
+    "sqlalchemy-native",
+    "sqlalchemy-native-async",
+    "sqlalchemy-adopted-run-async",
+    "flask-view",
+    "flask-native",
+]
 
 _ASYNC = {"postgresql": "postgresql+asyncpg", "mariadb": "mysql+aiomysql", "sqlite": "sqlite+aiosqlite"}
 _HEADER = "Idempotency-Key"
@@ -57,6 +66,15 @@ class Entries(ExitStack):
         self.async_client = cluster.async_client(home="default")
         self.engines = {name: engine_of(bank, name) for name, bank in banks.items()}
         self.async_engines = {name: _async_engine(bank, name) for name, bank in banks.items()}
+        self.app = flask.Flask(__name__)
+        self.app.config.update(
+            TESTING=True,
+            SQLALCHEMY_BINDS={_bind_key(name): each.url for name, each in self.engines.items()},
+        )
+        self.db = SQLAlchemy(self.app, engine_options={"poolclass": NullPool})
+        self.raft = Raftcoord(self.db, self.app)
+        runtime.get_state(self.app).test_client = self.sync_client
+        self.app.post("/<name>")(lambda name: flask.request.environ["test.view"](None))
         self.loop = asyncio.new_event_loop()
         threading.Thread(target=self.loop.run_forever, daemon=True).start()
         self.callback(lambda: self.in_loop(self.async_client.close()))
@@ -158,6 +176,30 @@ class Entries(ExitStack):
         posting = browser.post(path, headers={_HEADER: request.key or ""})
         return _result(await posting if is_async else self.in_loop(posting))
 
+    async def flask(self, run: Run, style: str, stack: AsyncExitStack, is_async: bool) -> int:
+        db, raft, request = self.db, self.raft, run.request
+
+        def write(name: str, row: str) -> None:
+            db.session.execute(insert(Account).values(name=row), bind_arguments={"bind": db.engines[_bind_key(name)]})
+
+        def operations(_: object) -> Operations:
+            if style == "native":
+                return _with_tasks_only(raft.after_commit, db.session.begin_nested, write)
+            session = raft.session
+            return Operations(
+                session.step, raft.after_commit, session.call, session.publish, session.begin_nested, write
+            )
+
+        if style == "native":
+            with self.app.app_context():
+                return await _in_block(run, db.session.begin(), operations, is_async)
+        atomic = raft.atomic(key=request.key and _HEADER, scope=None, attempts=request.attempts, timeout=run.timeout)
+        environ = {"test.view": atomic(_function(run, operations, is_async, str))}
+        response = self.app.test_client().post(
+            f"/{request.function}", headers={_HEADER: request.key or ""}, environ_base=environ
+        )
+        return _result(httpx.Response(response.status_code, content=response.data))
+
     async def django(self, run: Run, style: str, stack: AsyncExitStack, is_async: bool) -> int:
         request, tx = run.request, raftcoord.django.tx
         atomic = partial(raftcoord.django.atomic, *run.databases, timeout=run.timeout)
@@ -189,6 +231,10 @@ class Entries(ExitStack):
         view = decorator(_function(run, operations, is_async, HttpResponse))
         posted = RequestFactory().post(f"/{request.function}", headers={_HEADER: request.key or ""})
         return _result(await maybe_await(view(posted)))
+
+
+def _bind_key(name: str) -> str | None:
+    return None if name == "default" else name
 
 
 def _with_tasks_only(task: Any, savepoint: Any, write: Any) -> Operations:

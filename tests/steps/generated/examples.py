@@ -52,6 +52,7 @@ EXAMPLES = [
     requests("django-decorator-testcase", [rolled_back(Step("grant"), Step("grant", 2)), Step("grant", 2)]),
     requests("django-decorator-testcase", [rolled_back(Step("strict"), Step()), Step("strict"), Raise()]),
     # Undos, tasks and hooks after the end
+    requests("flask-view", [Step(), CRASH], [Step(), Task(), Write("second")], [Step()]),
     requests("django-block", [Step("recorded"), Raise()]),
     requests("client-run", [Task(), Write("second"), Interrupt("worker", "before commit second")]),
     Story([Request([], key="a", decision="after-decision")], "django-view"),
