@@ -12,6 +12,7 @@ import pytest
 import sqlalchemy
 from fastapi import APIRouter, Depends, FastAPI, Request
 from fastapi.responses import JSONResponse
+from flask_sqlalchemy import SQLAlchemy
 from sqlalchemy import orm
 from sqlalchemy.dialects.postgresql.asyncpg import AsyncAdapt_asyncpg_connection
 
@@ -25,6 +26,8 @@ SQLALCHEMY = {
     "_transaction_is_active",
     "Connection": "_transaction _handle_dbapi_exception",
     "Select": "_for_update_arg _propagate_attrs _independent_ctes _compile_options._for_refresh_state",
+    "events": "_event_descriptors after_begin._clslevel",
+    "Flask": "_db",
     "asyncpg": "_transaction _started _handle_exception",
 }
 FASTAPI = {
@@ -59,6 +62,8 @@ def test_sqlalchemy_has_its_private_names() -> None:
             SessionTransaction=transaction,
             Connection=session.connection(),
             Select=selects[0],
+            events=orm.Session.dispatch,
+            Flask=SQLAlchemy().session.session_factory(),
             asyncpg=AsyncAdapt_asyncpg_connection,
         ) == ([] if sqlalchemy.__version__.startswith("2.0.") else ["asyncpg._started"])
     assert of_sqlalchemy.entity_of(sqlalchemy.select(Account)) is Account.__mapper__, "plugin_subject"

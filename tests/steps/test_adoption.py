@@ -9,12 +9,15 @@ from functools import partial
 from typing import Any
 
 import pytest
-from sqlalchemy import QueuePool, event, orm, text
+from flask import Flask
+from flask_sqlalchemy import SQLAlchemy
+from sqlalchemy import NullPool, QueuePool, event, orm, text
 from sqlalchemy.exc import IntegrityError
 from sqlalchemy.ext.asyncio import AsyncSession
 
-from raftcoord import LocalProtocolError, Unavailable
+from raftcoord import Declined, LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord._frameworks.idempotency import ErrorResponse
+from raftcoord.flask import Raftcoord, testing
 from raftcoord.integrations.sqlalchemy import Session, adopt, attach
 from raftcoord.integrations.sqlalchemy.adoption import release
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
@@ -237,3 +240,27 @@ def test_view_is_retried_unless_it_has_committed(shop: Shop, session: Any, end: 
     with pytest.raises(Unavailable):
         post(shop, session, view)
     assert (len(seen), shop.spent[0]) == (calls, spent)
+
+
+@POSTGRESQL
+def test_joined_view_can_only_refuse_after_rollback(shop: Shop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
+    app, url = Flask(__name__), plain_engine_of(shop.orders).url
+    app.config.update(TESTING=True, SQLALCHEMY_DATABASE_URI=url, RAFTCOORD_BINDS={None: "orders"})
+    raft = Raftcoord(db := SQLAlchemy(app, engine_options={"poolclass": NullPool}), app)
+
+    @app.post("/<int:status>")
+    @raft.atomic(join=True)
+    def view(status: int) -> tuple[str, int]:
+        db.session.execute(spend)
+        db.session.rollback()
+        db.session.execute(spend)
+        return "", status
+
+    with testing.cluster(app) as cluster:
+        client, send = cluster.client(), app.test_client().post
+        with pytest.raises(Declined, match="409"):
+            client.run(lambda tx: tx.http("orders", send, "/409"), timeout=60)
+        with pytest.raises(RaftcoordError, match="must return an error status"):
+            client.run(lambda tx: tx.http("orders", send, "/200"), timeout=60, attempts=1)
+    assert shop.spent == (0, 0)

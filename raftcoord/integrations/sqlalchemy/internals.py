@@ -290,7 +290,7 @@ def check_names() -> None:
     require_names("SQLAlchemy", session, "_execute_internal _get_impl _autoflush _flushing _trans_context_manager")
     require_names("SQLAlchemy", session.dispatch, "_event_descriptors")
     require_names("SQLAlchemy", session.dispatch.after_begin, "listeners parent_listeners")
-    require_names("SQLAlchemy", orm.Session.dispatch.after_begin, "_clslevel update_subclass")
+    require_names("SQLAlchemy", cast("Any", orm.Session.dispatch).after_begin, "_clslevel update_subclass")
     # The application's listeners for all sessions must not run for this one.
     with filter_listeners(session, ("after_transaction_create", "after_transaction_end"), lambda _: False), session:
         require_names(
