@@ -127,6 +127,8 @@ def pytest_runtest_call() -> Iterator[Any]:
 
 def pytest_deselected(items: list[pytest.Item]) -> None:
     """Record the nightly tests that this run leaves out."""
+    if not items:  # with --last-failed
+        return
     config = items[0].config
     left_out = config.stash.setdefault(LEFT_OUT, set())
     left_out.update(item.nodeid for item in items if item.get_closest_marker("nightly"))
