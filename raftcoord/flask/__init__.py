@@ -20,6 +20,7 @@ from contextlib import suppress
 from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, overload
 
+import flask.globals
 from flask import (
     Flask,
     Request,
@@ -54,6 +55,7 @@ _P = ParamSpec("_P")
 
 _TIMEOUT_S: Final = 30.0
 _ADOPTED_VARIABLE: Final = "raftcoord.sessions"
+_PREPARED_VARIABLE: Final = "raftcoord.prepared"
 _PREPARE_ATTRIBUTE: Final = "_raftcoord_prepare"
 """Marks a decorated view. ``functools.wraps`` copies it to the decorators above."""
 
@@ -92,7 +94,7 @@ class Raftcoord:
         app.jinja_env.globals.setdefault("idempotency_key", views.idempotency_key)
         request_started.connect(_begin_request, app)
         request_finished.connect(views.add_receipt, app)
-        request_tearing_down.connect(_end_request, app)
+        request_tearing_down.connect(_release_session, app)
 
     @property
     def client(self) -> Client:
@@ -124,7 +126,10 @@ class Raftcoord:
         is_plain = not isinstance(self._db.session(), Session)
         session = adopt(self._db.session(), state.client(), timeout=timeout, engines=state.engines.values())
         if is_plain and has_request_context():
-            request.environ.setdefault(_ADOPTED_VARIABLE, []).append(session)
+            adopted = request.environ.setdefault(_ADOPTED_VARIABLE, [])
+            # db.session.remove() rolls back the view's session, and replaces it.
+            session._atomic.has_lost_key = any(each._atomic.has_lost_key for each in adopted)
+            adopted.append(session)
         return session
 
     @overload
@@ -216,8 +221,12 @@ class Raftcoord:
                         "step, task or savepoint; move that operation into the view"
                     )
                 work = functools.partial(current_app.ensure_sync(view), *args, **kwargs)
-                with SharedSession(session, name_of(view), level) as shared:
-                    return views.ViewExchange(rules, keys, shared, work, attempts).handle_request(timeout)
+                try:
+                    with SharedSession(session, name_of(view), level) as shared:
+                        return views.ViewExchange(rules, keys, shared, work, attempts).handle_request(timeout)
+                finally:
+                    if not join and request.environ.get(_PREPARED_VARIABLE) is prepare:
+                        _release_session(current_app)  # later hooks and error pages must not take SQLite's write lock
 
             setattr(wrapper, _PREPARE_ATTRIBUTE, prepare)
             return wrapper
@@ -232,12 +241,20 @@ def _begin_request(app: Flask, **_: Any) -> None:
     kind = getattr(view, "view_class", None)
     for each in (view, getattr(kind, "dispatch_request", None), getattr(kind, request.method.lower(), None)):
         if prepare := getattr(each, _PREPARE_ATTRIBUTE, None):
+            request.environ[_PREPARED_VARIABLE] = prepare
             prepare()
 
 
-def _end_request(app: Flask, **_: Any) -> None:
-    """Make the session plain again. It outlives the request if a test holds an application context."""
+def _release_session(app: Flask, **_: Any) -> None:
+    """Make the session plain again."""
     for each in request.environ.get(_ADOPTED_VARIABLE, ()):
         # With copy_current_request_context, another thread can end its copy of the request while the view runs.
         if each is app.extensions["sqlalchemy"].session() and not each._atomic.instead_of_commit:
-            release(each)
+            release(each, expire=_is_context_held())
+
+
+def _is_context_held() -> bool:
+    """Return whether the application context and its session outlive the request, as when a test has pushed it."""
+    variable = vars(flask.globals).get("_cv_request")  # Flask has no public way to tell
+    tokens = getattr(variable and variable.get(None), "_cv_tokens", None)
+    return tokens[0][1] is None if tokens else False

@@ -11,14 +11,15 @@ from typing import Any
 import pytest
 from flask import Flask, abort, copy_current_request_context, flash, g, render_template_string, request, session
 from flask.views import MethodView
-from sqlalchemy import text
+from sqlalchemy import event, text
+from sqlalchemy.exc import IntegrityError
 
 from raftcoord import Aborted, LocalProtocolError, Refused
 from raftcoord.flask import form_key, testing
 from raftcoord.integrations.sqlalchemy import Session
 from tests.databases.banks import new_database
 from tests.flask.site import KEYED, Buyer, Order, buy, db, post, raft
-from tests.no_nodes.shop import Shop, provider
+from tests.no_nodes.shop import Shop, charge, provider
 from tests.support.until import until
 
 on_postgresql = pytest.mark.parametrize("shop", ["postgresql"], indirect=True)
@@ -201,3 +202,64 @@ def test_unsafe_request_is_refused(app: Flask, shop: Shop) -> None:
 def test_invalid_option_is_refused(options: dict[str, Any]) -> None:
     with pytest.raises(LocalProtocolError):
         raft.atomic(**options)
+
+
+def test_commit_listener_reads_what_the_view_committed(app: Flask, shop: Shop) -> None:
+    seen = []
+
+    @app.post("/listen")
+    @raft.atomic
+    def listen() -> str:
+        event.listen(db.session(), "after_commit", lambda _: seen.append(g.user.spent))
+        g.user.spent = 1
+        db.session.commit()
+        db.session.commit()
+        return ""
+
+    @app.after_request
+    def read_again(response: Any) -> Any:
+        shop.query("UPDATE buyer SET spent = 2")
+        seen.append(g.user.spent)
+        shop.query("UPDATE buyer SET spent = 3")  # that read has not locked SQLite's file
+        return response
+
+    assert (post(app, "/listen").status_code, seen) == (200, [1, 2])
+
+
+@on_sqlite
+def test_loaded_objects_can_be_read_after_the_request(app: Flask) -> None:
+    def export() -> Any:
+        return (str(each.id) for each in raft.session.query(Buyer).all())
+
+    app.post("/decorated", endpoint="decorated")(raft.atomic(export))
+    app.post("/plain")(export)
+    assert [post(app, path).text for path in ("/decorated", "/plain")] == ["1", "1"]
+
+
+def test_caught_failure_of_commit_counts_as_rollback(app: Flask, shop: Shop) -> None:
+    @app.post("/taken")
+    @raft.atomic(**KEYED)
+    def taken() -> str:
+        buy()
+        db.session.add_all([Buyer(id=2), Buyer(id=2)])
+        with pytest.raises(IntegrityError):
+            db.session.commit()
+        return "the name is taken"
+
+    assert (post(app, "/taken").text, paid(), shop.orders) == ("the name is taken", [], [])
+    assert post(app, "/buy").status_code == 201
+
+
+@on_sqlite
+def test_step_is_refused_after_the_keyed_session_is_removed(app: Flask) -> None:
+    @app.post("/remove")
+    @raft.atomic(**KEYED)
+    def remove() -> Any:
+        db.session.remove()
+        raft.session.step(charge, 950)
+        db.session.commit()
+        return ""
+
+    with pytest.raises(LocalProtocolError, match="no key is stored"):
+        post(app, "/remove")
+    assert not provider.charges

@@ -17,6 +17,7 @@ from raftcoord.integrations.sqlalchemy import internals
 from raftcoord.integrations.sqlalchemy.atomic import Attached
 from raftcoord.integrations.sqlalchemy.connecting import open_connections
 from raftcoord.integrations.sqlalchemy.session import Session
+from raftcoord.integrations.sqlalchemy.shared import roll_back
 
 if TYPE_CHECKING:
     from sqlalchemy.ext import asyncio as sa_asyncio
@@ -71,8 +72,11 @@ def adopt(
     return (_adopt if inner is session else _adopt_async)(session, client, fields.validate_seconds(timeout), given)
 
 
-def release(session: orm.Session) -> None:
-    """Make an adopted session plain again. If it has uncommitted work, that happens when its transaction ends."""
+def release(session: orm.Session, *, expire: bool = True) -> None:
+    """Make an adopted session plain again. If it has uncommitted work, that happens when its transaction ends.
+
+    Pass ``expire=False`` if the session is about to be closed, so that its loaded objects stay readable.
+    """
     if not isinstance(session, Session) or session._restore is None:
         return
     atomic = session._atomic
@@ -82,8 +86,8 @@ def release(session: orm.Session) -> None:
         atomic.on_end = session._restore
         return
     if session.in_transaction():
-        session.rollback()  # on SQLite, even a reading branch has the write lock
-    elif session.expire_on_commit and not atomic.awaits_caller:
+        roll_back(session, keep_loaded=not expire)  # on SQLite, even a reading branch has the write lock
+    elif expire and session.expire_on_commit and not atomic.awaits_caller:
         session.expire_all()  # SharedSession has committed without this
     session._restore()
 

@@ -14,6 +14,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from sqlalchemy import Connection, orm
 
@@ -54,6 +55,35 @@ class TwoPhaseEvents:
                 internals.fire_connection_event(connection, name, *arguments)
         finally:
             finish(*args, **options)
+
+
+class ExpiredValues:
+    """The values that a view's ``commit()`` has expired before the real commit.
+
+    Listeners for ``after_commit`` cannot load them, and rely on SQLAlchemy expiring them only afterwards.
+    """
+
+    def __init__(self) -> None:
+        self.saved: WeakKeyDictionary[orm.InstanceState[Any], dict[str, Any]] = WeakKeyDictionary()
+        self._lent: list[tuple[orm.InstanceState[Any], set[str]]] = []
+
+    def save(self, session: orm.Session) -> None:
+        if not all(map(_is_own, internals.get_listeners(session, "after_commit"))):
+            for state in session.identity_map.all_states():
+                values = {name: value for name, value in state.dict.items() if name in state.manager}
+                self.saved.setdefault(state, {}).update(values)
+
+    def lend(self) -> None:
+        """Put back the values that have not been loaded again."""
+        for state, values in list(self.saved.items()):
+            self._lent.append((state, names := values.keys() - state.dict.keys()))
+            state.dict.update({name: values[name] for name in names})
+
+    def end_loan(self, *, keep: bool) -> None:
+        lent, self._lent = self._lent, []
+        for state, names in () if keep else lent:
+            for name in names & state.unmodified:
+                state.dict.pop(name, None)
 
 
 class DelayedEvents:

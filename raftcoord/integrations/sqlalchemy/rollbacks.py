@@ -51,6 +51,8 @@ class ViewCall:
         try:
             response = view()
             if not is_failure(response):
+                if not session.is_active:  # the view has caught a failed flush, and left the rollback to the teardown
+                    session.rollback()
                 if not self._is_rolled_back:
                     session.flush()
                 elif session._has_work:

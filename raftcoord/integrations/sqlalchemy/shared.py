@@ -72,6 +72,7 @@ class SharedSession:
         finally:
             session.expire_on_commit, session._atomic.instead_of_commit = self._expires, None
             session._atomic.reloads_locked_rows, session._atomic.before_load = False, None
+            session._expired_values.end_loan(keep=session._atomic.awaits_caller)  # a joined view's listeners run later
             if isinstance(self._block, SessionTransaction):
                 # A dependency's `with sessions.begin()` must still commit the writes that follow the endpoint.
                 internals.redirect_block(self._block, session)
@@ -118,16 +119,13 @@ class SharedSession:
             self._loaded = loaded
 
     def _roll_back_dependency_transaction(self) -> None:
-        loaded = [] if self._has_work else list(self.session)
-        if loaded:
-            self.session.expunge_all()  # the rollback would expire them
-        self.session.rollback()
-        self.session.add_all(loaded)
+        roll_back(self.session, keep_loaded=not self._has_work)
 
     def _defer_commit(self) -> None:
         self.session.flush()
         self.has_deferred_commit = True
         if self._expires:
+            self.session._expired_values.save(self.session)
             self.session.expire_all()
 
     def _join_caller(self, request: Request, join: Join) -> None:
@@ -197,6 +195,14 @@ class SharedSession:
             if last is not None and self._is_committed:
                 session._atomic.awaits_caller = join is not None
                 self.defer = Integration(last).defer if Integration(last).awaits_services else None
+
+
+def roll_back(session: Session, *, keep_loaded: bool) -> None:
+    loaded = list(session) if keep_loaded else []
+    if loaded:
+        session.expunge_all()  # the rollback would expire them
+    session.rollback()
+    session.add_all(loaded)
 
 
 def _loaded_attributes(instance: Any) -> list[str]:
