@@ -448,9 +448,6 @@ def expect_in_view(name: str, driver: str, extra: str, plain: list[Any]) -> list
         return [*plain[:at], 503 if "SerializationFailure" in plain else 409, *rest]
     if name == "states_after_commit":
         return [["deleted"] if each == ["detached"] else each for each in plain if each != "deleted_to_detached"]
-    if name == "listeners_of_pending_object":
-        updates = ["after_update"] if extra in ("step", "joined service", "savepoint") else []
-        return [*updates, 0, *plain[-3:]]
     return expect(name, driver, "key" if extra == "nothing" else extra, plain)  # a view always has a branch
 
 

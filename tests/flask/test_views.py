@@ -263,3 +263,19 @@ def test_step_is_refused_after_the_keyed_session_is_removed(app: Flask) -> None:
     with pytest.raises(LocalProtocolError, match="no key is stored"):
         post(app, "/remove")
     assert not provider.charges
+
+
+@pytest.mark.parametrize("actions", ["a", "a commit", "a commit b", "a commit b commit"])
+def test_listener_before_commit_finds_the_pending_objects(app: Flask, shop: Shop, actions: str) -> None:
+    seen, orders = [], {name: Order(name=name) for name in "ab"}
+
+    @app.post("/index")
+    @raft.atomic(**KEYED)
+    def index() -> Any:
+        event.listen(db.session(), "before_commit", lambda own: seen.append([each.name for each in own.new]))
+        for each in actions.split():
+            db.session.add(orders[each]) if each in orders else db.session.commit()
+        return orders["a"].name if actions.endswith("commit") else ""
+
+    assert post(app, "/index").status_code == 200
+    assert seen == [[name] for name in shop.orders] == [[each] for each in actions.split() if each in orders]

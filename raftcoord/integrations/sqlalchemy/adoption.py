@@ -142,7 +142,8 @@ def _check_can_continue(session: orm.Session, connection: Connection) -> None:
     if session.twophase or not (attached.joins or has_only_read):
         raise LocalProtocolError(
             f"the session has already begun a transaction in {attached.branch!r}, which raftcoord cannot continue. "
-            "Adopt the session before its first statement, or commit first. Nothing was changed"
+            "Adopt the session before its first statement, or commit first if the earlier work is independent. In a "
+            "Flask view, add @raft.atomic instead. Nothing was changed"
         )
 
 

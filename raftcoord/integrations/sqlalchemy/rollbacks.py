@@ -47,13 +47,15 @@ class ViewCall:
     def run(self, view: Callable[[], _T], is_failure: Callable[[_T], bool]) -> _T:
         session, block = self._session, internals.get_block(self._session)
         internals.set_block(session, None)  # SQLAlchemy refuses statements in a block whose transaction has ended
-        self._atomic.on_end = self._on_rollback
+        self._atomic.on_end, self._atomic.instead_of_commit = self._on_rollback, self._commit
         try:
             response = view()
             if not is_failure(response):
                 if not session.is_active:  # the view has caught a failed flush, and left the rollback to the teardown
                     session.rollback()
                 if not self._is_rolled_back:
+                    if session._has_work or not self._shared.has_deferred_commit:
+                        self._fire_before_commit()
                     session.flush()
                 elif session._has_work:
                     session.commit()
@@ -69,7 +71,19 @@ class ViewCall:
             internals.set_block(session, block)
         if self._is_rolled_back:
             raise ErrorResponse(response)
+        muted = internals.filter_listeners(session, ["before_commit"], lambda _: False)  # they have already run
+        self._shared.attempt_cleanup.enter_context(muted)
         return response
+
+    def _commit(self) -> None:
+        self._fire_before_commit()
+        self._shared.defer_commit()
+        self._atomic.has_only_loaded = True  # only later work needs the listeners again
+
+    def _fire_before_commit(self) -> None:
+        """Call the listeners before the flush, as SQLAlchemy does, so that they find the pending objects."""
+        for listener in internals.get_listeners(self._session, "before_commit"):
+            listener(self._session)
 
     def _on_rollback(self) -> None:
         self._is_rolled_back = True
@@ -90,7 +104,8 @@ class ViewCall:
         if self._shared.has_deferred_commit:
             raise LocalProtocolError(
                 f"{self._shared.name} called commit() and later rollback() or close(). The view is one transaction, "
-                f"so the changes before commit() were rolled back too. Nothing was committed. {_ADVICE}"
+                f"so the changes before commit() were rolled back too. Nothing was committed. If the request has "
+                f"failed, return a status of 400 or higher. {_ADVICE}"
             )
 
     def _before_commit(self, session: Any) -> None:

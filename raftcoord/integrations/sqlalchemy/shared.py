@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Final, Self, TypeVar
 
 from sqlalchemy import inspect
@@ -51,6 +51,7 @@ class SharedSession:
         self._loaded: list[Any] = []
         self._is_committed = False
         self.has_deferred_commit = False
+        self.attempt_cleanup = ExitStack()
         self.defer: Callable[[Hook], None] | None = None
         """A function that defers a hook until the joined branches have committed.
 
@@ -59,7 +60,7 @@ class SharedSession:
 
     def __enter__(self) -> Self:
         internals.set_block(self.session, None)
-        self.session._atomic.instead_of_commit = self._defer_commit
+        self.session._atomic.instead_of_commit = self.defer_commit
         self.session._atomic.reloads_locked_rows = bool(self.session.identity_map)
         self.session.expire_on_commit = False  # background tasks read the objects, perhaps after the session's end
         return self
@@ -121,7 +122,7 @@ class SharedSession:
     def _roll_back_dependency_transaction(self) -> None:
         roll_back(self.session, keep_loaded=not self._has_work)
 
-    def _defer_commit(self) -> None:
+    def defer_commit(self) -> None:
         self.session.flush()
         self.has_deferred_commit = True
         if self._expires:
@@ -180,7 +181,7 @@ class SharedSession:
         def attempt() -> Iterator[Transaction]:
             nonlocal last
             is_repeat = last is not None or session.get_transaction() is not self._earlier
-            with session._attempt(request, self._level) as last:
+            with self.attempt_cleanup, session._attempt(request, self._level) as last:
                 for each, names in loaded if is_repeat else ():
                     if names and each in session:  # asynchronous code cannot load expired attributes
                         session.refresh(each, names)
