@@ -146,7 +146,7 @@ client = pytest.fixture(lambda app: app.test_client(), name="client")
 def test_declined_card_shows_the_form_again(client, raftcoord_flask):
     assert "idempotency_key" in client.get("/pay").text
     first, second = (client.post("/pay", data={"idempotency_key": "k", "card": each}) for each in ("declined", "visa"))
-    assert (first.status_code, "declined" in first.text, second.status_code) == (200, True, 302)
+    assert (first.status_code, "declined" in first.text, second.status_code) == (402, True, 302)
 
 def test_refund_is_paid_and_booked_once(app, raftcoord_flask):
     def setup():
