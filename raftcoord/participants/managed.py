@@ -25,6 +25,7 @@ from raftcoord._internal.user_code import call_in_new_loop
 from raftcoord.api.payloads import validate_result
 from raftcoord.core import participant as table
 from raftcoord.core.participant import TABLE, Action, Ask, BranchState, Rule
+from raftcoord.databases.failures import group_members, transient_cause
 from raftcoord.databases.session import DriverSession
 from raftcoord.databases.timeouts import statement_timeout
 from raftcoord.errors import LocalProtocolError, RaftcoordError, broken
@@ -338,9 +339,20 @@ class ManagedParticipant(SeveralClusters):
         try:
             with statement_timeout(session, limit_s) if session else nullcontext():
                 return self._invoke(getattr(self, name), *arguments, **keywords)
+        except ExceptionGroup as group:
+            error = self._unwrap_group(group)
         finally:
             if monotonic() >= until:
                 self._report_overrun(request, limit_s, is_stopped=can_stop)
+        raise error  # outside the handler, which would replace the error's context
+
+    def _unwrap_group(self, error: Exception) -> Exception:
+        """Return the member that decides for a group: a failure before a VoteNo, and that before a transient error."""
+        members = map(self._unwrap_group, group_members(error))
+        return min(members, key=lambda each: (self._is_transient_error(each), isinstance(each, VoteNo)), default=error)
+
+    def _is_transient_error(self, error: Exception) -> bool:
+        return transient_cause(error) is not None
 
     def _invoke(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         return call_in_new_loop(function, *arguments, **keywords)

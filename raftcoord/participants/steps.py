@@ -160,6 +160,9 @@ class RemoteStep(_Step):
             request, key, StoredBranch.parse(text)._replace(result="", typed_result="")
         )
 
+    def _unwrap_group(self, error: Exception) -> Exception:
+        return error  # after one task's VoteNo, the calls of the other tasks still need their undo
+
     def _run_step_and_store_result(self, request: Prepare, key: TxId, begun: StoredBranch) -> Vote:
         txid, place = request.txid, (self._current_call.cluster, request.txid)
         try:

@@ -162,7 +162,7 @@ def _connect(url: str) -> Any:
     except (PyMongoError, ValueError):  # its message may contain the password
         raise ConfigError(
             "the MongoDB URL is invalid or names no database; write mongodb://HOST/DATABASE, with any special "
-            "characters in the password percent-encoded"
+            "characters in the password percent-encoded. If the login works without DATABASE, add authSource=admin"
         ) from None
 
 
@@ -178,6 +178,7 @@ def convert_errors() -> Iterator[None]:
         why = str(error).partition(", full error")[0][:300]
         if getattr(error, "code", None) in _DENIED_CODES:
             raise ConfigError(
-                f"MongoDB denied access ({why}); check the password, and grant the role readWrite"
+                f"MongoDB denied access ({why}); check the password, and grant the role readWrite. If the user was "
+                "created in another database, name that in the URL's options, as in authSource=admin"
             ) from None
         raise StorageError(f"MongoDB is unavailable: {why}") from None

@@ -11,11 +11,12 @@ from collections.abc import Callable
 from typing import Any, ClassVar, Final, TypeVar
 
 import pymongo
-from pymongo.errors import ClientBulkWriteException, ConnectionFailure, PyMongoError
+from pymongo.errors import ClientBulkWriteException, ConnectionFailure, InvalidOperation, PyMongoError
 
 from raftcoord import limits
 from raftcoord._internal.env import monotonic
 from raftcoord.core.participant import Action, BranchState
+from raftcoord.databases.failures import group_members
 from raftcoord.participants import votes
 from raftcoord.participants.interface import Abort, Commit, NotPrepared, ParticipantFailed, Prepare, Request
 from raftcoord.participants.managed import clock_ms, outcome_transition, vote_from_record
@@ -34,7 +35,7 @@ _TRANSIENT: Final = "TransientTransactionError"
 _NO_SUCH_TRANSACTION: Final = 251
 _DUPLICATE_KEY: Final = 11000
 _ABORTS_MAX: Final = 3
-"""How often a request is tried if the server has already aborted its transaction. A failover does that once."""
+"""How often a request is tried if its transaction is aborted or loses its connection. A failover does that once."""
 _ASYNC_ABORTS_S: Final = 1.0
 """How long an asynchronous function is tried even then. If one of its tasks has a conflict, another may fail first."""
 
@@ -142,7 +143,11 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
             if not isinstance(reply, Exception) or (error := _find_driver_error(reply)) is None:
                 return True, reply
             if isinstance(error, ConnectionFailure):
+                if tries < _ABORTS_MAX and error.has_error_label(_TRANSIENT) and not error.timeout:
+                    continue
                 raise error
+            if isinstance(error, InvalidOperation):
+                error.add_note("If the function uses a second client, pass that client's database to the participant.")
             if isinstance(request, Prepare) and not isinstance(reply, VoteNo) and (why := _describe_duplicate(error)):
                 return True, VoteNo(why)
             if not error.has_error_label(_TRANSIENT):
@@ -197,6 +202,8 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         try:
             action, state = outcome_transition(request, branch.state)
         except NotPrepared:  # a deposed primary lacks its successor's branches, but cannot commit
+            if branch.state is not BranchState.ABORTED:
+                records.check_missing(session, request.txid)
             self._mongo.call(session.commit_transaction)
             raise
         if action is not Action.DONE:  # first, so that a second instance conflicts before it calls the function
@@ -207,6 +214,9 @@ class MongoParticipant(OptimisticParticipant[MongoRecords]):
         except Exception as error:
             return error
         return None
+
+    def _is_transient_error(self, error: Exception) -> bool:
+        return (found := _find_driver_error(error)) is not None and found.has_error_label(_TRANSIENT)
 
     def _invoke(self, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
         (session, request), *rest = arguments
@@ -220,7 +230,7 @@ def _find_driver_error(error: BaseException) -> PyMongoError | None:
     found: BaseException | None = error
     while found is not None and not isinstance(found, PyMongoError) and found not in seen:
         seen.append(found)
-        found = found.__cause__ or found.__context__
+        found = next(iter(group_members(found)), found.__cause__ or found.__context__)
     if isinstance(found, ClientBulkWriteException) and isinstance(found.error, PyMongoError):
         return found.error
     return found if isinstance(found, PyMongoError) else None

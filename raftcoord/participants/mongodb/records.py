@@ -92,6 +92,14 @@ class MongoRecords:
         forgotten = self._read_participant(session)["forgotten"].get(self._owner, "")
         return BranchRecord(table.state_without_record(txid, bytes.fromhex(forgotten), now_ms, retention_ms), "")
 
+    def check_missing(self, session: Any, txid: TxId) -> None:
+        """Raise a write conflict if the branch, which the snapshot of ``session`` lacks, was stored after it.
+
+        A router's snapshot may lack the latest commits through other routers. Only a write detects that.
+        """
+        for operation in self._branches.insert_one, self._branches.delete_one:
+            self._call(operation, {"_id": f"{self._owner}:{txid}"}, session=session)
+
     def write(self, session: Any, txid: TxId, branch: BranchRecord, now_ms: int) -> None:
         """Store the branch in the open transaction of ``session``."""
         record = {"owner": self._owner, "txid": str(txid), "at_ms": max(now_ms, txid.ms)}

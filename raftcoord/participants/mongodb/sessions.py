@@ -17,13 +17,16 @@ from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 import pymongo
-from pymongo.errors import PyMongoError
+from pymongo.errors import OperationFailure, PyMongoError
 from pymongo.read_concern import ReadConcern
 
+from raftcoord._internal.log_once import warn_once
 from raftcoord.participants.mongodb.connection import DURABLE, MongoConnection
 
 _HEARTBEAT_S: Final = 1.0
 _MISSED_HEARTBEATS_MAX: Final = 3
+_REFUSED_CODES: Final = (13, 59, 115, 323, 8000)
+"""Unauthorized, CommandNotFound, CommandNotSupported, APIStrictError, and Atlas's code. Other failures are retried."""
 
 _log: Final = logging.getLogger("raftcoord.participants")
 
@@ -91,6 +94,16 @@ class Sessions:
                 _log.debug("the heartbeat of participant %s failed: %s", self._group["participant"], error)
 
     def _remove_instance(self, instance: Any) -> None:
-        if instance["sessions"]:  # an empty list would kill all sessions of this user
-            self._call(self._client.admin.command, "killSessions", [{"id": each} for each in instance["sessions"]])
+        if ids := [{"id": each} for each in instance["sessions"]]:  # an empty list would kill all of the user's
+            try:
+                self._call(self._client.admin.command, "killSessions", ids)
+            except OperationFailure as error:
+                if error.code not in _REFUSED_CODES:
+                    raise
+                warn_once(
+                    _log,
+                    f"MongoDB refuses killSessions (code {error.code}), so a crash of participant "
+                    f"{self._group['participant']} can block documents for up to 90 seconds. No data is lost. To avoid "
+                    "the delay, use a server that allows the command, and a client without the strict Stable API",
+                )
         self._call(self._instances.delete_one, {"_id": instance["_id"], "beats": instance["beats"]})

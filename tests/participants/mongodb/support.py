@@ -7,7 +7,7 @@ import shutil
 import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 from zlib import crc32
@@ -28,13 +28,13 @@ APP = "participant"
 """The ``appName`` of the clients that ``Server.failing`` affects."""
 
 _OPTIONS = (
-    "--bind_ip 127.0.0.1 --dbpath . --nounixsocket --wiredTigerCacheSizeGB 0.25 --setParameter enableTestCommands=1 "
+    "--bind_ip 127.0.0.1 --nounixsocket --setParameter enableTestCommands=1 "
     "--setParameter diagnosticDataCollectionEnabled=false"
 )
 
 
 class Server(Broker):
-    """A mongod. ``db`` is a direct connection to its database ``shop``, which ``url`` names too."""
+    """A mongod or mongos. ``db`` is a direct connection to its database ``shop``, which ``url`` names too."""
 
     name, client = "MongoDB", "pymongo"
 
@@ -57,7 +57,8 @@ class Server(Broker):
         return f"mongodb://{self.host}/shop?appName={APP}"
 
     def command(self) -> tuple[list[str], dict[str, str]]:
-        return ["mongod", *_OPTIONS.split(), "--port", str(self.port)], {}
+        program = "mongos" if "--configdb" in self.arguments else "mongod --dbpath . --wiredTigerCacheSizeGB 0.25"
+        return [*program.split(), *_OPTIONS.split(), "--port", str(self.port)], {}
 
     def make_topic(self) -> None:
         self.admin.command("ping")
@@ -65,7 +66,8 @@ class Server(Broker):
     def initiate(self, *others: Server) -> None:
         """Form a replica set with this server as its first primary."""
         members = [{"_id": at, "host": each.host} for at, each in enumerate((self, *others))]
-        self.admin.command("replSetInitiate", {"_id": "rs0", "members": members})
+        name = self.arguments[self.arguments.index("--replSet") + 1]
+        self.admin.command("replSetInitiate", {"_id": name, "members": members})
         self.wait_until_primary()
         self.disconnect()  # a connection from before the initiation supports no sessions
         self._connect()
@@ -121,6 +123,21 @@ def running(directory: Path, *arguments: str) -> Iterator[Server]:
     with started(directory, "--replSet", "rs0", *arguments) as server:
         server.initiate()
         yield server
+
+
+@contextmanager
+def sharded(directory: Path, *databases: str) -> Iterator[list[Server]]:
+    """Run a cluster with one shard for each of ``databases``, and yield its two routers."""
+    with ExitStack() as stack:
+        config = stack.enter_context(running(directory / "config", "--configsvr"))
+        routers = [stack.enter_context(started(directory / at, "--configdb", f"rs0/{config.host}")) for at in "ab"]
+        for name in databases:
+            shard = stack.enter_context(started(directory / name, "--shardsvr", "--replSet", name))
+            shard.initiate()
+            routers[0].admin.command("addShard", f"{name}/{shard.host}")
+            routers[0].admin.command("enableSharding", name, primaryShard=name)
+            routers[0].db.client[name].create_collection("counters")
+        yield routers
 
 
 class Scripted(MongoParticipant):

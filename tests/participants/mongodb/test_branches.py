@@ -16,6 +16,7 @@ from raftcoord.participants.clusters import split_by_cluster
 from raftcoord.participants.interface import NotPrepared, Prepare
 from raftcoord.participants.managed import clock_ms
 from raftcoord.participants.mongodb import VoteNo, connection
+from raftcoord.participants.mongodb.records import MongoRecords
 from tests.participants.mongodb.support import Scripted, Server, counter, in_thread, increment, refuse
 from tests.support.until import until
 
@@ -98,8 +99,9 @@ def test_other_thread_and_other_session_escape_the_transaction(server: Server, s
     assert server.db.counters.count_documents({}) == 2
 
 
-def test_other_client_cannot_write(server: Server, scripted: Scripted) -> None:
+def test_other_client_cannot_write(server: Server, scripted: Scripted, caplog: pytest.LogCaptureFixture) -> None:
     assert "InvalidOperation" in scripted.vote(lambda db: increment(server.db)).reason
+    assert "pass that client's database" in caplog.text
     assert counter(server.db) == 0
 
 
@@ -118,6 +120,26 @@ def test_unknown_commit_result_is_an_error_and_leaves_one_write(
         assert counter(server.db) == calls + 1
 
 
+def test_branch_that_is_newer_than_the_snapshot_is_committed(
+    server: Server, scripted: Scripted, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A router's snapshot may be older than a prepare through another router."""
+    txid, find, scripted.function = TxId.new(), MongoRecords.find, increment
+
+    def find_before_prepare(*arguments: Any) -> Any:
+        monkeypatch.setattr(MongoRecords, "find", find)
+        found = find(*arguments)
+        assert scripted.prepare(txid, None)
+        return found
+
+    with pytest.raises(NotPrepared):
+        scripted.commit(txid)
+    assert server.db.raftcoord_branches.count_documents({}) == 0
+    monkeypatch.setattr(MongoRecords, "find", find_before_prepare)
+    scripted.commit(txid)
+    assert (counter(server.db), scripted.prepared()) == (2, set())
+
+
 def test_missing_branch_is_reported_only_with_a_majority(server: Server, scripted: Scripted) -> None:
     """A deposed primary lacks the branches that its successor has prepared."""
     with server.failing("commitTransaction", writeConcernError=NO_MAJORITY), pytest.raises(StorageError):
@@ -134,6 +156,12 @@ def test_lost_connection_is_not_a_no(
         with pytest.raises(StorageError):
             scripted.vote(increment, txid)
     assert scripted.vote(increment, txid) == Vote.yes()
+    assert counter(server.db) == 1
+
+
+def test_one_lost_connection_repeats_the_function(server: Server, scripted: Scripted) -> None:
+    with server.failing("insert", mode={"times": 1}, closeConnection=True):
+        assert scripted.vote(lambda db: (increment(db), db.items.insert_one({}))) == Vote.yes()
     assert counter(server.db) == 1
 
 

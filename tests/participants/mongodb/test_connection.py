@@ -179,10 +179,17 @@ def test_role_read_write_is_sufficient(tmp_path: Path, monkeypatch: pytest.Monke
         with pymongo.MongoClient[Any](server.host, username="root", password="secret") as root:
             root.shop.command("createUser", "app", pwd="secret", roles=["readWrite"])
             root.shop.command("createUser", "reader", pwd="secret", roles=["read"])
+            root.admin.command("createUser", "monitor", pwd="secret", roles=["clusterMonitor"])
+        with pymongo.MongoClient[Any](server.host, username="monitor", password="secret") as monitor:
+            assert monitor.admin.command("getDefaultRWConcern")["defaultWriteConcern"]["w"] == "majority"
         for login in "", "app:secret2@", "reader:secret@":
             with pytest.raises(ConfigError, match="check the password, and grant the role readWrite") as raised:
                 Scripted("stock", server.url.replace("//", f"//{login}"))
             assert "secret" not in str(raised.value)
+        for database in "", "shop":
+            with pytest.raises(ConfigError, match="authSource=admin"):
+                Scripted("stock", f"mongodb://root:secret@{server.host}/{database}")
+        Scripted("stock", f"mongodb://root:secret@{server.host}/shop?authSource=admin").close()
         url = server.url.replace("//", "//app:secret@")
         with closing(Scripted("stock", url)) as survivor, pymongo.MongoClient[Any](url) as client:
             txid = TxId.new()
