@@ -98,21 +98,22 @@ def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
     """Warn about read-only databases, and about servers that cannot prepare transactions.
 
-    The second warning applies only if several databases are configured.
+    One database can work without prepared transactions, so its message must not fail ``--fail-level WARNING``.
     """
     try:
         aliases = conf.load().resources
     except RaftcoordError:  # check_settings reports it
         return []
+    message, code = (checks.Warning, "raftcoord.W001") if len(aliases) > 1 else (checks.Info, "raftcoord.I001")
     return [
-        checks.Warning(
-            f"the server for database {alias!r} has max_prepared_transactions = 0, so a transaction cannot write to "
-            "both this database and another one",
+        message(
+            f"the server for database {alias!r} has max_prepared_transactions = 0, so a transaction that writes to "
+            "it cannot include another database's writes, a participant, a joined service or locks",
             hint=MAX_PREPARED_ADVICE,
-            id="raftcoord.W001",
+            id=code,
         )
         for alias in databases or ()
-        if alias in aliases and len(aliases) > 1 and _query_flag(alias, _PREPARE_DISABLED_QUERIES)
+        if alias in aliases and _query_flag(alias, _PREPARE_DISABLED_QUERIES)
     ] + [
         checks.Warning(
             f'DATABASES["{alias}"] is read-only, but atomic() includes this database when it is called without aliases',

@@ -101,6 +101,7 @@ class StepCalls:
         """
         self._order.count_call()
         store, request = await self._home.join(), self._request
+        await self._coordinator.check_can_prepare(self._home.branch)
         await self._coordinator.limit_idle_time()
         may_have_steps = not self._has_read and (request.has_key or request.open_steps)
         if may_have_steps and await self._home.call_outside_transaction(store.has_steps, request.id):

@@ -400,10 +400,10 @@ class HomeBranch:
         """Verify that ``branch`` is connected to the home database, then write the key (if any) and ``rows``."""
         if branch.facts.home is not store:
             is_same_kind = branch.session.database.name == store.database.name
-            identity, branch.facts.login = (
+            identity, branch.facts.login, branch.facts.can_prepare = (
                 await self._coordinator.run_in_branch(branch, read_identity_and_login(store.database))
                 if is_same_kind
-                else ("", "")
+                else ("", "", True)
             )
             if not identity or not await self.call_outside_transaction(store.has_identity, identity):
                 raise ConfigError(

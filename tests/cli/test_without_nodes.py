@@ -279,7 +279,7 @@ def test_server_without_prepared_transactions_is_healthy(shop: Shop, monkeypatch
         assert "the tables are ready" in raftcoord("resource", "init").stdout
         assert not doctor_errors(code=0)
         assert "there are no tables" not in raftcoord("doctor").stdout
-        assert "max_prepared_transactions" not in raftcoord("resource", "init").stdout + raftcoord("doctor").stdout
+        assert "max_prepared_transactions" not in raftcoord("resource", "init").stdout
     finally:
         server.stop()
 

@@ -142,7 +142,7 @@ def ready_servers(tmp_path: Path, *, user: int, missing: str, apt_get: str, **se
         f'case " {missing} " in *" $3 "*) exit 0;; esac\nexit 1\n'
     )
     present = [name for name in ("redis-server", "valkey-server", "mongod", "nginx") if name not in missing.split()]
-    stubs = make_stub_programs(tmp_path / "bin", "apt-get", "micromamba", *present)
+    stubs = make_stub_programs(tmp_path / "bin", "apt-get", "micromamba", "pgbouncer", *present)
     (stubs / "apt-get").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/apt\n[ {apt_get} = works ]\n')
     (stubs / "micromamba").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/conda\n')
     script = (

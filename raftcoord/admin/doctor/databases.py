@@ -19,6 +19,8 @@ from raftcoord.api.problems import make_work_problem
 from raftcoord.databases import local_ledgers
 from raftcoord.databases.database import ConnectionLimit
 from raftcoord.databases.drivers import connect
+from raftcoord.databases.mariadb.checks import NO_XA
+from raftcoord.databases.postgresql.checks import PREPARE_DISABLED
 from raftcoord.databases.programs import (
     INIT_COMMAND,
     ConnectionLost,
@@ -123,13 +125,19 @@ def _run_checks(
         rows += _check_sqlite_file(subject, path)
     fix = "correct or remove the option in cluster.yaml"
     rows += [Row(subject, "url", Severity.WARNING, warning, fix) for warning in session.warnings]
-    findings = [each for each in session.run(checks.check()) if has_nodes or not isinstance(each, PrepareFinding)]
+    findings = session.run(checks.check())
+    if not has_nodes and PREPARE_DISABLED in findings:
+        what = f"{PREPARE_DISABLED.what}, which is enough without nodes, but rules out two-phase commit"
+        rows.append(Row(subject, "two-phase", Severity.WARNING, what, f"before you add nodes, {PREPARE_DISABLED.fix}"))
+    findings = [each for each in findings if has_nodes or not isinstance(each, PrepareFinding)]
     for finding in findings:
         verdict = Severity.ERROR if finding.fatal else Severity.WARNING
         fix = f"{INIT_COMMAND} {name}" if finding.fix == INIT_COMMAND else finding.fix
         rows.append(Row(subject, "set-up", verdict, finding.what, fix))
     if not findings:
         rows.append(Row(subject, "set-up", Severity.OK, "settings, privileges and markers are correct"))
+    if NO_XA in findings:
+        return None
     aged = _list_prepared_with_age(session, now_ms)
     located = session.run(session.dialect.locate_branches([each for each, _ in aged]))
     found = PreparedBranches(

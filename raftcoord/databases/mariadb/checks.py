@@ -11,12 +11,15 @@ from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimi
 from raftcoord.databases.mariadb.dialect import (
     MISSING_TABLE_CODES,
     NO_MARKER_TABLE_MESSAGE,
+    NO_XA_ADVICE,
+    NO_XA_CODES,
     RECOVER_EXPOSURE,
     quote_account,
     quote_name,
 )
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
 
+NO_XA: Final = Finding("the server rejects XA statements", NO_XA_ADVICE, True)
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
 _CONVERTIBLE_ENGINES: Final = ("myisam", "aria")
@@ -80,6 +83,8 @@ class MariaDbChecks(Checks):
         try:
             yield Statement("XA RECOVER", reads=True, outside=True)
         except SqlError as error:
+            if error.code in NO_XA_CODES:
+                return [NO_XA, *found]
             what = f"this user has no permission to list prepared branches: {error}. {RECOVER_EXPOSURE}"
             found.append(Finding(what, (yield from _build_grant("XA_RECOVER_ADMIN ON *.*")), True))
         else:

@@ -18,6 +18,10 @@ from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
 )
+_DURABILITY_ADVICE: Final = (
+    "for a hosted database, ask the provider whether its storage makes this setting unnecessary. On your own server, "
+    "run: ALTER SYSTEM SET {} = on; SELECT pg_reload_conf()"
+)
 PREPARE_DISABLED: Final = PrepareFinding("max_prepared_transactions is 0", MAX_PREPARED_ADVICE, True)
 """A server with this finding still supports reads and one-phase commits."""
 _MAJOR_MIN: Final = 12
@@ -101,11 +105,11 @@ class PostgreSqlChecks(Checks):
         else:
             found.append(Finding("there is no table raftcoord.marks", INIT_COMMAND, True))
         if not fsync:
-            what = "fsync is off: a power failure loses prepared and committed transactions"
-            found.append(Finding(what, "ALTER SYSTEM SET fsync = on; SELECT pg_reload_conf()", False))
+            what = "fsync is off: a power failure may lose prepared and committed transactions"
+            found.append(Finding(what, _DURABILITY_ADVICE.format("fsync"), False))
         if not pages:
             what = "full_page_writes is off: a power cut in the middle of a write may damage the database"
-            found.append(Finding(what, "ALTER SYSTEM SET full_page_writes = on; SELECT pg_reload_conf()", False))
+            found.append(Finding(what, _DURABILITY_ADVICE.format("full_page_writes"), False))
         if commits == "off" or (commits == "local" and has_standby):
             loss = "a crash" if commits == "off" else "a failover"
             what = f"synchronous_commit is {commits}: {loss} loses the latest commits that were not prepared"

@@ -6,6 +6,7 @@ connections, and never reuses one that has failed.
 
 from __future__ import annotations
 
+import logging
 import os
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, TypeVar
@@ -21,6 +22,9 @@ _T = TypeVar("_T")
 _VERSION_MIN: Final = 7
 _DURABLE_SETTINGS: Final = {"appendonly": "yes", "appendfsync": "always", "no-appendfsync-on-rewrite": "no"}
 _ACCEPT_RISK_ADVICE: Final = "pass check_durability=False to accept the risk"
+_SAFE_POLICIES: Final = ("noeviction", "volatile-")  # our keys never expire
+
+_log: Final = logging.getLogger("raftcoord.participants")
 
 
 class RedisConnection:
@@ -80,6 +84,7 @@ class RedisConnections:
 
     def __init__(self, url: str, *, check_durability: bool) -> None:
         self._check_durability = check_durability
+        self._has_warned = False
         self._idle_by_pid: dict[int, list[RedisConnection]] = {}
         defaults: dict[str, Any] = {
             "socket_timeout": STATEMENT_TIMEOUT_S,
@@ -158,6 +163,16 @@ class RedisConnections:
                 "data, stop its clients and run `SAVE` first, and keep its directory and its appendonly setting"
             )
         if not self._check_durability:
+            policy = info.get("maxmemory_policy")
+            if policy and not policy.startswith(_SAFE_POLICIES) and not self._has_warned:
+                self._has_warned = True
+                _log.warning(
+                    "%s can evict votes when it is full (maxmemory-policy is %s), and lose part of a committed "
+                    "transaction. Without eviction, a full server refuses writes, so first move any cache or add "
+                    "memory. Then set the policy to noeviction in the server's or the provider's settings",
+                    self.name,
+                    policy,
+                )
             return
         try:
             found = connection.call(["CONFIG GET", *_DURABLE_SETTINGS, "maxmemory-policy"])
@@ -167,7 +182,7 @@ class RedisConnections:
                 f"or {_ACCEPT_RISK_ADVICE}"
             ) from None
         wrong = {name: value for name, value in _DURABLE_SETTINGS.items() if found.get(name) != value}
-        if not found.get("maxmemory-policy", "").startswith(("noeviction", "volatile-")):  # our keys never expire
+        if not found.get("maxmemory-policy", "").startswith(_SAFE_POLICIES):
             wrong["maxmemory-policy"] = "noeviction"
         if wrong:
             current = ", ".join(f"{name} is {found.get(name)}" for name in wrong)

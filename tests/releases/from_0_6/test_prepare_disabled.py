@@ -1,0 +1,83 @@
+"""On a server that cannot prepare, a step is refused only if its transaction is certain to need a prepare."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import pytest
+
+import raftcoord
+from raftcoord import testing
+from raftcoord.databases import drivers
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.tools.database_servers import DatabaseServer
+
+if TYPE_CHECKING:
+    from tests.releases.pairs import Pair
+
+EVENTS: list[str] = []
+
+
+@raftcoord.step(name="charge-without-prepare")
+def charge(key: str) -> None:
+    EVENTS.append("charge")
+
+
+@charge.undo
+def refund(key: str, result: None) -> None:
+    EVENTS.append("refund")
+
+
+class Stock(DatabaseParticipant):
+    def reserve(self, db: Any, payload: Any) -> None:
+        pass
+
+    confirm = cancel = reserve
+
+
+def buy(shop: str, reader: str, xa: str, shapes: list[str]) -> list[str]:
+    with closing(sqlite3.connect("file.db")) as file:
+        file.execute("CREATE TABLE accounts (name TEXT PRIMARY KEY)")
+    urls = {"shop": shop, "reader": reader, "xa": xa, "savepoint": f"sqlite:///{Path('file.db').absolute()}"}
+
+    def work(tx: Any, shape: str, db: Any) -> None:
+        if shape in urls:
+            db = tx.enlist(db, shape)
+            db.cursor().execute("SELECT * FROM accounts")
+        if shape == "call":
+            tx.call("stock", {})
+        if shape == "savepoint":
+            with suppress(KeyError), tx.savepoint():
+                db.execute("INSERT INTO accounts VALUES ('bob')")
+                tx.step(charge)
+                raise KeyError
+        else:
+            tx.step(charge)
+
+    with testing.cluster(urls) as cluster:
+        Path("stock.db").touch()
+        cluster.serve(Stock("stock", "sqlite:///stock.db"), "stock")
+        for shape in shapes:
+            with closing(drivers.connect(urls.get(shape, shop))) as db:
+                try:
+                    with cluster.client(home="shop").transaction(locks=["order"] if shape == "locks" else ()) as tx:
+                        work(tx, shape, db.connection)
+                except raftcoord.ConfigError:
+                    EVENTS.append("refused")
+    return EVENTS
+
+
+@pytest.mark.cluster
+@pytest.mark.nightly
+def test_step_is_refused_only_before_a_certain_prepare(pair: Pair, mariadb: DatabaseServer) -> None:
+    server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
+    try:
+        server.start()
+        servers, late = (server, server, mariadb), ["charge", "refund", "refused"]
+        pair.changed(buy, *servers, ["call", "locks", "xa"], before=late * 3, now=["refused"] * 3)
+        pair.same(buy, *servers, ["alone", "reader", "savepoint"], result=["charge"] * 3 + ["refund"])
+    finally:
+        server.stop()
