@@ -435,7 +435,7 @@ class ManagedParticipant(SeveralClusters):
         """Return the record of a new branch, and the payload for its function. Raises VoteNo for an invalid payload."""
         stored = StoredBranch.from_payload(request.payload)
         payload = self._read(stored.sent_payload())  # a copy: the function may change it, and be called again
-        return stored.with_typed_payload(payload) if self.payload else stored, payload
+        return stored.with_typed_payload(payload, self._read) if self.payload else stored, payload
 
     def _validate_reserve_result(self, result: Any) -> Any:
         """Return the result of ``reserve``, or raise ParticipantFailed if it looks like a vote, such as False."""

@@ -9,6 +9,9 @@ The text in raftcoord_branches has up to four parts, separated by colons. Each i
 
 Release 0.2.0 wrote only the first two parts. Its typed payloads are validated again.
 values/snapshots.py describes the snapshots.
+
+If a typed payload has values of unsupported types, a second snapshot (values/generated.py) replaces the class name in
+the first. Releases up to 0.6 ignore that name, so they can finish the branch.
 """
 
 from __future__ import annotations
@@ -21,6 +24,7 @@ import msgpack
 
 from raftcoord.api.payloads import compute_digest
 from raftcoord.types import Payload
+from raftcoord.values.generated import PayloadRestorer, fill_placeholders, warn_if_generated
 from raftcoord.values.snapshots import EXACT_LEAVES, Restorer, SnapshotEncoder
 
 _SEPARATOR: Final = ":"
@@ -49,9 +53,14 @@ class StoredBranch(NamedTuple):
         """Return a new branch with this payload."""
         return cls(_encode(payload))
 
-    def with_typed_payload(self, payload: object) -> Self:
-        """Return a copy that includes a snapshot of the typed ``payload``."""
-        return self._replace(typed_payload=_encode(SnapshotEncoder(is_payload=True).encode(payload)))
+    def with_typed_payload(self, payload: object, read: Callable[[Payload], Any]) -> Self:
+        """Return a copy that includes a snapshot of the typed ``payload``, which ``read`` has returned."""
+        encoder = SnapshotEncoder(is_payload=True)
+        text = _encode(snapshot := encoder.encode(payload))
+        if encoder.omitted and snapshot[0] == "instance":
+            fill_placeholders(type(payload), encoder.omitted, lambda: read(self.sent_payload()))
+            text = _encode(["instance", snapshot[2:], *_decode(text)[2:]])
+        return self._replace(typed_payload=text)
 
     def with_result(self, returned: object, result: Payload) -> Self:
         """Return a copy that stores the function's return value ``returned`` and its wire form ``result``.
@@ -83,8 +92,13 @@ class StoredBranch(NamedTuple):
         if kind is None or not self.typed_payload:
             return validated()
         match _decode(self.typed_payload):
+            case ["instance", list(state), *_]:
+                return PayloadRestorer(kind).restore_instance(kind, state, validated)
             case ["instance", _, *state]:
-                return Restorer().restore_instance(kind, state, validated)
+                payload = Restorer().restore_instance(kind, state, validated)
+                if validated.cache_info().currsize:
+                    warn_if_generated(payload, validated.__wrapped__)
+                return payload
         return validated()
 
     def decode_return_value(self) -> Any:

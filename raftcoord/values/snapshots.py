@@ -21,6 +21,7 @@ from datetime import date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum, Flag, auto
 from functools import partial, reduce
+from itertools import islice
 from operator import or_
 from typing import Any, Final, NoReturn
 from uuid import UUID
@@ -68,7 +69,7 @@ _ATTRIBUTE_DICT: Final = "raftcoord.api.subclasses:AttributeDict"
 _UNSTORED: Final = ["unstored"]
 """The placeholder for an unsupported value, such as a URL, in a typed payload.
 
-The value is restored from the original payload.
+The value is restored from the original payload. generated.py handles values that would differ.
 """
 
 _CLASS_OF_MEMBER: Final = ".__objclass__"
@@ -134,6 +135,8 @@ class SnapshotEncoder:
         self._items = self._text_bytes = self._repeated_items = 0
         self.has_more_data = False
         """Whether a DetailLevel.DATA snapshot differs from the release 0.3.0 snapshot."""
+        self.omitted: list[tuple[Any, list[Any]]] = []
+        """The payload's unsupported values, each with its placeholder in the snapshot."""
 
     def encode(self, value: Any) -> Payload:
         """Return a snapshot of ``value``.
@@ -212,7 +215,7 @@ class SnapshotEncoder:
                 return snapshot
             self.has_more_data = True  # the dataclass is also a dict or another built-in type
         if self._is_payload and kind not in SCALAR_TYPES:
-            return _UNSTORED
+            return self._omit(value)
         if self._detail is DetailLevel.RELEASE_0_3:
             return self._encode_builtin(value)
         return (
@@ -313,7 +316,7 @@ class SnapshotEncoder:
             if isinstance(value, kind):
                 items = [self.encode(each) for each in value]  # type: ignore[attr-defined]
                 # Set items have no position, so an omitted item could not be looked up in the payload.
-                return _UNSTORED if kind in (set, frozenset) and _UNSTORED in items else [tag, *items]
+                return self._omit(value) if kind in (set, frozenset) and _UNSTORED in items else [tag, *items]
         if isinstance(value, datetime | time):
             return self._encode_time(value)
         if isinstance(value, timedelta):
@@ -324,9 +327,13 @@ class SnapshotEncoder:
                 return [tag, text]
         return self._handle_unsupported(value)
 
+    def _omit(self, value: object) -> Payload:
+        self.omitted.append((value, placeholder := _UNSTORED.copy()))
+        return placeholder
+
     def _handle_unsupported(self, value: object) -> Payload:
         if self._is_payload:
-            return _UNSTORED
+            return self._omit(value)
         kind = type(value)
         raise LocalProtocolError(
             f"a value of type {kind.__name__} cannot be stored{self._purpose}; {_suggest_fix(kind)}"
@@ -399,8 +406,8 @@ class Restorer:
                     for at, (key, _) in enumerate(pairs)
                 ]
                 return {
-                    key: self.restore(each, _make_child_fallback(fallback, dict.get, key))
-                    for key, (_, each) in zip(keys, pairs, strict=True)
+                    key: self.restore(each, _make_child_fallback(fallback, partial(_get_value, at), key))
+                    for at, (key, (_, each)) in enumerate(zip(keys, pairs, strict=True))
                 }
             case ["datetime", text, zone, fold]:
                 moment = datetime.fromisoformat(text).replace(fold=fold)
@@ -563,6 +570,11 @@ def _is_renamed_member(found: Enum, number: int, names: list[str]) -> bool:
 
 def _make_child_fallback(fallback: _Fallback | None, get: Callable[[Any, Any], Any], key: Any) -> _Fallback | None:
     return fallback and (lambda: get(fallback(), key))
+
+
+def _get_value(position: int, mapping: dict[Any, Any], key: Any) -> Any:
+    """Return the value for ``key``. A generated key differs in each validation, so its position is used instead."""
+    return mapping[key] if key in mapping else next(islice(mapping.values(), position, None), None)
 
 
 def _get_item_at(collection: Any, position: int) -> Any:

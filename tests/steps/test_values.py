@@ -147,7 +147,7 @@ def test_dict_of_a_missing_class_is_restored(caplog: pytest.LogCaptureFixture) -
 
 
 def test_typed_payload_keeps_its_extra_fields() -> None:
-    stored = StoredBranch.from_payload({"cents": 950}).with_typed_payload(payout("JPY"))
+    stored = StoredBranch.from_payload({"cents": 950}).with_typed_payload(payout("JPY"), lambda _: payout("JPY"))
     assert stored.payload(Payout, Payout.model_validate) == payout("JPY")
 
 
@@ -180,7 +180,11 @@ def test_encoding_rejects_oversized_nested_value(width: int, depth: int) -> None
     value: Any = 0
     for _ in range(depth):
         value = [value] * width
-    for encode in (dump, values.fingerprints, StoredBranch.from_payload(None).with_typed_payload):
+    for encode in (
+        dump,
+        values.fingerprints,
+        lambda each: StoredBranch.from_payload(None).with_typed_payload(each, str),
+    ):
         with pytest.raises(LocalProtocolError, match="use an id instead"):
             encode(value)
 

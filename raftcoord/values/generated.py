@@ -1,0 +1,157 @@
+"""Keeps a typed payload's generated values whose types snapshots do not support, such as an ObjectId.
+
+The second phase gets such values by validating the payload again, which reruns the default factories. So the first
+phase validates it twice, and stores the state of each value that differs. Other values may be secrets or live objects,
+and only their checksums are stored.
+
+The state comes from ``__reduce_ex__``, as in ``copy.copy``. All classes and functions that rebuild it come from the
+newly validated payload, so a row cannot choose them.
+"""
+
+from __future__ import annotations
+
+import copy
+import inspect
+import logging
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from datetime import date
+from pathlib import PurePath
+from typing import Any, Final
+from zlib import crc32
+
+from raftcoord._internal.log_once import warn_once
+from raftcoord.types import Payload
+from raftcoord.values.snapshots import DoesNotFit, Restorer, SnapshotEncoder
+
+_log: Final = logging.getLogger("raftcoord.values")
+_STATE_BYTES_MAX: Final = 1 << 16
+_ALWAYS_STORED: Final = (str, bytes, int, float, date, PurePath)
+"""Immutable types. Two validations may agree on a value that depends on the day or the host."""
+
+
+def fill_placeholders(kind: type, omitted: list[tuple[Any, list[Any]]], validate: Callable[[], Any]) -> None:
+    """Put a state or a checksum into the placeholders of the ``omitted`` values of a payload of class ``kind``."""
+    twins, twin_encoder = _find_omitted(validate), _StateEncoder()
+    same = {id(each) for each in twins}
+    omitted = [each for each in omitted if id(each[0]) not in same or _has_equality(each[0])]
+    repeated = {repr(twin_encoder.describe(each)) for each in twins} if omitted else set()
+    for value, placeholder in omitted:
+        if (state := _StateEncoder().describe(value)) is None:
+            if not _is_among(value, twins):
+                _warn(kind, value)
+        elif isinstance(value, _ALWAYS_STORED):
+            placeholder[:] = "generated", state
+        elif repr(state) in repeated:
+            placeholder[:] = "checksum", _checksum(value)
+        else:
+            placeholder[:] = "generated", _StateEncoder(twin_encoder.seen).describe(value)
+
+
+def warn_if_generated(payload: object, validate: Callable[[], Any]) -> None:
+    """Warn about the generated values of a payload that an earlier release stored without them."""
+    if values := _find_omitted(lambda: payload):
+        twins = _find_omitted(validate)
+        for value in values:
+            if not _is_among(value, twins):
+                _warn(type(payload), value)
+
+
+class PayloadRestorer(Restorer):
+    """Restores a payload of class ``kind`` whose placeholders were filled."""
+
+    def __init__(self, kind: type) -> None:
+        super().__init__()
+        self._kind = kind
+
+    def restore(self, snapshot: Payload, fallback: Callable[[], Any] | None) -> Any:
+        match snapshot:
+            case ["checksum", checksum] if fallback:
+                if _checksum(fresh := fallback()) != checksum:
+                    _warn(self._kind, fresh)
+                return fresh
+            case ["generated", state] if fallback:
+                if _StateEncoder().describe(fresh := fallback()) != state:
+                    with suppress(Exception):  # the class may have changed, and the program may not need the value
+                        return self.restore(state, fallback)
+                    _warn(self._kind, fresh)
+                return fresh
+            case ["object", [name, state]] if fallback:
+                if type(fresh := fallback()).__name__ != name:
+                    raise DoesNotFit(name)
+                create, *parts = _reduce(fresh)
+                return copy._reconstruct(fresh, None, create, *self.restore(state, lambda: parts))  # type: ignore[attr-defined]
+        return super().restore(snapshot, fallback)
+
+
+class _StateEncoder(SnapshotEncoder):
+    """Encodes objects of any type, except classes, functions, and the objects whose ids are in ``shared``."""
+
+    def __init__(self, shared: Collection[int] = ()) -> None:
+        super().__init__(is_payload=True, bytes_max=_STATE_BYTES_MAX)
+        self._shared = shared
+        self.seen: dict[int, object] = {}
+
+    def describe(self, value: object) -> Payload:
+        """Return the state of ``value``, or None if it cannot be stored."""
+        self._items = self._text_bytes = 0
+        with suppress(Exception):  # __reduce_ex__ may raise anything
+            return self.encode(value)
+        return None
+
+    def encode(self, value: Any) -> Payload:
+        hash_method: object = type(value).__hash__
+        if hash_method in (None, object.__hash__) and value is not None:  # it may be mutable
+            self.seen[id(value)] = value
+            if id(value) in self._shared:
+                return ["unstored"]
+        snapshot = super().encode(value)
+        return [snapshot[0], *sorted(snapshot[1:], key=repr)] if type(value) in (set, frozenset) else snapshot
+
+    def _omit(self, value: object) -> Payload:
+        if isinstance(value, type) or inspect.isroutine(value):
+            return ["unstored"]
+        return ["object", [type(value).__name__, self.encode(_reduce(value)[1:])]]
+
+    def _handle_unsupported(self, value: object) -> Payload:
+        raise TypeError("the value contains itself")
+
+
+def _reduce(value: object) -> list[Any]:
+    """Return the function that recreates ``value``, its arguments, and the value's state and items."""
+    kind = type(value)
+    has_own_state = kind.__getstate__ is not object.__getstate__  # a QuerySet would run its query
+    if hasattr(kind, "__del__") or (has_own_state and not _has_equality(value)):
+        raise TypeError("the value is a live object")
+    parts = value.__reduce_ex__(4)
+    return [*parts[:3], *(items and list(items) for items in parts[3:])]
+
+
+def _find_omitted(validate: Callable[[], Any]) -> list[Any]:
+    encoder = SnapshotEncoder(is_payload=True)
+    with suppress(Exception):  # a validator may accept a payload only once
+        encoder.encode(validate())
+    return [value for value, _ in encoder.omitted]
+
+
+def _has_equality(value: object) -> bool:
+    return type(value).__eq__ is not object.__eq__
+
+
+def _is_among(value: object, others: list[Any]) -> bool:
+    with suppress(Exception):  # comparing arrays or cyclic values fails
+        return value in others
+    return False
+
+
+def _checksum(value: object) -> int:
+    return crc32(ascii(_StateEncoder().describe(value)).encode())
+
+
+def _warn(kind: type, value: object) -> None:
+    warn_once(
+        _log,
+        f"a value of type {type(value).__name__} in the payload {kind.__name__} cannot be restored, so confirm, "
+        "cancel and undo receive a new one. If they need the original, check the data of finished transactions, and "
+        "use text or a UUID instead",
+    )

@@ -1,0 +1,88 @@
+"""Generated values of any type reach the second phase, or a warning is logged."""
+
+import secrets
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from dataclasses import field, make_dataclass
+from fractions import Fraction
+from ipaddress import IPv6Address
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import msgspec
+import pydantic
+import pytest
+from bson import Decimal128, Int64, ObjectId
+
+from raftcoord.participants.stored import StoredBranch
+from raftcoord.participants.typed import make_payload_reader
+
+
+class Code(str):
+    __slots__ = ()
+
+
+class Holder:
+    def __init__(self, *values: Any) -> None:
+        self.values = list(values)
+
+
+def both_phases(factory: Callable[[], Any], form: str = "dataclass") -> tuple[Any, Any, bytes]:
+    """Return the default that each phase gets, and the stored bytes."""
+    name = f"Order{uuid4().hex}"  # each warning is logged once
+    kind: type = make_dataclass(name, [("x", Any, field(default_factory=factory))])
+    if form == "model":
+        default = pydantic.Field(default_factory=factory)
+        kind = pydantic.create_model(name, __config__={"extra": "forbid"}, x=(Any, default))
+    elif form == "struct":
+        kind = msgspec.defstruct(name, [("x", Any, msgspec.field(default_factory=factory))], forbid_unknown_fields=True)
+    read = make_payload_reader(kind)
+    stored = StoredBranch.from_payload({}).with_typed_payload(first := read({}), read)
+    return first.x, StoredBranch.parse(stored.text).payload(kind, read).x, bytes.fromhex(stored.typed_payload)
+
+
+@pytest.mark.parametrize("form", ["dataclass", "model", "struct"])
+@pytest.mark.parametrize(
+    "factory",
+    [
+        ObjectId,
+        lambda: [Code(uuid4()), Path("holds", uuid4().hex), IPv6Address(uuid4().int), Fraction(uuid4().int, 7)],
+        lambda: [Int64(secrets.randbits(60)), Decimal128(str(secrets.randbits(60)))],
+        lambda: [pydantic.HttpUrl(f"https://example.com/{uuid4()}"), pydantic.SecretStr(uuid4().hex)],
+        lambda: {ObjectId(): Fraction(1, 3), uuid4(): ObjectId()},
+        lambda: [{ObjectId(), ObjectId()}, deque([ObjectId()]), OrderedDict(id=uuid4())],
+    ],
+)
+def test_generated_value_is_kept(factory: Callable[[], Any], form: str, caplog: pytest.LogCaptureFixture) -> None:
+    first, second, _ = both_phases(factory, form)
+    assert (second, caplog.messages) == (first, [])
+
+
+def test_path_that_changes_later_is_kept() -> None:
+    days = iter(["monday", "monday", "tuesday"])
+    assert both_phases(lambda: Path(next(days)))[1] == Path("monday")
+
+
+def test_shared_objects_and_constant_secrets_are_not_stored(caplog: pytest.LogCaptureFixture) -> None:
+    service = Holder("api-key")
+    first, second, stored = both_phases(lambda: [Holder(uuid4(), service), service, pydantic.SecretStr("api-key")])
+    assert (second[0].values, second[1:], caplog.messages) == (first[0].values, first[1:], [])
+    assert b"api-key" not in stored
+
+
+@pytest.mark.parametrize(
+    "values",
+    [
+        [Holder(number, threading.Lock()) for number in range(3)],
+        [Holder(1), Holder(1), Holder(2)],
+        [ObjectId(), ObjectId(), Holder()],
+    ],
+    ids=["unstorable", "changes later", "another class"],
+)
+def test_different_value_is_reported(values: list[Any], caplog: pytest.LogCaptureFixture) -> None:
+    remaining = iter(values)
+    assert both_phases(lambda: next(remaining))[1] is values[2]
+    (message,) = caplog.messages
+    assert "Holder in the payload Order" in message
