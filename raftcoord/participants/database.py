@@ -56,7 +56,9 @@ from raftcoord.participants.records import (
     Records,
     StateRecord,
     ThreadSessions,
+    begin,
     statement_timeout,
+    write,
 )
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.votes import VoteNo
@@ -202,7 +204,7 @@ class DatabaseBacked(ManagedParticipant):
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
-        execute(session, session.database.statements.own.begin)
+        begin(session)
         replies: Replies = []
         until = monotonic() + GROUP_COMMIT_S
         for request in batch:
@@ -321,7 +323,7 @@ class DatabaseBacked(ManagedParticipant):
         self._records.create(session)
         with statement_timeout(session, None):  # CREATE INDEX can take any time
             for sql in self.schema:
-                execute(session, sql)
+                write(session, sql)
 
     def _read_state_record(self) -> StateRecord:
         own = self._sessions.retry(self._records.read_state)

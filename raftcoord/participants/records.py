@@ -27,9 +27,10 @@ from raftcoord._internal import permissions
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
-from raftcoord.databases.programs import ConnectionLost, SqlError
+from raftcoord.databases.programs import ConnectionLost, Result, SqlError
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.errors import ConfigError, StorageError
+from raftcoord.participants import grants
 from raftcoord.types import TxId, txid_lower_bound
 
 _TABLES: Final = (
@@ -64,6 +65,14 @@ COMMIT and user functions have separate limits. After a timeout the participant 
 primary after a failover.
 """
 
+_SYNCHRONOUS_COMMIT: Final = (
+    "SELECT set_config('synchronous_commit', 'on', true) "
+    "WHERE current_setting('synchronous_commit') IN ('off', 'local')"
+)
+_UNDEFINED_TABLE: Final = "42P01"
+_NOT_IN_TRANSACTION: Final = ("25001", "2D000")
+"""PostgreSQL's errors for statements that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY."""
+
 _T = TypeVar("_T")
 
 
@@ -86,6 +95,33 @@ def statement_timeout(session: DriverSession, seconds: float | None) -> Iterator
         yield
     finally:
         session.answer_s = usual
+
+
+def _local_settings(session: DriverSession) -> list[str]:
+    """Return the settings for each PostgreSQL transaction. A pooler would pass session settings to other programs."""
+    return [f"SET LOCAL lock_timeout = {_LOCK_WAIT_MS}"] if session.database.name == "postgresql" else []
+
+
+def begin(session: DriverSession) -> None:
+    """Begin a transaction with the participant's lock timeout."""
+    execute(session, "; ".join([session.database.statements.own.begin, *_local_settings(session)]))
+
+
+def write(session: DriverSession, *statements: str) -> None:
+    """Run statements outside of ``begin``, durably and with the participant's lock timeout."""
+    if settings := _local_settings(session):
+        try:
+            execute(session, "; ".join([*settings, _SYNCHRONOUS_COMMIT, *statements]))  # one implicit transaction
+            return
+        except SqlError as error:
+            if error.code not in _NOT_IN_TRANSACTION:
+                raise
+    execute(session, *statements)
+
+
+def _read(session: DriverSession, sql: str) -> Result:
+    """Run a query outside of ``begin``, with the participant's lock timeout."""
+    return execute(session, "; ".join([*_local_settings(session), sql]), reads=True)
 
 
 class ThreadSessions:
@@ -119,7 +155,7 @@ class ThreadSessions:
                 raise ConfigError(f"{why}; create the file's directory, or choose another file") from None
 
     def get_session(self) -> DriverSession:
-        """Return this thread's connection, whose commits are synced to disk. Raises StorageError on failure."""
+        """Return this thread's connection. Raises StorageError on failure."""
         session: DriverSession | None = getattr(self._local, "session", None)
         if session is not None and not session.is_closed():
             return session
@@ -129,8 +165,9 @@ class ThreadSessions:
             session = drivers.connect(self._url)
             session.answer_s = STATEMENT_TIMEOUT_S
             statements = session.database.statements
-            for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
-                execute(session, sql)
+            if not _local_settings(session):
+                for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
+                    execute(session, sql)
         except (SqlError, ConnectionLost) as error:
             self.trouble = str(error)
             raise StorageError(f"the participant's database cannot be used: {error}") from None
@@ -202,14 +239,16 @@ class Records:
         """Create the tables and the participant's row if they are missing. Existing tables need no CREATE privilege."""
         try:
             known = self.read_state(session)
-        except SqlError:
+        except SqlError as error:
             known = None
-            for sql in _TABLES:
-                execute(session, sql.format(text=session.database.statements.own.text))
+            tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
+            write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
+        if session.database.name == "postgresql":
+            grants.warn_if_open(session)
         if known is None:
             identity = os.urandom(16).hex()
             try:
-                execute(session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '', '')")
+                write(session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '', '')")
             except SqlError:
                 if self.read_state(session) is None:  # otherwise another instance has inserted the row
                     raise
@@ -217,12 +256,12 @@ class Records:
     def read_state(self, session: DriverSession) -> StateRecord | None:
         """Return the participant's row in raftcoord_participants, or None."""
         sql = f"SELECT identity, cluster, forgotten FROM raftcoord_participants WHERE {self._filter}"
-        rows = execute(session, sql, reads=True).rows
+        rows = _read(session, sql).rows
         return StateRecord(*rows[0]) if rows else None
 
     def join(self, session: DriverSession, cluster: str) -> None:
         """Store the cluster id, unless one is already stored."""
-        execute(
+        write(
             session,
             f"UPDATE raftcoord_participants SET cluster = '{cluster}' WHERE {self._filter} AND cluster = ''",
         )
@@ -238,9 +277,7 @@ class Records:
         The row stores the participant's ``identity`` and the cluster id ``cluster``.
         """
         if self.read_state(session) is None:
-            execute(
-                session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')"
-            )
+            write(session, f"INSERT INTO raftcoord_participants VALUES ('{self._name}', '{identity}', '{cluster}', '')")
 
     def read_cluster_name(self, session: DriverSession, identity: str, cluster: str) -> str:
         """Return the stored name of the cluster with this id, or "". If only a hash is stored, return the id.
@@ -248,7 +285,7 @@ class Records:
         The participant's rows are found by ``identity``, which they all share.
         """
         same = f"identity = '{identity}' AND cluster = '{cluster}' AND participant <> '{self._name}'"
-        rows = execute(session, f"SELECT participant FROM raftcoord_participants WHERE {same}", reads=True).rows
+        rows = _read(session, f"SELECT participant FROM raftcoord_participants WHERE {same}").rows
         if not rows:
             return ""
         participant, _, name = rows[0][0].partition("@")
@@ -266,7 +303,7 @@ class Records:
             "SELECT p.forgotten, b.state, b.payload FROM raftcoord_participants p LEFT JOIN raftcoord_branches b "
             f"ON b.participant = p.participant AND b.txid = '{txid}' WHERE p.{self._filter}"
         )
-        rows = execute(session, *ahead, sql, reads=True).rows
+        rows = (execute(session, *ahead, sql, reads=True) if ahead else _read(session, sql)).rows
         forgotten, state, payload = rows[0] if rows else ("", None, None)
         if state is not None:
             return BranchState(state), payload
@@ -313,7 +350,7 @@ class Records:
     def list_prepared(self, session: DriverSession) -> set[TxId]:
         """Return the txids of all prepared branches."""
         sql = f"SELECT txid FROM raftcoord_branches WHERE {self._filter} AND state = 'prepared'"
-        return {TxId.parse(txid) for (txid,) in execute(session, sql, reads=True).rows}
+        return {TxId.parse(txid) for (txid,) in _read(session, sql).rows}
 
     def count_prepared(self, session: DriverSession, identity: str) -> dict[str, int]:
         """Count the prepared branches per cluster id, for the participant with this ``identity``."""
@@ -322,7 +359,7 @@ class Records:
             f"ON b.participant = p.participant AND b.state = 'prepared' WHERE p.identity = '{identity}' "
             "GROUP BY p.cluster"
         )
-        return {cluster: int(count) for cluster, count in execute(session, sql, reads=True).rows}
+        return {cluster: int(count) for cluster, count in _read(session, sql).rows}
 
     def prune_finished(self, session: DriverSession, before_ms: int) -> None:
         """Delete branches that were created and ended before ``before_ms``, and store the greatest deleted txid."""
@@ -331,11 +368,11 @@ class Records:
             found: list[str] = []
             for state in ("committed", "aborted"):
                 sql = f"SELECT txid FROM raftcoord_branches WHERE {old} = '{state}' ORDER BY txid LIMIT {_DELETE_ROWS}"
-                found += [txid for (txid,) in execute(session, sql, reads=True).rows]
+                found += [txid for (txid,) in _read(session, sql).rows]
             if not found:
                 return
             last, listed = max(found), "', '".join(found)
-            execute(
+            write(
                 session,
                 session.database.statements.own.begin,
                 f"UPDATE raftcoord_participants SET forgotten = '{last}' WHERE {self._filter} AND forgotten < '{last}'",

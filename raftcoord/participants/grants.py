@@ -1,0 +1,43 @@
+"""Closes a participant's PostgreSQL tables to roles that received them through default privileges.
+
+The tables stay in the default schema, where every release looks for them. Some providers serve that schema over HTTP,
+through roles that cannot log in. Such roles lose their privileges on new tables. A role that a login uses may run
+another instance or a backup, so it only causes a warning.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from raftcoord._internal.log_once import warn_once
+from raftcoord.databases.session import DriverSession, execute
+
+_log: Final = logging.getLogger("raftcoord.participants")
+
+_GRANTS: Final = """FROM pg_class c, aclexplode(relacl) a WHERE a.grantee <> relowner
+    AND c.oid IN (to_regclass('raftcoord_branches'), to_regclass('raftcoord_participants'))"""
+_HAS_NO_LOGIN: Final = """a.grantee <> 0 AND NOT EXISTS (SELECT FROM pg_roles r WHERE rolcanlogin
+    AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
+_REVOKE: Final = """'REVOKE ALL ON ' || string_agg(DISTINCT relnamespace::regnamespace::text || '.' || relname, ', ')
+    || ' FROM ' || string_agg(DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END, ', ')"""
+
+CLOSE_NEW_TABLES: Final = (
+    f"DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'SELECT') {_GRANTS} AND {_HAS_NO_LOGIN}); END $$"
+)
+
+_FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
+    AND (a.grantee = 0 OR pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(a.grantee, 'USAGE'))
+    AND (a.grantee = 0 OR {_HAS_NO_LOGIN} OR a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl
+        WHERE defaclrole = relowner AND defaclobjtype = 'r' AND defaclnamespace IN (0, relnamespace)))"""
+"""Skips the roles that give this session its access, and logins that were granted the tables explicitly."""
+
+
+def warn_if_open(session: DriverSession) -> None:
+    """Log a warning with the SQL that closes the tables, if they are open to other roles."""
+    if revoke := execute(session, _FIND_OPEN_TABLES, reads=True).rows[0][0]:
+        warn_once(
+            _log,
+            "other roles have access to the participant's stored payloads. Leave out any role that your participants "
+            f"or backups need, and run this as the tables' owner: {revoke}",
+        )

@@ -1,0 +1,75 @@
+"""A participant in a PostgreSQL database with default grants, or behind a pooler."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from typing import Any
+from uuid import uuid4
+
+import psycopg
+import pytest
+
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.types import TxId
+from tests.databases.banks import CLUSTER, PostgreSqlBank
+from tests.databases.pooler import Pooler
+from tests.support.until import until
+
+SETTINGS = "SELECT current_setting('lock_timeout') AS wait, current_setting('synchronous_commit') AS sync"
+
+
+class Seats(DatabaseParticipant):
+    def reserve(self, connection: Any, payload: Any) -> Any:
+        return list(connection.execute(SETTINGS).fetchone())
+
+    def confirm(self, connection: Any, payload: Any) -> None:
+        pass
+
+    cancel = confirm
+
+
+@pytest.fixture
+def bank(postgresql: DatabaseServer) -> Iterator[PostgreSqlBank]:
+    with closing(PostgreSqlBank(postgresql)) as made:
+        yield made
+
+
+def test_new_tables_are_closed_and_advice_closes_old_ones(
+    bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture
+) -> None:
+    owner, web, gateway = (f"{name}_{uuid4().hex}" for name in ("owner", "Web", "gateway"))
+    bank.sql(
+        f'CREATE ROLE "{web}"; CREATE ROLE {owner} LOGIN IN ROLE "{web}"; '
+        f'CREATE ROLE {gateway} LOGIN NOINHERIT IN ROLE "{web}"; CREATE SCHEMA shop AUTHORIZATION {owner}; '
+        f"ALTER ROLE {owner} SET search_path = shop; "
+        f'ALTER DEFAULT PRIVILEGES FOR ROLE {owner} IN SCHEMA shop GRANT ALL ON TABLES TO "{web}"'
+    )
+    url, txid = bank.url.replace("postgres@", f"{owner}@"), TxId.new()
+    granted = f"SELECT 1 FROM information_schema.table_privileges WHERE grantee = '{web}'"
+    with closing(Seats("seats", url)) as seats:
+        assert seats.prepare(txid, {})
+    assert (bank.sql(granted), caplog.messages) == ([], [])
+
+    bank.sql(f'GRANT ALL ON ALL TABLES IN SCHEMA shop TO "{web}"')
+    with closing(Seats("seats", url)) as seats, psycopg.connect(url, autocommit=True) as connection:
+        assert bank.sql(granted)
+        (message,) = caplog.messages
+        connection.execute(message[message.index("REVOKE") :])
+        assert not bank.sql(granted)
+        seats.commit(txid)
+
+
+def test_settings_do_not_leak_through_pooler(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:
+    class Indexed(Seats):
+        schema = (f"CREATE TABLE seen AS {SETTINGS}", "CREATE INDEX CONCURRENTLY ON seen (wait)")
+
+    bank.sql(f"ALTER DATABASE {bank.database} SET synchronous_commit = off")
+    with closing(Pooler(postgresql)) as pooler:
+        until(pooler.is_ready)
+        with closing(Indexed("seats", url := pooler.url(bank.database))) as seats:
+            seats.join(CLUSTER)
+            assert seats.prepare(TxId.new(), {}).result[0] == "250ms"
+            assert seats.prepared()
+        with psycopg.connect(url, autocommit=True) as application:
+            assert {application.execute(SETTINGS).fetchone() for _ in range(3)} == {("0", "off")}
+    assert bank.sql("TABLE seen") == [("250ms", "on")]

@@ -1,0 +1,97 @@
+"""A participant's generated values, grants and tables, and branches that pass between releases."""
+
+import logging
+import os
+from contextlib import closing, suppress
+from pathlib import Path
+from typing import Any
+from uuid import uuid4
+
+import psycopg
+import pydantic
+from bson import ObjectId
+
+from raftcoord import Client
+from raftcoord.errors import ConfigError
+from raftcoord.participants.database import DatabaseParticipant
+from raftcoord.tools.database_servers import DatabaseServer
+from raftcoord.types import TxId
+from tests.releases.pairs import Pair
+
+
+class Order(pydantic.BaseModel, extra="forbid", arbitrary_types_allowed=True):
+    site: pydantic.HttpUrl
+    id: ObjectId = pydantic.Field(default_factory=ObjectId)
+
+
+class Stock(DatabaseParticipant):
+    payload = Order
+
+    def reserve(self, connection: Any, payload: Order) -> dict[str, str]:
+        return {name: str(value) for name, value in payload}
+
+    def confirm(self, connection: Any, payload: Order, result: Any = None) -> None:
+        self.kept = [name for name, value in payload if str(value) == result[name]]
+
+    cancel = confirm
+
+
+def sell(url: str) -> list[str]:
+    with closing(Stock("stock", url)) as stock:
+        txid = TxId.new()
+        assert stock.prepare(txid, {"site": "https://example.com/"})
+        stock.commit(txid)
+        return stock.kept
+
+
+def sell_with_default_grants(url: str, login: str) -> list[Any]:
+    role = f"role_{uuid4().hex}"
+    with psycopg.connect(url, autocommit=True) as admin:
+        admin.execute(f"CREATE ROLE {role} {login}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
+        kept = sell(url)
+        if login:
+            return sell(url.replace("postgres@", f"{role}@"))[:1]
+        ((is_open,),) = admin.execute(f"SELECT has_table_privilege('{role}', 'raftcoord_branches', 'SELECT')")
+        return [*kept, "open" if is_open else "closed"]
+
+
+def test_generated_id_is_kept_and_tables_are_closed(pair: Pair, postgresql: DatabaseServer) -> None:
+    pair.changed(sell_with_default_grants, postgresql, "", before=["site", "open"], now=["site", "id", "closed"])
+    pair.same(sell_with_default_grants, postgresql, "LOGIN", result=["site"])
+
+
+def take_over(url: str) -> list[str]:
+    """Commit the prepared branch, and leave a new one."""
+    with closing(Stock("stock", url)) as stock:
+        for txid in stock.prepared():
+            stock.commit(txid)
+        assert stock.prepare(TxId.new(), {"site": "https://example.com/"})
+        return getattr(stock, "kept", [])
+
+
+def test_each_release_finishes_branches_of_the_other(pair: Pair, tmp_path: Path, caplog: Any) -> None:
+    url = f"sqlite:///{tmp_path}/stock.db"
+    pair.changed(take_over, url, now=[], before=["site"])  # this release runs first
+    with caplog.at_level(logging.WARNING):
+        assert take_over(url) == ["site"]
+    assert "ObjectId in the payload Order" in caplog.text
+
+
+def start_without_create(url: str, has_markers: bool) -> list[Any]:
+    role, is_started = f"role_{uuid4().hex}", False
+    os.environ["RAFTCOORD_URL"] = "none"
+    with psycopg.connect(url, autocommit=True) as admin:
+        admin.execute(f"CREATE ROLE {role} LOGIN; GRANT CREATE ON SCHEMA public TO {role}")
+        if not has_markers:
+            admin.execute("DROP SCHEMA raftcoord CASCADE")
+        with (
+            suppress(ConfigError),
+            Client.from_env(worker=True, resources={"shop": url.replace("postgres@", f"{role}@")}),
+        ):
+            is_started = True
+        return [is_started, admin.execute(f"SELECT FROM pg_tables WHERE tableowner = '{role}'").rowcount]
+
+
+def test_refused_start_leaves_no_tables(pair: Pair, postgresql: DatabaseServer) -> None:
+    pair.changed(start_without_create, postgresql, False, before=[False, 8], now=[False, 0])
+    pair.same(start_without_create, postgresql, True, result=[True, 8])
