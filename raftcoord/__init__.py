@@ -76,6 +76,7 @@ if TYPE_CHECKING:
     from raftcoord.client.txn.snapshots import AsyncSnapshot, Snapshot
     from raftcoord.client.txn.transaction import AsyncTransaction, Transaction
     from raftcoord.config import Config
+    from raftcoord.databases.logins import connect_with
     from raftcoord.databases.programs import ConnectionLost
     from raftcoord.participants.interface import NotPrepared, Participant, WrongCluster
     from raftcoord.steps.context import job_context
@@ -147,6 +148,7 @@ __all__ = [
     "WatchedOutcome",
     "WrongCluster",
     "__version__",
+    "connect_with",
     "job_context",
     "step",
     "task",
@@ -176,6 +178,7 @@ _LAZY_EXPORTS: Final = {
     "Participant": "raftcoord.participants.interface",
     "WatchedOutcome": "raftcoord.api.watches",
     "WrongCluster": "raftcoord.participants.interface",
+    "connect_with": "raftcoord.databases.logins",
     "job_context": "raftcoord.steps.context",
     **dict.fromkeys(("Step", "Task", "step", "task"), "raftcoord.steps.functions"),
     "transactional": "raftcoord.client.decorator",

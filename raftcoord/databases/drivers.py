@@ -15,12 +15,12 @@ from typing import Any, Final
 from raftcoord import limits
 from raftcoord._internal import versions
 from raftcoord._internal.log_once import warn_once
-from raftcoord.databases import registry
+from raftcoord.databases import logins, registry
 from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
-from raftcoord.databases.session import AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, enable_keepalive
+from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
+from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, enable_keepalive, statement_timeout
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch
 
@@ -69,6 +69,35 @@ def sync_or_async_session(connection: Any, branch: Branch) -> BaseSession:
 
 
 def connect(url: str) -> DriverSession:
+    """Connect to ``url`` with its current login. Raises the same errors as ``connect_as_written``."""
+    found = logins.fetch(url)
+    try:
+        return connect_as_written(found) if isinstance(found, str) else _take_over(found)
+    except LoginRefused as error:
+        raise LoginRefused(f"{error} ({logins.ADVICE})") from None
+
+
+def _take_over(connection: Any) -> DriverSession:
+    """Return a session like those of ``Connector.open`` for a connection from ``connect_with``."""
+    driver = _find_driver(connection)
+    if driver is None or driver.asynchronous or driver.everywhere:
+        raise ConfigError(
+            "the function given to connect_with must return a URL, or a driver's new synchronous connection to the "
+            f"server, got {type(connection).__name__}"
+        )
+    made: DriverSession = _new_session(driver, connection, NO_BRANCH)
+    made.answer_s = limits.RESOURCE_ANSWER_MS / 1000
+    try:
+        with statement_timeout(made, made.answer_s):
+            made.take_over()
+        enable_keepalive(made.fileno(), {})
+    except Exception as error:
+        made.close()
+        raise ConnectionLost(f"the connection from connect_with cannot be used: {error}") from None
+    return made
+
+
+def connect_as_written(url: str) -> DriverSession:
     """Connect to ``url`` in autocommit mode, using the first synchronous driver that is installed.
 
     Raises ConfigError for an invalid URL or a missing driver, LoginRefused if the login fails, and ConnectionLost if

@@ -195,6 +195,14 @@ class DriverSession(BaseSession):
         """Return whether the connection goes through a pooler, which may switch sessions between transactions."""
         return False
 
+    def take_over(self) -> None:
+        """Give a connection that the application has opened the settings of raftcoord's own connections."""
+        self.connection.commit()  # a rollback would undo a SET ROLE
+        if callable(self.connection.autocommit):
+            self.connection.autocommit(True)
+        else:
+            self.connection.autocommit = True
+
     def reserve(self) -> None:
         """Dedicate the connection to raftcoord's own queries outside branches.
 

@@ -21,7 +21,7 @@ def can_log_in(resource: ResourceConfig) -> bool:
     try:
         database = resource.database()
         if database.place.has_login and database.synchronous_driver() is not None:
-            drivers.connect(resource.url()).close()
+            drivers.connect_as_written(resource.url()).close()  # the resolver process has no login function
     except (ConfigError, ConnectionLost, SqlError):
         return False
     return True

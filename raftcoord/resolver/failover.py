@@ -10,6 +10,7 @@ import contextlib
 import threading
 from collections.abc import Callable
 
+from raftcoord.databases import logins
 from raftcoord.databases.drivers import Connector
 from raftcoord.databases.programs import ConnectionLost, PrimaryTimeline, SqlError
 from raftcoord.databases.session import DriverSession
@@ -65,7 +66,11 @@ class FailoverDetector:
     def _probe_hosts(self) -> None:
         if self._timeline is None:
             return
-        connector = Connector(self._url)
+        try:
+            url = logins.fetch(self._url)
+        except RaftcoordError:  # the open session still works, and the next probe tries again
+            return
+        connector = Connector(url if isinstance(url, str) else self._url)
         for host in connector.hosts:
             if host.name == self._host.name:
                 continue

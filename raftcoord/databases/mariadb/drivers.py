@@ -167,6 +167,10 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     def _open_connection(cls, given: dict[str, Any], tls: TlsOptions | None) -> Any:
         """Open a driver connection. ``given`` contains the arguments common to all drivers."""
 
+    def take_over(self) -> None:
+        super().take_over()
+        self.execute(Statement(_SET_REPEATABLE_READ))
+
     def _check_encryption(self, tls: TlsOptions) -> None:
         """Raise ConnectionLost if the URL requires TLS but the connection is not encrypted.
 

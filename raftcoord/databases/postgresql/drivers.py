@@ -19,6 +19,7 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, Final, Self
 
+from raftcoord.databases import logins
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.options import Options
 from raftcoord.databases.postgresql import DATABASE
@@ -533,8 +534,8 @@ class Psycopg2Session(_PostgreSqlSyncSession):
             made.autocommit = True
         except psycopg2.ProgrammingError:
             raise ConfigError(INVALID_URL_MESSAGE) from None
-        except psycopg2.Error as error:
-            raise _translate_error(error, error.pgcode) from None
+        except psycopg2.Error as error:  # psycopg2 does not distinguish a refused login from an outage
+            raise ConnectionLost(f"{_translate_error(error, None)} ({logins.ADVICE})") from None
         return cls(made)
 
     def discard_notifications(self) -> None:

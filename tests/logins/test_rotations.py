@@ -1,0 +1,125 @@
+"""raftcoord's own connections follow a password that changes, and never show it."""
+
+from __future__ import annotations
+
+import secrets
+import subprocess
+import sys
+import traceback
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftcoord
+from raftcoord.databases import drivers
+from raftcoord.databases.programs import LoginRefused, Statement
+from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.processes.logins import can_log_in
+from tests.logins.accounts import SECRET, Account, open_account
+from tests.support.paths import program_environment
+
+
+@pytest.fixture
+def account(request: pytest.FixtureRequest) -> Iterator[Account]:
+    server = request.getfixturevalue(f"own_{getattr(request, 'param', 'postgresql')}")
+    with open_account(server.create_database(f"logins_{secrets.token_hex(4)}")) as made:
+        yield made
+
+
+@pytest.mark.slow("runs a shop in another process")
+@pytest.mark.parametrize(
+    ("server", "count"),
+    [
+        ("postgresql", 18),
+        *(
+            pytest.param(name, 300, marks=[pytest.mark.nightly, pytest.mark.cluster])
+            for name in ("postgresql", "mariadb")
+        ),
+    ],
+)
+@pytest.mark.parametrize("framework", ["django", "flask", "fastapi"])
+def test_orders_and_refunds_match_after_two_rotations(
+    request: pytest.FixtureRequest, tmp_path: Path, framework: str, server: str, count: int
+) -> None:
+    url = request.getfixturevalue(f"own_{server}").create_database(f"rotations_{framework}_{count}")
+    command = [sys.executable, "-m", "tests.logins.shops", framework, url, str(count)]
+    environment = program_environment() | {"RAFTCOORD_URL": "none"}
+    if server == "mariadb":
+        environment["RAFTCOORD_URL"] = f"raftcoord://{request.getfixturevalue('config').nodes[0].client}"
+    done = subprocess.run(
+        command, cwd=tmp_path, env=environment, capture_output=True, text=True, timeout=300, check=False
+    )
+    assert done.returncode == 0, done.stderr[-3000:]
+    assert SECRET not in done.stdout + done.stderr
+    assert not list(tmp_path.iterdir())
+    print(framework, done.stdout)
+
+
+@pytest.mark.parametrize(
+    ("account", "driver"),
+    [
+        *(("postgresql", name) for name in ("psycopg", "psycopg2", "pg8000.dbapi")),
+        *(
+            pytest.param("mariadb", name, marks=pytest.mark.nightly)
+            for name in ("pymysql", "MySQLdb", "mariadb", "mysql.connector")
+        ),
+    ],
+    indirect=["account"],
+)
+def test_function_can_return_connection(account: Account, driver: str) -> None:
+    module = pytest.importorskip(driver)
+    place = {
+        "host": "127.0.0.1",
+        "port": account.parts.port,
+        "dbname" if driver == "psycopg" else "database": account.parts.path[1:],
+    }
+    extra = {"use_pure": True} if driver == "mysql.connector" else {}
+    raftcoord.connect_with(
+        account.url, lambda: module.connect(user=account.user, password=account.password, **place, **extra)
+    )
+    outdated = account.current_url()
+    for sql in ("CREATE TABLE notes (id int)", "INSERT INTO notes VALUES (1)"):
+        account.rotate()
+        with closing(drivers.connect(outdated)) as session:
+            session.execute(Statement(sql))
+    assert len(account.sql("SELECT * FROM notes")) == 1
+
+
+def test_refused_login_names_remedies_that_work(account: Account, tmp_path: Path) -> None:
+    with pytest.raises(LoginRefused, match=r"raftcoord\.connect_with.*passfile"):
+        drivers.connect(account.url)
+    raftcoord.connect_with(account.url, account.current_url)
+    (file := tmp_path / "pgpass").touch(0o600)
+    for _ in range(2):
+        account.rotate()
+        file.write_text(f"*:*:*:{account.user}:" + account.password.replace(":", r"\:"))
+        drivers.connect_as_written(f"{account.url}?passfile={file}").close()
+        drivers.connect(account.url).close()
+    assert not can_log_in(ResourceConfig.from_url("shop", account.url)), "a resolver process has no function"
+
+
+def test_errors_do_not_show_password(account: Account) -> None:
+    mistakes: list[tuple[Any, type[Exception]]] = [
+        (lambda: int(account.password), raftcoord.ConnectionLost),
+        (lambda: account.password, raftcoord.ConfigError),
+        (lambda: {"password": account.password}, raftcoord.ConfigError),
+        (lambda: account.url.replace("@", f":{SECRET}/x@"), raftcoord.ConfigError),
+        (lambda: account.url.replace("@", f":x@{SECRET}@"), LoginRefused),
+    ]
+    for function, error in mistakes:
+        raftcoord.connect_with(account.url, function)
+        with pytest.raises(error, match="connect_with") as raised:
+            drivers.connect(account.url)
+        assert SECRET not in "".join(traceback.format_exception(raised.value))
+
+
+def test_unusable_declaration_is_refused() -> None:
+    async def fetch() -> None: ...
+
+    with pytest.raises(raftcoord.LocalProtocolError, match="synchronous function"):
+        raftcoord.connect_with("postgresql://127.0.0.1/shop", fetch)
+    with pytest.raises(raftcoord.ConfigError, match="no login"):
+        raftcoord.connect_with("sqlite:///shop.db", str)

@@ -1,0 +1,50 @@
+"""In Django, raftcoord's own connections get their login from the backend."""
+
+from __future__ import annotations
+
+import threading
+from contextlib import closing
+
+import pytest
+
+from raftcoord.databases import drivers
+from raftcoord.tools.database_servers import DatabaseServer
+from tests.logins.accounts import open_account
+from tests.logins.shops import set_up_django
+from tests.releases.pairs import Pair
+
+
+def connect_after_rotation(url: str) -> str:
+    with open_account(url) as account:
+        set_up_django(account, lambda: {"password": account.password}, account.password)
+        from raftcoord.django import conf
+
+        own_url = conf.load().url("default")
+        account.rotate()
+        with closing(drivers.connect(own_url)):
+            return "connected"
+
+
+def connect_with_tenant_backend(url: str) -> str:
+    """The backend's login belongs to the current request, and then to another database."""
+    with open_account(url) as account:
+        request, other = threading.local(), dict[str, str]()
+        request.login = {"user": "tenant", "password": "other"}
+        set_up_django(account, lambda: other or request.login, account.password)
+        from raftcoord.django import conf
+
+        drivers.connect(conf.load().url("default")).close()
+        other.update(request.login, dbname="tenant")
+        with closing(drivers.connect(conf.load().url("default"))):
+            return "connected"
+
+
+@pytest.mark.slow("starts Django on two releases")
+def test_backend_supplies_current_password(pair: Pair, own_postgresql: DatabaseServer) -> None:
+    pair.changed(connect_after_rotation, own_postgresql, before="raises LoginRefused", now="connected")
+    pair.same(connect_with_tenant_backend, own_postgresql, result="connected")
+
+
+@pytest.mark.nightly
+def test_mysql_backend_supplies_current_password(pair: Pair, own_mariadb: DatabaseServer) -> None:
+    pair.changed(connect_after_rotation, own_mariadb, before="raises LoginRefused", now="connected")
