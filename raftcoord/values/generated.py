@@ -16,13 +16,14 @@ import logging
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from datetime import date
+from hashlib import blake2b
 from pathlib import PurePath
 from typing import Any, Final
 from zlib import crc32
 
 from raftcoord._internal.log_once import warn_once
 from raftcoord.types import Payload
-from raftcoord.values.snapshots import DoesNotFit, Restorer, SnapshotEncoder
+from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, Restorer, SnapshotEncoder
 
 _log: Final = logging.getLogger("raftcoord.values")
 _STATE_BYTES_MAX: Final = 1 << 16
@@ -32,28 +33,31 @@ _ALWAYS_STORED: Final = (str, bytes, int, float, date, PurePath)
 
 def fill_placeholders(kind: type, omitted: list[tuple[Any, list[Any]]], validate: Callable[[], Any]) -> None:
     """Put a state or a checksum into the placeholders of the ``omitted`` values of a payload of class ``kind``."""
-    twins, twin_encoder = _find_omitted(validate), _StateEncoder()
+    twins, hasher = _find_omitted(validate), _StateHasher()
     same = {id(each) for each in twins}
-    omitted = [each for each in omitted if id(each[0]) not in same or _has_equality(each[0])]
-    repeated = {repr(twin_encoder.describe(each)) for each in twins} if omitted else set()
-    for value, placeholder in omitted:
-        if (state := _StateEncoder().describe(value)) is None:
-            if not _is_among(value, twins):
-                _warn(kind, value)
-        elif isinstance(value, _ALWAYS_STORED):
+    if all(id(value) in same and not _has_equality(value) for value, _ in omitted):
+        return
+    repeated, shared = {hasher.describe(each) for each in twins}, set(hasher.seen)
+    for position, (value, placeholder) in enumerate(omitted):
+        if id(value) in same and not _has_equality(value):
+            continue
+        # An equal value with another state is not generated. It may be a row, whose copy would become outdated.
+        digest, is_equal = hasher.describe(value), _equals_twin(value, twins, position)
+        is_immutable = isinstance(value, _ALWAYS_STORED)
+        if digest and not is_immutable and (is_equal or digest in repeated):
+            placeholder[:] = "checksum", hasher.checksum(value)
+        elif digest and (state := _StateEncoder(() if is_immutable else shared).describe(value)):
             placeholder[:] = "generated", state
-        elif repr(state) in repeated:
-            placeholder[:] = "checksum", _checksum(value)
-        else:
-            placeholder[:] = "generated", _StateEncoder(twin_encoder.seen).describe(value)
+        elif not is_equal:
+            _warn(kind, value)
 
 
 def warn_if_generated(payload: object, validate: Callable[[], Any]) -> None:
     """Warn about the generated values of a payload that an earlier release stored without them."""
     if values := _find_omitted(lambda: payload):
         twins = _find_omitted(validate)
-        for value in values:
-            if not _is_among(value, twins):
+        for position, value in enumerate(values):
+            if not _equals_twin(value, twins, position):
                 _warn(type(payload), value)
 
 
@@ -63,15 +67,16 @@ class PayloadRestorer(Restorer):
     def __init__(self, kind: type) -> None:
         super().__init__()
         self._kind = kind
+        self._hasher = _StateHasher()
 
     def restore(self, snapshot: Payload, fallback: Callable[[], Any] | None) -> Any:
         match snapshot:
             case ["checksum", checksum] if fallback:
-                if _checksum(fresh := fallback()) != checksum:
+                if self._hasher.checksum(fresh := fallback()) != checksum:
                     _warn(self._kind, fresh)
                 return fresh
             case ["generated", state] if fallback:
-                if _StateEncoder().describe(fresh := fallback()) != state:
+                if not isinstance(fresh := fallback(), _ALWAYS_STORED) or _StateEncoder().describe(fresh) != state:
                     with suppress(Exception):  # the class may have changed, and the program may not need the value
                         return self.restore(state, fallback)
                     _warn(self._kind, fresh)
@@ -117,6 +122,27 @@ class _StateEncoder(SnapshotEncoder):
         raise TypeError("the value contains itself")
 
 
+class _StateHasher(_StateEncoder):
+    """Encodes each object as a hash of its state. An object that many values refer to is read only once."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._known: dict[int, tuple[object, bytes | None]] = {}
+
+    def checksum(self, value: object) -> int:
+        return crc32(ascii(self.describe(value)).encode())
+
+    def encode(self, value: Any) -> Payload:
+        if type(value) in EXACT_LEAVES:
+            return super().encode(value)
+        if id(value) not in self._known:
+            self._known[id(value)] = value, None  # storing the value prevents reuse of its id
+            self._known[id(value)] = value, blake2b(ascii(super().encode(value)).encode(), digest_size=16).digest()
+        if (digest := self._known[id(value)][1]) is None:
+            raise TypeError("the value cannot be stored")
+        return digest
+
+
 def _reduce(value: object) -> list[Any]:
     """Return the function that recreates ``value``, its arguments, and the value's state and items."""
     kind = type(value)
@@ -138,14 +164,10 @@ def _has_equality(value: object) -> bool:
     return type(value).__eq__ is not object.__eq__
 
 
-def _is_among(value: object, others: list[Any]) -> bool:
+def _equals_twin(value: object, twins: list[Any], position: int) -> bool:
     with suppress(Exception):  # comparing arrays or cyclic values fails
-        return value in others
+        return value is twins[position] or bool(value == twins[position])
     return False
-
-
-def _checksum(value: object) -> int:
-    return crc32(ascii(_StateEncoder().describe(value)).encode())
 
 
 def _warn(kind: type, value: object) -> None:

@@ -86,3 +86,29 @@ def test_different_value_is_reported(values: list[Any], caplog: pytest.LogCaptur
     assert both_phases(lambda: next(remaining))[1] is values[2]
     (message,) = caplog.messages
     assert "Holder in the payload Order" in message
+
+
+def test_row_that_validation_loads_is_current() -> None:
+    class Row(Holder):
+        def __eq__(self, other: object) -> bool:
+            return isinstance(other, Row) and self.values[0] == other.values[0]
+
+        def __hash__(self) -> int:
+            return hash(self.values[0])
+
+    balances = iter([10, 20, 30])
+    assert both_phases(lambda: Row("key", next(balances)))[1].values == ["key", 30]
+
+
+def test_object_that_all_lines_share_is_read_once_per_phase(caplog: pytest.LogCaptureFixture) -> None:
+    reads = []
+
+    class Catalog:
+        def __reduce__(self) -> Any:
+            reads.append(self)
+            return Catalog, ()
+
+    catalog = Catalog()
+    first, second, _ = both_phases(lambda: [Holder(key, catalog) for key in (1, 2, uuid4(), uuid4())])
+    assert [each.values for each in first] == [each.values for each in second]
+    assert (len(reads), caplog.messages) == (2, [])
