@@ -1,8 +1,8 @@
 """Closes a participant's PostgreSQL tables to roles that received them through default privileges.
 
 The tables stay in the default schema, where every release looks for them. Some providers serve that schema over HTTP,
-through roles that cannot log in. Such roles lose their privileges on new tables. A role that a login uses may run
-another instance or a backup, so it only causes a warning.
+through a login that switches to roles that cannot log in. Such roles lose their privileges on new tables. Any other
+role may run another instance or a backup, even if its logins are created later, so it only causes a warning.
 """
 
 from __future__ import annotations
@@ -19,11 +19,15 @@ _GRANTS: Final = """FROM pg_class c, aclexplode(relacl) a WHERE a.grantee <> rel
     AND c.oid IN (to_regclass('raftcoord_branches'), to_regclass('raftcoord_participants'))"""
 _HAS_NO_LOGIN: Final = """a.grantee <> 0 AND NOT EXISTS (SELECT FROM pg_roles r WHERE rolcanlogin
     AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
+_IS_GATEWAY_ROLE: Final = f"""{_HAS_NO_LOGIN} AND EXISTS (SELECT FROM pg_roles r WHERE rolcanlogin
+    AND pg_has_role(r.oid, a.grantee, 'MEMBER') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))
+    AND NOT EXISTS (SELECT FROM pg_db_role_setting, pg_roles r WHERE 'role=' || rolname = ANY (setconfig)
+    AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
 _REVOKE: Final = """'REVOKE ALL ON ' || string_agg(DISTINCT relnamespace::regnamespace::text || '.' || relname, ', ')
     || ' FROM ' || string_agg(DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END, ', ')"""
 
 CLOSE_NEW_TABLES: Final = (
-    f"DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'SELECT') {_GRANTS} AND {_HAS_NO_LOGIN}); END $$"
+    f"DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'SELECT') {_GRANTS} AND {_IS_GATEWAY_ROLE}); END $$"
 )
 
 _FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
@@ -31,6 +35,15 @@ _FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
     AND (a.grantee = 0 OR {_HAS_NO_LOGIN} OR a.grantee IN (SELECT (aclexplode(defaclacl)).grantee FROM pg_default_acl
         WHERE defaclrole = relowner AND defaclobjtype = 'r' AND defaclnamespace IN (0, relnamespace)))"""
 """Skips the roles that give this session its access, and logins that were granted the tables explicitly."""
+
+
+def describe_missing_grant(session: DriverSession) -> str:
+    """Return the advice for a role that may not read the tables."""
+    ((role,),) = execute(session, "SELECT quote_ident(current_user)", reads=True).rows
+    return (
+        "to let this role read and change the stored payloads of all participants, run this as the tables' owner: "
+        f"GRANT SELECT, INSERT, UPDATE, DELETE ON raftcoord_branches, raftcoord_participants TO {role}"
+    )
 
 
 def warn_if_open(session: DriverSession) -> None:

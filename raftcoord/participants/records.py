@@ -69,6 +69,7 @@ _SYNCHRONOUS_COMMIT: Final = (
     "SELECT set_config('synchronous_commit', 'on', true) "
     "WHERE current_setting('synchronous_commit') IN ('off', 'local')"
 )
+_PERMISSION_DENIED: Final = "42501"
 _UNDEFINED_TABLE: Final = "42P01"
 _NOT_IN_TRANSACTION: Final = ("25001", "2D000")
 """PostgreSQL's errors for statements that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY."""
@@ -242,7 +243,13 @@ class Records:
         except SqlError as error:
             known = None
             tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
-            write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
+            try:
+                write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
+                self.read_state(session)
+            except SqlError:
+                if error.code == _PERMISSION_DENIED:
+                    raise StorageError(f"{error}; {grants.describe_missing_grant(session)}") from None
+                raise
         if session.database.name == "postgresql":
             grants.warn_if_open(session)
         if known is None:

@@ -8,6 +8,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
+from raftcoord.errors import StorageError
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import TxId
@@ -57,6 +58,28 @@ def test_new_tables_are_closed_and_advice_closes_old_ones(
         connection.execute(message[message.index("REVOKE") :])
         assert not bank.sql(granted)
         seats.commit(txid)
+
+
+def test_second_roles_keep_access_or_get_advice(bank: PostgreSqlBank) -> None:
+    later, preset, chosen = (f"role_{uuid4().hex}" for _ in range(3))
+    for role in later, preset, chosen:
+        bank.sql(f"CREATE ROLE {role}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
+    for role in preset, chosen:
+        bank.sql(f"CREATE ROLE {role}_login LOGIN NOINHERIT IN ROLE {role}")
+    bank.sql(f"ALTER ROLE {preset}_login SET role = {preset}")
+    Seats("seats", bank.url).close()
+    bank.sql(f"CREATE ROLE {later}_login LOGIN IN ROLE {later}")
+
+    urls = [bank.url.replace("postgres@", f"{role}_login@") for role in (later, preset, chosen)]
+    urls[2] += f"?options=-crole%3D{chosen}"
+    with pytest.raises(StorageError, match="GRANT") as raised:
+        Seats("seats", urls[2])
+    bank.sql(str(raised.value).partition("owner: ")[2])
+    for url in urls:
+        with closing(Seats("seats", url)) as seats:
+            txid = TxId.new()
+            assert seats.prepare(txid, {})
+            seats.commit(txid)
 
 
 def test_settings_do_not_leak_through_pooler(bank: PostgreSqlBank, postgresql: DatabaseServer) -> None:

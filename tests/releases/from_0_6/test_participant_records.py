@@ -48,6 +48,7 @@ def sell_with_default_grants(url: str, login: str) -> list[Any]:
     role = f"role_{uuid4().hex}"
     with psycopg.connect(url, autocommit=True) as admin:
         admin.execute(f"CREATE ROLE {role} {login}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
+        admin.execute(f"CREATE ROLE {role}_gateway LOGIN NOINHERIT IN ROLE {role}")
         kept = sell(url)
         if login:
             return sell(url.replace("postgres@", f"{role}@"))[:1]
