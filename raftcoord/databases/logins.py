@@ -15,6 +15,7 @@ from contextvars import Context
 from functools import lru_cache
 from typing import Any, Final
 
+from raftcoord import limits
 from raftcoord._internal.urls import Url
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
@@ -85,7 +86,13 @@ def _call_outside_request(function: Callable[[], Any]) -> Any:
         threading.Thread(target=call, name="raftcoord login", daemon=True).start()
     except RuntimeError:  # Python is exiting, but the last jobs still need connections
         call()
-    return result.result()
+    try:
+        return result.result(seconds := limits.RESOURCE_ANSWER_MS / 1000)
+    except TimeoutError:
+        raise ConnectionLost(
+            f"the login function (connect_with or get_connection_params) did not return within {seconds:g} s. It runs "
+            "in another thread, so it must not import a module that is still creating the client"
+        ) from None
 
 
 @lru_cache(maxsize=256)

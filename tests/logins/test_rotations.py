@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import subprocess
 import sys
+import threading
 import traceback
 from collections.abc import Iterator
 from contextlib import closing
@@ -14,6 +15,7 @@ from typing import Any
 import pytest
 
 import raftcoord
+from raftcoord import limits
 from raftcoord.databases import drivers
 from raftcoord.databases.programs import LoginRefused, Statement
 from raftcoord.databases.resource_config import ResourceConfig
@@ -114,6 +116,17 @@ def test_errors_do_not_show_password(account: Account) -> None:
         with pytest.raises(error, match="connect_with") as raised:
             drivers.connect(account.url)
         assert SECRET not in "".join(traceback.format_exception(raised.value))
+
+
+def test_function_that_hangs_counts_as_outage(account: Account, monkeypatch: pytest.MonkeyPatch) -> None:
+    answered = threading.Event()
+    raftcoord.connect_with(account.url, lambda: answered.wait(10) and account.current_url())
+    with monkeypatch.context() as patch:
+        patch.setattr(limits, "RESOURCE_ANSWER_MS", 50)
+        with pytest.raises(raftcoord.ConnectionLost, match="did not return"):
+            drivers.connect(account.url)
+    answered.set()
+    drivers.connect(account.url).close()
 
 
 def test_unusable_declaration_is_refused() -> None:

@@ -8,6 +8,7 @@ from contextlib import closing
 import pytest
 
 from raftcoord.databases import drivers
+from raftcoord.databases.session import execute
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.logins.accounts import open_account
 from tests.logins.shops import set_up_django
@@ -37,6 +38,28 @@ def connect_with_tenant_backend(url: str) -> str:
         other.update(request.login, dbname="tenant")
         with closing(drivers.connect(conf.load().url("default"))):
             return "connected"
+
+
+def connect_with_two_users(url: str, names: list[str]) -> list[str]:
+    """The backend returns each of the named users in turn. Return the users of raftcoord's connections."""
+    with open_account(url) as account, open_account(url) as other:
+        accounts, login, used = {"written": account, "other": other}, dict[str, str](), []
+        set_up_django(account, lambda: login, account.password)
+        from raftcoord.django import conf
+
+        for name in names:
+            login.update(user=accounts[name].user, password=accounts[name].password)
+            with closing(drivers.connect(conf.load().url("default"))) as session:
+                ((user,),) = execute(session, "SELECT current_user", reads=True).rows
+            used.append("written" if user == account.user else "other")
+        return used
+
+
+@pytest.mark.slow("starts Django on two releases")
+def test_only_a_rotation_replaces_the_written_user(pair: Pair, own_postgresql: DatabaseServer) -> None:
+    pair.same(connect_with_two_users, own_postgresql, ["other"], result=["written"])
+    rotation = ["written", "other"]
+    pair.changed(connect_with_two_users, own_postgresql, rotation, before=["written", "written"], now=rotation)
 
 
 @pytest.mark.slow("starts Django on two releases")
