@@ -7,6 +7,7 @@ reaches no file or child process.
 from __future__ import annotations
 
 import inspect
+import logging
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -16,13 +17,18 @@ from functools import lru_cache
 from typing import Any, Final
 
 from raftcoord import limits
+from raftcoord._internal.log_once import warn_once
 from raftcoord._internal.urls import Url
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.resource_config import ResourceConfig
 from raftcoord.errors import ConfigError, LocalProtocolError
 
-ADVICE: Final = "if the password changes, use raftcoord.connect_with, or PostgreSQL's URL option passfile"
+ADVICE: Final = (
+    "if the password changes, use raftcoord.connect_with with exactly this URL, or PostgreSQL's URL option passfile, "
+    "which also works in separate processes"
+)
 
+_log: Final = logging.getLogger("raftcoord.databases")
 _declared: Final[dict[object, Callable[[], Any]]] = {}
 _defaults: Final[dict[object, Callable[[], str]]] = {}
 
@@ -51,6 +57,24 @@ def set_default(url: str, function: Callable[[], str]) -> None:
     """Register a framework's function for ``url``. One from ``connect_with`` takes precedence."""
     with suppress(ConfigError):  # the code that uses the URL reports it
         _defaults[_identify(url)] = function
+
+
+def is_declared(url: str) -> bool:
+    """Return whether ``connect_with`` was called for ``url``."""
+    with suppress(ConfigError):
+        return bool(_declared) and _identify(url) in _declared
+    return False
+
+
+def warn_of_local_resolver(name: str, url: str) -> None:
+    """Warn that a local node's resolver lacks the login function of ``url``, unless it has a password file."""
+    if "passfile" not in _parse(url).database().place.split(url)[1]:
+        warn_once(
+            _log,
+            f"the local node's resolver cannot fetch the current login of {name!r}. Once the password changes, a crash "
+            "can leave transactions prepared, with their rows locked and their steps not undone. Use PostgreSQL's "
+            "option passfile instead of a password, or give raftcoord a login that does not change",
+        )
 
 
 def fetch(url: str) -> Any:

@@ -129,6 +129,18 @@ def test_function_that_hangs_counts_as_outage(account: Account, monkeypatch: pyt
     drivers.connect(account.url).close()
 
 
+@pytest.mark.slow("starts a local node")
+def test_local_node_warns_that_resolver_lacks_function(
+    account: Account, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    raftcoord.connect_with(account.url, account.current_url)
+    try:
+        raftcoord.Client.local(tmp_path, {"shop": account.current_url()}).close()
+    finally:
+        subprocess.run([Path(sys.executable).with_name("raftcoord"), "down", "-c", tmp_path], check=True, timeout=60)
+    assert "cannot fetch the current login of 'shop'" in caplog.text
+
+
 def test_unusable_declaration_is_refused() -> None:
     async def fetch() -> None: ...
 
