@@ -42,6 +42,7 @@ LISTED = {
     **dict.fromkeys(("trace_callback", "list_tables"), "SQLite: raftcoord's statements and tables"),
     **dict.fromkeys(("total_changes_across_blocks", "total_changes_after_failure"), "SQLite: total_changes"),
     **dict.fromkeys(("wrapper_class", "rowcount_before_fetch", "pragmas_in_block"), "SQLite: the wrapper"),
+    "earlier_changes": "SQLite: changes() of an earlier transaction",
 }
 _TWO_PHASE = {"second", "service"}
 
@@ -60,6 +61,9 @@ def check_listed(name: str, driver: Driver, extras: Collection[str], plain: Obse
         assert set(ours.result) > set(plain.result)
     elif name == "list_tables":
         assert "raftcoord_touched" in ours.result  # the plain run also sees it, once a block has used the file
+    elif name == "earlier_changes":
+        assert plain.result == [(10_001,)]
+        assert ours.result in ([(10_000,)], [(100,)])  # in the connection's first block, and in its second
     elif name == "total_changes_across_blocks":
         assert ours.result > plain.result or ours.result == plain.result == 0  # zero in a connection's first block
     else:
@@ -661,6 +665,15 @@ async def trace_callback(db: Db) -> Any:
 async def list_tables(db: Db) -> Any:
     await db.extra()
     return [name for (name,) in await db.rows("SELECT name FROM sqlite_master WHERE type = 'table'")]
+
+
+@program(
+    "CREATE TABLE x_bulk (n)",
+    "INSERT INTO x_bulk WITH bulk(n) AS (SELECT 1 UNION ALL SELECT n FROM bulk LIMIT 10001) SELECT n FROM bulk",
+)
+async def earlier_changes(db: Db) -> Any:
+    await db.extra()
+    return await db.rows("SELECT changes()")
 
 
 @program()

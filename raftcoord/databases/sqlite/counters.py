@@ -16,7 +16,9 @@ from typing import Any, Final
 from raftcoord.errors import LocalProtocolError
 
 _EARLIER_CHANGES_MAX: Final = 10_000
-"""The limit on an earlier transaction's ``changes()``. Each later block writes that many rows to restore it."""
+"""The limit on an earlier transaction's ``changes()``, for a statement that reads it."""
+_CARRIED_CHANGES_MAX: Final = 100
+"""The limit after a block that only reads. Each such block writes that many rows to restore the value."""
 _COUNTER_PATTERN: Final = re.compile(r"\b(total_)?changes\W*\(\W*\)", re.IGNORECASE)
 _WRITE_ROWS: Final = (
     "WITH RECURSIVE raftcoord_rest(n) AS "
@@ -55,6 +57,7 @@ class Counters:
         """The real counters after raftcoord's last write. If they have changed, the application has written since."""
         self._hidden = self._left[0], min(self._left[1], _EARLIER_CHANGES_MAX)
         """The application's ``last_insert_rowid()`` and ``changes()`` before that write."""
+        self._has_application_written = False
         self._overrides_total = False
         self.is_open = True
         """Whether the application is still working in the branch."""
@@ -83,11 +86,14 @@ class Counters:
             if total:
                 self._override_total()
             elif (wanted := self._read()) != self._read_real()[:2]:
-                self._write_rows(*wanted)
+                with self.hide_write():
+                    self._write_rows(*wanted)
 
     def restore_at_end(self) -> None:
         """Restore the counters just before raftcoord ends a transaction. This may stop the recording."""
         rowid, changes = self._read()
+        if not self._has_application_written:
+            changes = min(changes, _CARRIED_CHANGES_MAX)
         if (rowid, changes) == self._read_real()[:2]:
             return
         with self.hide_write():
@@ -100,6 +106,7 @@ class Counters:
     def _read(self) -> tuple[int, int]:
         """Return the application's ``last_insert_rowid()`` and ``changes()``."""
         real = self._read_real()
+        self._has_application_written |= real != self._left
         return self._hidden if real == self._left else real[:2]
 
     def _read_real(self) -> tuple[int, int, int]:
