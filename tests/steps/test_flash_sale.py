@@ -1,0 +1,71 @@
+"""The code of docs/guides/flash-sale.md, with concurrent buyers and kill -9. flash_sale.py has the checks."""
+
+from __future__ import annotations
+
+import itertools
+import secrets
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.django.example import entry
+from tests.support.pages import block
+from tests.support.paths import program_environment
+
+PAIRWISE = {
+    ("units", "django", "postgresql"),
+    ("units", "sqlalchemy", "mysql"),
+    ("holds", "django", "mysql"),
+    ("holds", "sqlalchemy", "postgresql"),
+}
+CASES = [
+    pytest.param(*case, marks=() if case in PAIRWISE else pytest.mark.nightly)
+    for case in itertools.product(("units", "holds"), ("django", "sqlalchemy"), ("postgresql", "mysql"))
+]
+ORDER = {
+    "django": """
+class Order(models.Model):
+    item = models.IntegerField()
+    charge = models.TextField()
+""",
+    "sqlalchemy": """
+from sqlalchemy import Text
+
+class Order(Base):
+    __tablename__ = "orders"
+    id: Mapped[int] = mapped_column(primary_key=True)
+    item: Mapped[int]
+    charge: Mapped[str] = mapped_column(Text)
+""",
+}
+
+
+@pytest.mark.slow("a process is killed at each point")
+@pytest.mark.parametrize(("recipe", "framework", "database"), CASES)
+def test_each_unit_is_sold_and_paid_once(
+    request: pytest.FixtureRequest, tmp_path: Path, recipe: str, framework: str, database: str
+) -> None:
+    server = request.getfixturevalue(database)
+    url = server.create_database(name := f"sale_{secrets.token_hex(4)}")
+    cluster = "none"
+    if database == "mysql":
+        request.getfixturevalue("client")  # waits for a leader
+        cluster = f"raftcoord://{request.getfixturevalue('config').nodes[0].client}"
+    databases = {"default": entry(server, name) | {"ATOMIC_REQUESTS": True}}
+    alias = block("python django alias for holds") if recipe == "holds" else ""
+    engine_url = url.replace(":", "+pymysql:" if database == "mysql" else "+psycopg:", 1)
+    (tmp_path / "shop").mkdir()
+    for path, code in {
+        "payments.py": "from __main__ import charge",
+        "databases.py": f"DATABASES = {databases!r}\n{alias}",
+        "db.py": f"from sqlalchemy.orm import declarative_base\nBase, URL = declarative_base(), {engine_url!r}",
+        "shop/__init__.py": "",
+        "shop/models.py": block(f"python {framework} {recipe}") + ORDER[framework],
+        "shop/views.py": block("python django sale"),
+    }.items():
+        (tmp_path / path).write_text(code)
+    command = [sys.executable, "-m", "tests.steps.flash_sale", recipe, framework, url]
+    environment = program_environment() | {"RAFTCOORD_URL": cluster}
+    subprocess.run(command, cwd=tmp_path, env=environment, timeout=180, check=True)
