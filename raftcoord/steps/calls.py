@@ -45,6 +45,7 @@ class StepCalls:
         self._request = home.request
         self._txid = str(coordinator.internal_txid)
         self._has_read = False
+        """Whether the steps of earlier attempts are loaded, or there are none."""
         self._order = StepOrder(home.claims, home.request.known, home.request.open_steps)
 
     async def run(self, step: Step[..., Any], args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> Any:
@@ -56,9 +57,12 @@ class StepCalls:
                 self._check_can_commit()
                 store = await self._set_up_for_step()
                 await self._home.check_context(self._home.branch, store.steps, call.context)
-                claim, intent = await self._claim_reusable_intent(store, call) or await self._create_intent(
-                    store, call, operation.follows
-                )
+                while not (
+                    chosen := await self._claim_reusable_intent(store, call)
+                    or await self._create_intent(store, call, operation.follows)
+                ):
+                    await self._load_earlier_steps(store)
+                claim, intent = chosen
             try:
                 began = monotonic()
                 if intent.result is not None:
@@ -97,29 +101,34 @@ class StepCalls:
         """Prepare the transaction for a step, and return the home Store.
 
         This checks the step limit, sets up the home branch and the idle timeouts, and loads the steps of earlier
-        attempts on first use.
+        attempts on first use. If there are probably none, the insert of the first intent checks that instead.
         """
         self._order.count_call()
-        store, request = await self._home.join(), self._request
-        await self._coordinator.check_can_prepare(self._home.branch)
-        await self._coordinator.limit_idle_time()
-        may_have_steps = not self._has_read and (request.has_key or request.open_steps)
-        if may_have_steps and await self._home.call_outside_transaction(store.has_steps, request.id):
-            found, in_doubt = await self._home.call_outside_transaction(
-                restores.load_earlier_steps, store, request.id, set(request.known)
-            )
-            if in_doubt is not None:
-                raise Unavailable(
-                    f"an earlier call of step {in_doubt.name} ({in_doubt.id}) is still in doubt, so it cannot be "
-                    "reused or undone yet. Nothing was called. Try again later, or run `raftcoord job ls` to see the "
-                    "reason"
-                )
-            self._order.last_number = max((each.number for each in found), default=0)
-            self._order.earlier = {each.id: each for each in found if each.state in UNFINISHED or is_held_undo(each)}
-            request.open_steps.update(self._order.earlier)
-        self._has_read = True
+        store, request, coordinator = await self._home.join(), self._request, self._coordinator
+        sql = store.database.statements.steps
+        await coordinator.check_can_prepare(self._home.branch)
+        await coordinator.limit_idle_time(but=self._home.branch if sql.idle_limit else None)  # the claim sets it there
+        self._has_read |= not (request.has_key or request.open_steps)
+        if not self._has_read and (request.known or request.open_steps or not sql.insert_first or self._is_late()):
+            await self._load_earlier_steps(store)
         self._check_can_commit()  # the wait for the key may have used up the time
         return store
+
+    async def _load_earlier_steps(self, store: Store) -> None:
+        request, order = self._request, self._order
+        found, in_doubt = await self._home.call_outside_transaction(
+            restores.load_earlier_steps, store, request.id, set(request.known)
+        )
+        if in_doubt is not None:
+            raise Unavailable(
+                f"an earlier call of step {in_doubt.name} ({in_doubt.id}) is still in doubt, so it cannot be reused or "
+                "undone yet. Nothing was called. Try again later, or run `raftcoord job ls` to see the reason"
+            )
+        order.last_number = max([order.last_number, *(each.number for each in found)])
+        order.earlier = {each.id: each for each in found if each.state in UNFINISHED or is_held_undo(each)}
+        request.open_steps.update(order.earlier)
+        self._has_read = True
+        self._check_can_commit()
 
     # -- choosing the intent ------------------------------------------------------------------------------------------
 
@@ -164,14 +173,18 @@ class StepCalls:
             store.record_attempt(found.request, found.txid, reason, TxId.parse(found.txid).ms)
         return intent if intent.result is not None or may_repeat(step, store.now_ms() - intent.at_ms) else None
 
-    async def _create_intent(self, store: Store, call: StepCall, follows: int) -> tuple[Claim, Job]:
-        """Undo the steps that a new call supersedes, then store and return the call's claim and intent."""
+    async def _create_intent(self, store: Store, call: StepCall, follows: int) -> tuple[Claim, Job] | None:
+        """Undo the steps that a new call supersedes, then store and return the call's claim and intent.
+
+        Return None, and store no intent, if the request has earlier steps that must be loaded first.
+        """
         step, request, order = call.step, self._request, self._order
         if order.may_supersede(step):
             await self._home.find_removed_claims()
         await self._undo_before_call(store, order.list_undos_before_call(step), step)
         self._check_can_commit()
-        self._check_has_time(store, step)
+        if self._has_read:  # otherwise there may be a result to reuse, which takes no time
+            self._check_has_time(store, step)
         order.last_number += 1
         due_ms = self._compute_undo_due_ms(store)
         intent = self._home.new_job(step, call.stored, call.context, JobState.OPEN)._replace(
@@ -187,9 +200,19 @@ class StepCalls:
         with claim.mark_rolled_back_on_error():
             request.open_steps.add(intent.id)
             request.known[intent.id] = KnownStep(step, unsent_by=self._txid)
-            await self._home.call_outside_transaction(store.steps.insert, intent)
-        order.own[intent.id] = intent
+            if self._has_read:
+                await self._home.call_outside_transaction(store.steps.insert, intent)
+            elif not await self._home.call_outside_transaction(store.steps.insert_first, intent):
+                claim.mark_rolled_back()  # clean-up deletes it
+                request.open_steps.discard(intent.id)
+                del request.known[intent.id]
+                order.last_number -= 1
+                return None
+        order.own[intent.id], self._has_read = intent, True
         return claim, intent
+
+    def _is_late(self) -> bool:
+        return self._coordinator.remaining_s() < self._coordinator.timeout / 2
 
     def _check_has_time(self, store: Store, step: Step[..., Any]) -> None:
         """Abort the transaction if too little time is left for its first step.
@@ -197,11 +220,7 @@ class StepCalls:
         This can happen after a long wait. Aborting before the first step leaves nothing to undo.
         """
         coordinator, left_s = self._coordinator, self._coordinator.remaining_s()
-        if (
-            not self._order.own
-            and left_s < coordinator.timeout / 2
-            and left_s < (least_s := store.durations.min_duration_s(step))
-        ):
+        if not self._order.own and self._is_late() and left_s < (least_s := store.durations.min_duration_s(step)):
             reason = (
                 f"step {step.name} was not called, because it takes about {least_s:.3g} s and only {left_s:.3g} s of "
                 "the timeout were left; try again, or give it more with timeout=..."
@@ -220,6 +239,7 @@ class StepCalls:
         """Undo ``jobs`` before a call of ``step``. Raise Unavailable if a required undo does not finish in time."""
         if not jobs:
             return
+        await self._coordinator.limit_idle_time()  # the undos can precede the first claim
         required = self._order.find_required(jobs, step)
         for job in jobs:
             if job.state is JobState.OPEN:

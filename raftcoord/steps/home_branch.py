@@ -43,7 +43,7 @@ _SEARCH_PATH_INITIAL_CHECKS: Final = 16
 _SEARCH_PATH_CHECK_INTERVAL: Final = 251
 """The number of jobs between two ``search_path`` checks, which are slow.
 
-A connection's first ``_SEARCH_PATH_INITIAL_CHECKS`` jobs are all checked.
+A client's first ``_SEARCH_PATH_INITIAL_CHECKS`` jobs are all checked.
 """
 
 
@@ -162,15 +162,15 @@ class HomeBranch:
                 "a job context cannot be stored until raftcoord's tables are migrated; `raftcoord doctor` shows the "
                 "SQL for the migration. Nothing was called"
             )
-        sql, facts = self._store.database.statements.steps.changed_path, branch.facts
+        sql = self._store.database.statements.steps.changed_path
         if not sql or branch.is_internal or context.may_set_search_path():
             return
 
         def has_changed() -> SqlProgram[bool]:
             return (yield Statement(sql)).touched == 1
 
-        facts.jobs += 1
-        is_sample = facts.jobs <= _SEARCH_PATH_INITIAL_CHECKS or facts.jobs % _SEARCH_PATH_CHECK_INTERVAL == 0
+        count = self._store.job_count = self._store.job_count + 1
+        is_sample = count <= _SEARCH_PATH_INITIAL_CHECKS or count % _SEARCH_PATH_CHECK_INTERVAL == 0
         if is_sample and await self._coordinator.run_in_branch(branch, has_changed()):
             warnings.warn(
                 "a step or task was scheduled on a connection whose search_path was changed. Workers do not inherit "
@@ -216,16 +216,18 @@ class HomeBranch:
     # -- claims -------------------------------------------------------------------------------------------------------
 
     async def claim(self, step_id: str) -> Claim | None:
-        """Claim a step, and return the claim.
+        """Claim a step, set the branch's idle timeout, and return the claim.
 
         Return None if the step is already claimed by an undo, by a committed transaction, or by this transaction.
         """
         claims, older = self._store.table_in_branch(tables.CLAIMS), self.claims.get(step_id)
         row = {"id": step_id, "owner": f"{self._txid}-{len(self._rows)}"}
         if older is not None and older.is_rolled_back:
+            await self._coordinator.limit_idle_time()
             writing = claims.upsert(row, ("id",), {"owner": row["owner"]}, if_equal={"owner": older.owner})
         else:
-            writing = claims.insert_new(row)
+            needs_limit = self._store.database.statements.steps.idle_limit and not self.branch.has_idle_limit
+            writing = claims.insert_new(row, idle_ms=self._coordinator.idle_limit_ms() if needs_limit else 0)
         if not await self._write(self.branch, writing):
             return None
         if older is not None:

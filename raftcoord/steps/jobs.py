@@ -126,6 +126,12 @@ class Jobs:
     def insert(self, job: Job) -> None:
         self._run_sql_program(self.table.insert_new, job.to_row(is_step=self._is_step))
 
+    def insert_first(self, job: Job) -> bool:
+        """Insert the job unless its request has another row. Return whether the job is stored."""
+        row = job.to_row(is_step=self._is_step)
+        # After a lost response, the pool repeats the statement, which then finds the job's own row.
+        return self._run_sql_program(self.table.insert_first, row, job.request.columns()) or bool(self.get(job.id))
+
     def get(self, job_id: str) -> Job | None:
         return next(iter(self.select(self.table.where(id=job_id))), None)
 

@@ -16,7 +16,7 @@ from tests.databases.banks import MariaDbBank, PostgreSqlBank
 from tests.databases.connections import sync_drivers
 from tests.steps.engines import engine_of, sessions_of
 from tests.steps.provider import Provider, charge
-from tests.steps.shop import SPEND, SQLITE, Shop
+from tests.steps.shop import POSTGRESQL, SPEND, SQLITE, Shop
 
 SERVERS = pytest.mark.parametrize("driver", sync_drivers("postgresql", "mariadb"), indirect=True)
 LIMIT_S = {
@@ -105,3 +105,18 @@ def test_step_does_not_disturb_streaming_branch(shop: Shop, provider: Provider, 
 def test_read_only_session_has_no_idle_timeout(shop: Shop, my: MariaDbBank) -> None:
     with sessions_of(shop)(bind=engine_of(my, "stock")) as session:
         assert session.scalar(text("SELECT @@session.wait_timeout = @@global.wait_timeout"))
+
+
+@POSTGRESQL
+def test_idle_timeout_covers_calls_and_undos_after_savepoint_rollback(shop: Shop, provider: Provider) -> None:
+    seen: list[float] = []
+    with shop.client.transaction(timeout=100) as tx:
+        connection = shop.spend(tx)
+        provider.hooks["charge"] = provider.hooks["refund"] = lambda: seen.append(limit_s(connection, "postgresql"))
+        for _ in range(2):  # the second call is reused
+            with suppress(KeyError), tx.savepoint():
+                tx.step(charge, "visa", 1)
+                seen.append(limit_s(connection, "postgresql"))
+                raise KeyError
+        tx.step(charge, "visa", 2)
+    assert [0 < each <= 102 for each in seen] == [True] * 5
