@@ -793,7 +793,7 @@ class AsyncpgSession(AsyncDriverSession):
             known[sql] = await inner._get_statement(
                 _number_placeholders(statement), None, use_cache=False, ignore_custom_codec=True
             )
-        is_utf8 = inner.get_settings().client_encoding == "UTF8"
+        is_utf8 = inner.get_settings().client_encoding in ("UTF8", "'utf-8'")  # PgBouncer repeats asyncpg's spelling
         if not (hasattr(known.get(sql), "mark_unprepared") and _can_encode(statement, is_utf8=is_utf8)):
             return str(await inner._protocol.query(_inline_values(statement).sql, None))
         known[sql].mark_unprepared()  # so that the SQL is sent with each execution
