@@ -40,6 +40,21 @@ class Order(Base):
     charge: Mapped[str] = mapped_column(Text)
 """,
 }
+TWO_UNITS = """
+import functools, sys
+from tests.steps.flash_sale import DjangoShop, SqlalchemyShop, charge
+
+recipe, framework, url = sys.argv[1:]
+shop = DjangoShop() if framework == "django" else SqlalchemyShop(url)
+models, item = shop.models, 200
+caller = sys.modules.get("shop.views", models)
+shop.create([models.Stock(item=item, amount=3)] if recipe == "holds" else [models.Unit(item=item) for _ in range(3)])
+orders = [(2, "declined", False), (2, "visa", True), (2, "visa", False), (1, "visa", True), (1, "visa", False)]
+for number, (count, card, is_sold) in enumerate(orders):
+    caller.take_unit = functools.partial(models.take_unit, count=count)
+    assert shop.buy(item, f"several-{number}", card) == is_sold, number
+shop.client().close()
+"""
 
 
 @pytest.mark.slow("a process is killed at each point")
@@ -66,6 +81,7 @@ def test_each_unit_is_sold_and_paid_once(
         "shop/views.py": block("python django sale"),
     }.items():
         (tmp_path / path).write_text(code)
-    command = [sys.executable, "-m", "tests.steps.flash_sale", recipe, framework, url]
     environment = program_environment() | {"RAFTCOORD_URL": cluster}
-    subprocess.run(command, cwd=tmp_path, env=environment, timeout=180, check=True)
+    for program in (["-m", "tests.steps.flash_sale"], ["-c", TWO_UNITS]):
+        command = [sys.executable, *program, recipe, framework, url]
+        subprocess.run(command, cwd=tmp_path, env=environment, timeout=180, check=True)
