@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import base64
 import copy
+import json
+import re
 import runpy
+import shutil
 import subprocess
 import tempfile
 import tomllib
 from collections.abc import Callable
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -25,6 +29,7 @@ ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 EVERYTHING = ("-f", str(DEPLOY / "shop" / "values.yaml"), "--set", "prometheus.podMonitor=true")
 
 
+@cache
 def render(*options: str) -> dict[str, Any]:
     """Return the chart's objects, keyed by KIND/NAME."""
     skip_without("helm")
@@ -52,23 +57,57 @@ def test_invalid_values_are_refused(value: str) -> None:
     assert subprocess.run(["helm", "template", CHART, "--set", value], capture_output=True, check=False).returncode
 
 
-@pytest.mark.parametrize("options", [["--is-upgrade"], ["--set", "found=false"], ["--set", "backup.existingClaim=a"]])
-def test_only_first_installation_founds(options: list[str]) -> None:
-    assert "Job/raftcoord-found" not in render(*options)
+def pod_specs(objects: dict[str, Any]) -> dict[str, Any]:
+    specs = {name: each.get("spec", {}).get("jobTemplate", each).get("spec", {}) for name, each in objects.items()}
+    return {name: each["template"]["spec"] for name, each in specs.items() if "template" in each}
 
 
-def test_founding_job_expires() -> None:
-    (container,) = render()["Job/raftcoord-found"]["spec"]["template"]["spec"]["containers"]
-    assert "creates no ledger" in output_of(container["command"], EXPIRES="1")
+def render_plan(*options: str) -> Any:
+    return json.loads(pod_specs(render(*options))["Job/raftcoord-prepare"]["containers"][0]["env"][0]["value"])
 
 
-@pytest.mark.parametrize(("files", "founds"), [(["lost+found"], True), (["ledger-20261231T001700Z"], False)])
-def test_founding_job_does_nothing_next_to_backups(files: list[str], founds: bool, tmp_path: Path) -> None:
-    (container,) = render()["Job/raftcoord-found"]["spec"]["template"]["spec"]["containers"]
-    for name in files:
-        (tmp_path / name).touch()
-    script = container["command"][-1].replace("/var/lib/raftcoord-backups", str(tmp_path)).replace("exec ", "echo ")
-    assert ("raftcoord found" in output_of(["sh", "-ec", f"EXPIRES={2**40}\n{script}"])) == founds
+@pytest.mark.parametrize("value", ["found=false", "backup.existingClaim=a", "repair=restore"])
+def test_values_forbid_founding(value: str) -> None:
+    assert render_plan()["found"]
+    assert not render_plan("--is-upgrade", "--set", value)["found"]
+
+
+def test_repeated_installation_has_the_same_objects() -> None:
+    assert render() == render("--is-upgrade")
+
+
+def test_no_pod_mounts_two_claims() -> None:
+    for pod in pod_specs(render("--is-upgrade", "--set", "repair=restore")).values():
+        assert sum("persistentVolumeClaim" in each for each in pod["volumes"]) <= 1
+
+
+def test_hook_detects_restarts() -> None:
+    running = render()["StatefulSet/raftcoord"]
+    assert not HOOK["restarts_nodes"](render_plan("--set", "tls.revoke={client:a},tls.generation=2"), running)
+    assert HOOK["restarts_nodes"](render_plan("--set", "settings.retention_hours=9"), running)
+
+
+def test_site_policy_comes_from_values() -> None:
+    values = "podSecurityContext=null,podAntiAffinityPreset=soft,backup.accessModes={ReadWriteMany},backup.className=a"
+    objects = render("--set", values, "--set-json", "image.tag=20261231")
+    pods, claim = pod_specs(objects), objects["PersistentVolumeClaim/raftcoord-backups"]["spec"]
+    assert (claim["accessModes"], claim["storageClassName"]) == (["ReadWriteMany"], "a")
+    (rule,) = pods["StatefulSet/raftcoord"]["affinity"]["podAntiAffinity"]
+    assert rule == "preferredDuringSchedulingIgnoredDuringExecution"
+    for pod in pods.values():
+        assert pod["securityContext"].keys() == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
+        assert pod["containers"][0]["image"] == "raftcoord:20261231"
+
+
+def test_subchart_has_its_own_names(tmp_path: Path) -> None:
+    skip_without("helm")
+    shutil.copytree(CHART, tmp_path / "charts" / "raftcoord")
+    (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
+    (tmp_path / "values.yaml").write_text("raftcoord: {enabled: true, podSecurityContext: null}")
+    text = output_of(["helm", "template", "shop", tmp_path])
+    assert all(each["metadata"]["name"].startswith("shop-raftcoord") for each in yaml.safe_load_all(text) if each)
+    assert set(re.findall(r"app.kubernetes.io/name: (\w+-?\w*)", text)) == {"shop-raftcoord"}
+    assert "runAsUser" not in text
 
 
 def test_repair_can_be_rendered_without_a_release() -> None:
@@ -78,7 +117,7 @@ def test_repair_can_be_rendered_without_a_release() -> None:
 def test_scaling_changes_no_running_node() -> None:
     three, five = render(), render("--set", "replicas=5")
     assert three["StatefulSet/raftcoord"]["spec"]["template"] == five["StatefulSet/raftcoord"]["spec"]["template"]
-    files = [each["ConfigMap/raftcoord"]["data"] for each in (three, five)]
+    files = [dict(each["ConfigMap/raftcoord"]["data"]) for each in (three, five)]
     assert [len(Config.parse(each.pop("cluster.yaml"), Path("cluster.yaml")).nodes) for each in files] == [3, 5]
     assert files[0] == files[1]
 
@@ -106,7 +145,7 @@ def test_network_policy_admits_only_labelled_pods() -> None:
 
 def test_issuer_replaces_the_charts_authority() -> None:
     objects = render(*EVERYTHING, "--set", "tls.issuerRef.name=ca")
-    assert "Role/raftcoord-prepare" not in objects
+    assert all("secrets" not in rule["resources"] for rule in objects["Role/raftcoord-prepare"]["rules"])
     assert objects["Certificate/raftcoord-tls-node-2"]["spec"]["uris"] == ["raftcoord://shop/node/raftcoord-2"]
     *names, _, _ = render(*EVERYTHING)["Role/raftcoord-prepare"]["rules"][1]["resourceNames"]
     assert {each["spec"]["secretName"] for each in objects.values() if each["kind"] == "Certificate"} == set(names)
@@ -125,6 +164,11 @@ def test_objects_match_kubernetes_schemas() -> None:
 
 
 # -- the hook -----------------------------------------------------------------------------------------------------
+
+
+PLAN: dict[str, Any] = {"name": "r", "replicas": 3, "repair": "", "repairNode": 0, "pod": "new"}
+PLAN |= {"release": "r", "found": True, "founding": "record", "claims": ["data"], "certificates": {"own": {}}}
+WAITING = {"nodes": [{"awaits_founding": True}] * 3}
 
 
 def status(count: int, leader: int | None, applied: dict[int, int]) -> dict[str, Any]:
@@ -153,36 +197,96 @@ def status(count: int, leader: int | None, applied: dict[int, int]) -> dict[str,
     ],
 )
 def test_hook_refuses_unsafe_changes(values: dict[str, Any], found: dict[str, Any], refusal: str) -> None:
-    plan = {"release": "r", "replicas": 3, "repair": "", "repairNode": 0, **values}
+    plan = PLAN | values
     if refusal:
         with pytest.raises(SystemExit, match=refusal):
-            HOOK["check_change"](plan, found)
+            HOOK["check_change"](plan, found, None)
     else:
-        HOOK["check_change"](plan, found)
+        HOOK["check_change"](plan, found, None)
+
+
+def test_override_permits_one_change() -> None:
+    degraded, running = status(3, 0, {0: 9, 2: 9}), {"metadata": {"uid": "a", "generation": 1}}
+    with pytest.raises(SystemExit) as refusal:
+        HOOK["check_change"](PLAN, degraded, running)
+    plan = PLAN | {"skipCheck": re.findall("skipCheck=(.*?)`", str(refusal.value))[0]}
+    HOOK["check_change"](plan, degraded, running)
+    with pytest.raises(SystemExit, match="quorum"):
+        HOOK["check_change"](plan | {"pod": "newer"}, degraded, running)
+    with pytest.raises(SystemExit, match="quorum"):
+        HOOK["check_change"](plan, degraded, {"metadata": {"uid": "a", "generation": 3}})
 
 
 @pytest.fixture
-def secrets() -> dict[str, Any]:
-    return {}
+def stored(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """The objects that the hook reads and writes, keyed by name."""
+    stored: dict[str, Any] = {}
 
-
-@pytest.fixture
-def issue(secrets: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> Callable[..., dict[str, Any]]:
-    """A function that runs the hook against ``secrets``, and returns a copy of their data."""
-
-    def request(method: str, name: str = "", body: Any = None) -> Any:
+    def request(method: str, name: str = "", body: Any = None, kind: str = "") -> Any:
         if method != "GET":
-            secrets[body["metadata"]["name"]] = body | {"metadata": body["metadata"] | {"resourceVersion": "1"}}
-        return copy.deepcopy(secrets.get(name))
+            stored[body["metadata"]["name"]] = body | {"metadata": body["metadata"] | {"resourceVersion": "1"}}
+        return copy.deepcopy(stored.get(name))
+
+    monkeypatch.setitem(HOOK["store"].__globals__, "request", request)
+    return stored
+
+
+@pytest.mark.parametrize(
+    ("created", "state"),
+    [
+        pytest.param({}, "pending", id="new"),
+        pytest.param({"r-backups": 1, "data": 1}, "pending", id="applied together with the hook"),
+        pytest.param({"data": 1}, "closed", id="earlier chart"),
+        pytest.param({"data": 1, "r-backups": 2}, "closed", id="applied over an earlier chart"),
+        pytest.param({"r-backups": 1, "data": 1, "r-tls-node-0": 1}, "closed", id="record deleted"),
+    ],
+)
+def test_only_new_installation_may_found(created: dict[str, int], state: str, stored: dict[str, Any]) -> None:
+    stored |= {name: {"metadata": {"creationTimestamp": at}} for name, at in created.items()}
+    HOOK["update_record"](PLAN, {}, None)
+    HOOK["update_record"](PLAN, WAITING, {"metadata": {"creationTimestamp": 0}})
+    assert stored["record"]["data"]["state"] == state
+    HOOK["update_record"](PLAN | {"found": False}, {}, None)
+    HOOK["update_record"](PLAN, {}, None)
+    assert stored["record"]["data"]["state"] == "closed"
+
+
+@pytest.mark.parametrize(
+    ("file", "found", "founds"),
+    [("lost+found", WAITING, True), ("ledger-1", WAITING, False), ("lost+found", status(3, None, {1: 9}), False)],
+)
+@pytest.mark.usefixtures("stored")
+def test_ledger_is_founded_at_most_once(
+    file: str, found: dict[str, Any], founds: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setitem(HOOK["store"].__globals__, "BACKUPS", tmp_path)
+    monkeypatch.setitem(HOOK["store"].__globals__, "read_status", [WAITING, found].pop)
+    (tmp_path / file).touch()
+    HOOK["update_record"](PLAN, {}, None)
+    assert HOOK["claim_founding"]("record") == founds
+    (tmp_path / file).unlink()  # all volumes are lost, and the chart is installed again
+    HOOK["update_record"](PLAN, {}, None)
+    assert not HOOK["claim_founding"]("record")
+
+
+@pytest.mark.parametrize("evidence", ["record", "r-tls-node-0"])
+def test_hook_refuses_another_name(evidence: str, stored: dict[str, Any]) -> None:
+    stored[evidence] = {"data": {"name": "r"}}
+    with pytest.raises(SystemExit, match=r"fullnameOverride=r$"):
+        HOOK["update_record"](PLAN | {"name": "r-raftcoord"}, {}, None)
+
+
+@pytest.fixture
+def issue(stored: dict[str, Any]) -> Callable[..., dict[str, Any]]:
+    """A function that runs the hook against ``stored``, and returns a copy of the Secrets' data."""
 
     def run(**values: Any) -> dict[str, Any]:
         wanted = {"own": {"principal": "client:a", "hosts": []}}
-        plan = {"release": "r", "cluster": "shop", "generation": 1, "revoke": [], "certificates": wanted, **values}
+        plan = {"name": "r", "cluster": "shop", "generation": 1, "revoke": [], "certificates": wanted, **values}
         with tempfile.TemporaryDirectory() as directory:
             HOOK["issue_certificates"](plan, Path(directory))
-        return {name: dict(each["data"]) for name, each in secrets.items()}
+        return {name: dict(each["data"]) for name, each in stored.items()}
 
-    monkeypatch.setitem(HOOK["store"].__globals__, "request", request)
     return run
 
 
@@ -199,8 +303,8 @@ def test_hook_keeps_the_authority_and_renews_on_request(issue: Callable[..., dic
 
 
 @pytest.mark.parametrize("name", ["own", "r-certs"])
-def test_hook_creates_no_second_authority(name: str, secrets: dict[str, Any], issue: Callable[..., object]) -> None:
-    secrets[name] = {"data": {}}
+def test_hook_creates_no_second_authority(name: str, stored: dict[str, Any], issue: Callable[..., object]) -> None:
+    stored[name] = {"data": {}}
     with pytest.raises(SystemExit, match="r-authority is missing"):
         issue()
-    assert list(secrets) == [name]
+    assert list(stored) == [name]

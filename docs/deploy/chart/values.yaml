@@ -1,16 +1,21 @@
 # docs/operations/containers.md has the procedures.
+enabled: true # for a parent chart's `condition: raftcoord.enabled`
+# Names begin with RELEASE, or in a subchart with RELEASE-raftcoord. That PREFIX has at most 30 characters, and cannot change.
+nameOverride: "" # makes it RELEASE-NAME
+fullnameOverride: "" # replaces it
+
 image:
   repository: raftcoord # built from docs/deploy/Containerfile
   tag: "" # the default is the chart's version
   pullSecrets: [] # names of Secrets
 
 cluster: raftcoord # the name in the ledger and in the certificates; it cannot change
-replicas: 3 # each node needs its own machine
+replicas: 3
 founders: 3 # the number of nodes that created the ledger; later ones need `raftcoord node add`
-found: true # the first installation creates the ledger
+found: true # a new installation creates the ledger, once
 
-clients: [app] # each gets the Secret RELEASE-tls-client-NAME
-databases: [] # `resources` of cluster.yaml, for the resolver; ${VARIABLES} come from the Secret RELEASE-env
+clients: [app] # each gets the Secret PREFIX-tls-client-NAME
+databases: [] # `resources` of cluster.yaml, for the resolver; ${VARIABLES} come from the Secret PREFIX-env
 settings: {} # other settings of cluster.yaml, such as retention_hours
 listen: 0.0.0.0 # "::" for IPv6
 
@@ -20,6 +25,10 @@ resources:
   limits: {memory: 1Gi}
 nodeSelector: {}
 tolerations: []
+podAntiAffinityPreset: hard # each node needs its own machine; `soft` allows a trial on one
+affinity: {} # for the nodes; a podAntiAffinity replaces the preset
+podSecurityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001} # null if the cluster assigns ids, as OpenShift does
+skipCheck: "" # the code that a refusal prints; it permits only that change
 
 tls:
   generation: 1 # raise it to renew all certificates
@@ -29,7 +38,9 @@ tls:
 backup:
   schedule: "17 * * * *"
   keepDays: 2
-  size: 50Gi # its storage class must bind in the zone of the first node (WaitForFirstConsumer)
+  size: 50Gi
+  className: "" # the default is storage.className; it cannot change
+  accessModes: [ReadWriteOnce] # [ReadWriteMany] for shared storage; it cannot change
   existingClaim: ""
 
 # `restore` or `recover` stops all nodes, and runs that command on one node's volume.

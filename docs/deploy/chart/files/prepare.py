@@ -1,14 +1,21 @@
-"""Runs before Helm changes anything. It refuses an unsafe change, and then issues the missing certificates."""
+"""Runs before Helm changes anything. It refuses an unsafe change, and then issues the missing certificates.
+
+It also keeps the founding record, a ConfigMap that outlives the release and the volumes. The record is `pending` in a
+new installation, and never leaves the state `closed`. With the argument `found`, this program runs once the pods exist:
+it closes a pending record, and then creates the ledger.
+"""
 
 from __future__ import annotations
 
 import base64
+import hashlib
 import json
 import os
 import ssl
 import subprocess
 import sys
 import tempfile
+import time
 from contextlib import closing
 from http import HTTPStatus
 from http.client import HTTPSConnection
@@ -25,6 +32,7 @@ from raftcoord.tls.principals import Principal
 
 ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 AUTHORITY_FILES = ("authority.pem", "authorities.crt", "issued", "revoked", "tokens")
+BACKUPS = Path("/var/lib/raftcoord-backups")
 GENERATION = "raftcoord/generation"
 
 
@@ -32,15 +40,38 @@ def refuse(reason: str) -> NoReturn:
     sys.exit(f"Nothing was changed: {reason}")
 
 
-def check_change(plan: dict[str, Any], status: dict[str, Any]) -> None:
+def read_status(*options: str) -> Any:
+    command = ["raftcoord", "status", "-o", "json", *options]
+    return json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout or "{}")
+
+
+def has_ledger(status: dict[str, Any]) -> bool:
+    return any(node.get("members") for node in status.get("nodes", ()))
+
+
+def restarts_nodes(plan: dict[str, Any], stateful_set: dict[str, Any] | None) -> bool:
+    return (
+        stateful_set is None
+        or stateful_set["metadata"].get("annotations", {}).get("checksum/pod") != plan["pod"]
+        or stateful_set["spec"]["template"]["spec"]["containers"][0]["image"] != plan["image"]  # `kubectl set image`
+    )
+
+
+def check_change(plan: dict[str, Any], status: dict[str, Any], stateful_set: dict[str, Any] | None) -> None:
     """Exit if the change would stop a quorum or lose decisions. ``status`` is the output of `raftcoord status`."""
-    names = [f"{plan['release']}-{number}" for number in range(plan["replicas"])]
+    # Helm reuses values, so the override is valid only for this change of this version of the StatefulSet.
+    version = stateful_set and [stateful_set["metadata"][key] for key in ("uid", "generation")]
+    change = [version, *(plan[key] for key in ("pod", "replicas", "repair", "repairNode"))]
+    code = "change-" + hashlib.sha256(json.dumps(change).encode()).hexdigest()[:8]
+    if plan.get("skipCheck") == code:
+        return
+    names = [f"{plan['name']}-{number}" for number in range(plan["replicas"])]
     ledgers = {node["name"]: node for node in status.get("nodes", ()) if node.get("members")}
     leader = ledgers.get(status.get("leader", ""))
     if plan["repair"] and leader:
         refuse(
             f"the cluster has a leader, and needs no {plan['repair']}. If the volumes were restored from snapshots, "
-            "recover with --no-hooks, and delete the other nodes' claims before you clear `repair`"
+            f"recover with `--set skipCheck={code}`, and delete the other nodes' claims before you clear `repair`"
         )
     if plan["repair"] and ledgers:
         newest = max(ledgers, key=lambda name: (ledgers[name]["applied_index"], name == names[plan["repairNode"]]))
@@ -50,22 +81,25 @@ def check_change(plan: dict[str, Any], status: dict[str, Any]) -> None:
         return
     if extra := [member["name"] for member in leader["members"] if member["name"] not in names]:
         refuse(f"replicas={len(names)} would stop members. First run `raftcoord node remove` for {', '.join(extra)}")
+    if not restarts_nodes(plan, stateful_set):
+        return
     # Kubernetes begins with the last pod, and does not check the others. If that pod is down, it waits for it.
     voters = {member["name"] for member in leader["members"] if member["voter"]}
     down = {name for name in voters if name != leader["name"] and not leader["peers"].get(name, {}).get("up")}
     if down - {names[-1]} and 2 * (len(down | {names[-1]})) >= len(voters):
         refuse(
             f"a restart would stop the quorum, because these nodes are down: {', '.join(sorted(down))}. Repair them "
-            "first. If this upgrade is the repair, add --no-hooks and expect a short outage"
+            f"first. If this upgrade is the repair, add `--set skipCheck={code}` and expect a short outage"
         )
 
 
-def request(method: str, name: str = "", body: dict[str, Any] | None = None) -> Any:
-    """Send a request for the Secret ``name``. Returns the response, or None if GET finds no such Secret."""
+def request(method: str, name: str = "", body: dict[str, Any] | None = None, *, kind: str = "secrets") -> Any:
+    """Send a request for the object ``name``. Returns the response, or None if GET finds no such object."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.load_verify_locations(ACCOUNT / "ca.crt")
     host, port = os.environ["KUBERNETES_SERVICE_HOST"], int(os.environ["KUBERNETES_SERVICE_PORT"])
-    path = f"/api/v1/namespaces/{(ACCOUNT / 'namespace').read_text()}/secrets/{name}".rstrip("/")
+    group = "apis/apps" if kind == "statefulsets" else "api"
+    path = f"/{group}/v1/namespaces/{(ACCOUNT / 'namespace').read_text()}/{kind}/{name}".rstrip("/")
     headers = {"Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}", "Content-Type": "application/json"}
     with closing(HTTPSConnection(host, port, timeout=30, context=context)) as connection:
         connection.request(method, path, body and json.dumps(body), headers)
@@ -88,7 +122,7 @@ def store(secret: dict[str, Any], files: dict[str, str]) -> None:
 
 
 def issue_certificates(plan: dict[str, Any], directory: Path) -> None:
-    name = f"{plan['release']}-authority"
+    name = f"{plan['name']}-authority"
     secrets = {each: request("GET", each) for each in plan["certificates"]}
     if stored := request("GET", name):
         for file in stored["data"].keys() & AUTHORITY_FILES:
@@ -99,7 +133,7 @@ def issue_certificates(plan: dict[str, Any], directory: Path) -> None:
         if not subject.startswith(f"CN=raftcoord {plan['cluster']} "):
             refuse(f"the authority ({subject}) belongs to another cluster than {plan['cluster']}. Correct `cluster`")
         authority.create_lists()
-    elif any(secrets.values()) or request("GET", f"{plan['release']}-certs"):
+    elif any(secrets.values()) or request("GET", f"{plan['name']}-certs"):
         refuse(
             f"the cluster has certificates, but the Secret {name} is missing. Restore it, or import the authority as "
             "docs/operations/upgrade.md describes"
@@ -132,21 +166,88 @@ def issue_certificates(plan: dict[str, Any], directory: Path) -> None:
         store(secret, files)
 
 
-def main() -> None:
+def was_installed(plan: dict[str, Any], stateful_set: dict[str, Any] | None) -> bool:
+    """Return whether an installation without a founding record may have had a ledger."""
+    claims = [request("GET", name, kind="persistentvolumeclaims") for name in plan["claims"]]
+    created = [each["metadata"]["creationTimestamp"] for each in (stateful_set, *claims) if each]
+    if not created:
+        return False
+    if plan["certificates"] and request("GET", f"{plan['name']}-tls-node-0"):
+        return True
+    # `kubectl apply` creates all objects without waiting for this job. It creates the account before the volumes.
+    account = request("GET", f"{plan['name']}-backups", kind="serviceaccounts")
+    return not account or bool(min(created) < account["metadata"]["creationTimestamp"])
+
+
+def close_record(record: dict[str, Any]) -> None:
+    """Close the founding record. The request fails if the record was changed since it was read."""
+    closed = record | {"data": record["data"] | {"state": "closed"}}
+    request("PUT", record["metadata"]["name"], closed, kind="configmaps")
+
+
+def update_record(plan: dict[str, Any], status: dict[str, Any], stateful_set: dict[str, Any] | None) -> None:
+    """Create or close the founding record. Exit if the nodes would get other names, and thus empty volumes."""
+    name = plan["name"]
+    if record := request("GET", plan["founding"], kind="configmaps"):
+        name = record["data"]["name"]
+    elif name != plan["release"] and request("GET", f"{plan['release']}-tls-node-0"):  # the names of 0.6.0
+        name = plan["release"]
+    if name != plan["name"]:
+        refuse(f"the name {plan['name']} would replace this installation's nodes. Set fullnameOverride={name}")
+    may_found = plan["found"] and not has_ledger(status)
+    if not record:
+        data = {"name": name, "state": "pending" if may_found and not was_installed(plan, stateful_set) else "closed"}
+        request("POST", body={"metadata": {"name": plan["founding"]}, "data": data}, kind="configmaps")
+    elif not may_found and record["data"]["state"] == "pending":
+        close_record(record)
+
+
+def claim_founding(name: str) -> bool:
+    """Wait until the founders are running, and close the record ``name``. Returns whether to create the ledger."""
+    while True:
+        record = request("GET", name, kind="configmaps")
+        has_backups = any(not each.name.startswith((".", "lost+found")) for each in BACKUPS.iterdir())
+        if record and record["data"]["state"] == "pending":
+            status = read_status()
+            is_new = not has_backups and not has_ledger(status)
+            if not is_new or all(node.get("awaits_founding") for node in status.get("nodes") or [{}]):
+                close_record(record)  # first, so that no crash leaves a ledger with a pending record
+                return is_new
+        elif record or has_backups:
+            return False
+        print("waiting for all nodes" if record else f"waiting for the chart's hook to create the ConfigMap {name}")
+        time.sleep(3)
+
+
+def found() -> None:
+    if claim_founding(os.environ["FOUNDING"]):
+        sys.exit(subprocess.call(["raftcoord", "found", "--timeout", "600"]))
+    print(
+        "No ledger is created, because this installation may have had one. If all volumes are empty, restore a backup "
+        "as docs/operations/containers.md describes. Only if there has never been a ledger, run `raftcoord found` in "
+        "the operator's pod."
+    )
+
+
+def prepare() -> None:
     plan = json.loads(os.environ["PLAN"])
     with tempfile.TemporaryDirectory() as directory:
         config = Path(directory, "cluster.yaml")
         config.write_text(plan["config"])
         Config.load(config)
-        if Path("/etc/raftcoord/certs/tls.key").exists():
-            command = ["raftcoord", "status", "-o", "json", "-c", str(config)]
-            check_change(plan, json.loads(subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout or "{}"))
+        status = read_status("-c", str(config)) if Path("/etc/raftcoord/certs/tls.key").exists() else {}
+        stateful_set = request("GET", plan["name"], kind="statefulsets")
+        check_change(plan, status, stateful_set)
+        update_record(plan, status, stateful_set)
         if plan["certificates"]:
             issue_certificates(plan, Path(directory))
 
 
 if __name__ == "__main__":
     try:
-        main()
+        if sys.argv[1:] == ["found"]:
+            found()
+        else:
+            prepare()
     except RaftcoordError as error:
         refuse(str(error))

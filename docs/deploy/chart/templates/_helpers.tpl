@@ -1,20 +1,18 @@
+{{/* The prefix of all names and labels. In a subchart, the release's name belongs to the application. */}}
+{{- define "raftcoord.name" -}}
+{{- $suffix := .Values.nameOverride | default (ternary .Chart.Name .Release.Name (contains "/charts/" .Template.BasePath)) }}
+{{- .Values.fullnameOverride | default (list .Release.Name $suffix | uniq | join "-") }}
+{{- end }}
+
+{{/* The ConfigMap that permits one founding (files/prepare.py). No value changes its name. */}}
+{{- define "raftcoord.founding" -}}
+{{ .Release.Name }}.{{ .Chart.Name | lower | replace "_" "-" }}.founding
+{{- end }}
+
 {{- define "raftcoord.image" -}}
-{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}
-{{- end }}
-
-{{- define "raftcoord.backupClaim" -}}
-{{ .Values.backup.existingClaim | default (print .Release.Name "-backups") }}
-{{- end }}
-
-{{/* Not empty if this release creates the ledger. A remaining claim shows that there has been one. */}}
-{{- define "raftcoord.founds" -}}
-{{- if and .Release.IsInstall .Values.found (not .Values.repair) (not .Values.backup.existingClaim) }}
-{{- $claims := list (print .Release.Name "-backups") }}
-{{- range until 7 }}{{ $claims = append $claims (printf "data-%s-%d" $.Release.Name .) }}{{ end }}
-{{- $founds := "true" }}
-{{- range $claims }}{{ if lookup "v1" "PersistentVolumeClaim" $.Release.Namespace . }}{{ $founds = "" }}{{ end }}{{ end }}
-{{- $founds }}
-{{- end }}
+{{- $tag := .Values.image.tag }}
+{{- if kindIs "float64" $tag }}{{ $tag = int64 $tag }}{{ end -}}
+{{ .Values.image.repository }}:{{ $tag | default .Chart.AppVersion }}
 {{- end }}
 
 {{/* A cluster.yaml. The arguments are the root context and the number of nodes. */}}
@@ -25,8 +23,8 @@ data_dir: /var/lib/raftcoord
 tls: /etc/raftcoord/certs
 nodes:
 {{- range until (int (last .)) }}
-{{- $host := printf "%s-%d.%s" $.Release.Name . $.Release.Name }}
-  - {name: {{ $.Release.Name }}-{{ . }}, peer: "{{ $host }}:7401", client: "{{ $host }}:7501", http: "{{ $host }}:7601", listen: {{ quote $.Values.listen }}}
+{{- $host := printf "%s-%d.%s" (include "raftcoord.name" $) . (include "raftcoord.name" $) }}
+  - {name: {{ include "raftcoord.name" $ }}-{{ . }}, peer: "{{ $host }}:7401", client: "{{ $host }}:7501", http: "{{ $host }}:7601", listen: {{ quote $.Values.listen }}}
 {{- end }}
 {{- with $.Values.databases }}
 resources: {{ toJson . }}
@@ -38,7 +36,7 @@ resources: {{ toJson . }}
 
 {{/* The name of a TLS Secret. The arguments are the root context and ROLE-NAME. */}}
 {{- define "raftcoord.secret" -}}
-{{ (first .).Release.Name }}-tls-{{ last . | replace "_" "-" }}
+{{ include "raftcoord.name" (first .) }}-tls-{{ last . | replace "_" "-" }}
 {{- end }}
 
 {{/* The principal and host names of each TLS Secret, as YAML. */}}
@@ -51,23 +49,29 @@ resources: {{ toJson . }}
 {{ include "raftcoord.secret" (list $ (replace ":" "-" .)) }}: {principal: {{ quote . }}, hosts: []}
 {{- end }}
 {{- range until (int .Values.replicas) }}
-{{- $host := printf "%s-%d.%s" $.Release.Name . $.Release.Name }}
-{{ $.Release.Name }}-tls-node-{{ . }}:
-  principal: node:{{ $.Release.Name }}-{{ . }}
+{{- $host := printf "%s-%d.%s" (include "raftcoord.name" $) . (include "raftcoord.name" $) }}
+{{ include "raftcoord.name" $ }}-tls-node-{{ . }}:
+  principal: node:{{ include "raftcoord.name" $ }}-{{ . }}
   hosts: [{{ $host }}, {{ $host }}.{{ $.Release.Namespace }}.svc, localhost]
 {{- end }}
+{{- $store := print (include "raftcoord.name" $) "-backups" }}
+{{ include "raftcoord.secret" (list $ "backups") }}:
+  principal: node:backups # only this role's certificates are valid for a server
+  hosts: [{{ $store }}]
 {{- end }}
 
 {{/* The settings of every pod. */}}
 {{- define "raftcoord.pod" -}}
 enableServiceLinks: false
-securityContext:
-  runAsNonRoot: true
-  runAsUser: 10001
-  runAsGroup: 10001
-  fsGroup: 10001
-  fsGroupChangePolicy: OnRootMismatch
-  seccompProfile: {type: RuntimeDefault}
+{{- $context := dict "runAsNonRoot" true "fsGroupChangePolicy" "OnRootMismatch" "seccompProfile" (dict "type" "RuntimeDefault") }}
+{{- if not (hasKey .Values "nameOverride") }}{{/* --reuse-values keeps the defaults of 0.6.0, which lack the ids */}}
+{{- range list "runAsUser" "runAsGroup" "fsGroup" }}{{ $_ := set $context . 10001 }}{{ end }}
+{{- end }}
+{{- range $key, $value := .Values.podSecurityContext }}
+{{- $_ := set $context $key $value }}
+{{- if kindIs "invalid" $value }}{{ $_ := unset $context $key }}{{ end }}
+{{- end }}
+securityContext: {{ toJson $context }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets: [{{ range . }}{name: {{ quote . }}}, {{ end }}]
 {{- end }}
@@ -96,15 +100,17 @@ resources:
   limits: {memory: 512Mi}
 {{- end }}
 
-{{- define "raftcoord.operatorVolume" -}}
-{name: certs, secret: {secretName: {{ .Release.Name }}-tls-operator-kubernetes, defaultMode: 288}}
+{{/* The volumes and mounts that files/backups.py needs. */}}
+{{- define "raftcoord.backupVolumes" -}}
+- {name: scripts, configMap: {name: {{ include "raftcoord.name" . }}-scripts}}
+- {name: backup-certs, secret: {secretName: {{ include "raftcoord.secret" (list . "backups") }}, defaultMode: 288}}
 {{- end }}
 
-{{- define "raftcoord.nextToFirstNode" -}}
-affinity:
-  podAffinity:
-    requiredDuringSchedulingIgnoredDuringExecution:
-      - topologyKey: kubernetes.io/hostname
-        labelSelector:
-          matchLabels: {statefulset.kubernetes.io/pod-name: {{ .Release.Name }}-0}
+{{- define "raftcoord.backupMounts" -}}
+- {name: scripts, mountPath: /chart, readOnly: true}
+- {name: backup-certs, mountPath: /etc/raftcoord/backups, readOnly: true}
+{{- end }}
+
+{{- define "raftcoord.operatorVolume" -}}
+{name: certs, secret: {secretName: {{ include "raftcoord.name" $ }}-tls-operator-kubernetes, defaultMode: 288}}
 {{- end }}

@@ -1,18 +1,4 @@
-{{- $name := .Release.Name }}
-{{- if not .Values.backup.existingClaim }}
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: {{ $name }}-backups
-  annotations: {helm.sh/resource-policy: keep}
-spec:
-  accessModes: [ReadWriteOnce]
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
-  {{- with .Values.storage.className }}
-  storageClassName: {{ . }}
-  {{- end }}
----
-{{- end }}
+{{- $name := include "raftcoord.name" $ }}
 apiVersion: batch/v1
 kind: CronJob
 metadata:
@@ -24,7 +10,7 @@ spec:
   successfulJobsHistoryLimit: 0 # a finished pod delays the deletion of the node's claim
   jobTemplate:
     spec:
-      backoffLimit: 2
+      backoffLimit: 3
       activeDeadlineSeconds: 3000
       template:
         metadata:
@@ -33,20 +19,27 @@ spec:
           # With SELinux, give this pod and the nodes the same seLinuxOptions.level, or the node loses access to its volume.
           {{- include "raftcoord.pod" . | nindent 10 }}
           automountServiceAccountToken: false
-          restartPolicy: Never
+          restartPolicy: OnFailure # so that a failed job leaves no pod either; the store logs the reason
           # Only pods on one machine can share the node's volume.
-          {{- include "raftcoord.nextToFirstNode" . | nindent 10 }}
+          affinity:
+            podAffinity:
+              requiredDuringSchedulingIgnoredDuringExecution:
+                - topologyKey: kubernetes.io/hostname
+                  labelSelector:
+                    matchLabels: {statefulset.kubernetes.io/pod-name: {{ $name }}-0}
           containers:
             - name: backup
               {{- include "raftcoord.tool" . | nindent 14 }}
-              args: [backup, /var/lib/raftcoord-backups, --keep-days, {{ quote .Values.backup.keepDays }}]
+              command: [python, /chart/backups.py, backup]
+              env:
+                - {name: STORE, value: {{ $name }}-backups}
               volumeMounts:
                 - {name: data, mountPath: /var/lib/raftcoord} # writable, because SQLite's readers take locks
-                - {name: backups, mountPath: /var/lib/raftcoord-backups}
+                {{- include "raftcoord.backupMounts" . | nindent 16 }}
                 - {name: temporary, mountPath: /tmp}
                 - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
           volumes:
             - {name: data, persistentVolumeClaim: {claimName: data-{{ $name }}-0}}
-            - {name: backups, persistentVolumeClaim: {claimName: {{ include "raftcoord.backupClaim" . }}}}
+            {{- include "raftcoord.backupVolumes" . | nindent 12 }}
             - {name: temporary, emptyDir: {}}
             - {name: config, configMap: {name: {{ $name }}}}

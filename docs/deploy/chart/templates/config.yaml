@@ -1,10 +1,16 @@
+{{- if eq (toString .Values.enabled) "false" }}
+{{- fail "enabled=false needs `condition: raftcoord.enabled` in the dependencies of a parent chart" }}
+{{- end }}
+{{- if gt (len (include "raftcoord.name" .)) 30 }}
+{{- fail (printf "the name %s has more than 30 characters. Set a shorter fullnameOverride" (include "raftcoord.name" .)) }}
+{{- end }}
 {{- if gt (int .Values.founders) (int .Values.replicas) }}
 {{- fail "founders is greater than replicas. Lower both to shrink the cluster" }}
 {{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ .Release.Name }}
+  name: {{ include "raftcoord.name" $ }}
 data:
   cluster.yaml: |
     {{- include "raftcoord.config" (list . .Values.replicas) | nindent 4 }}
@@ -13,6 +19,6 @@ data:
   `replicas`: it lists the founders, and the nodes up to itself.
   */}}
   {{- range until 7 }}
-  {{ $.Release.Name }}-{{ . }}.yaml: |
+  {{ include "raftcoord.name" $ }}-{{ . }}.yaml: |
     {{- include "raftcoord.config" (list $ (max $.Values.founders (add1 .))) | nindent 4 }}
   {{- end }}

@@ -1,4 +1,4 @@
-{{- $name := .Release.Name -}}
+{{- $name := include "raftcoord.name" $ -}}
 # Pods that use raftcoord need the label raftcoord-client: "true". Pods in other namespaces need an additional policy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -35,3 +35,18 @@ spec:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: {{ .Values.prometheus.namespace }}}
       ports: [{port: 9465}]
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: {{ $name }}-backups
+spec:
+  podSelector:
+    matchLabels: {app.kubernetes.io/name: {{ $name }}-backups}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchExpressions:
+              - {key: app.kubernetes.io/name, operator: In, values: [{{ $name }}-backup, {{ $name }}-repair]}
+      ports: [{port: 7701}]

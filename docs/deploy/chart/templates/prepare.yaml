@@ -1,12 +1,20 @@
-{{- $name := print .Release.Name "-prepare" }}
+{{- $prefix := include "raftcoord.name" . }}
+{{- $name := print $prefix "-prepare" }}
 {{- $issues := empty .Values.tls.issuerRef }}
 {{- $certificates := ternary (include "raftcoord.certificates" . | fromYaml) dict $issues }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
-{{- $plan := merge (pick .Values "cluster" "replicas" "repair" "repairNode") (pick .Values.tls "generation" "revoke") }}
+{{- $plan := merge (pick .Values "cluster" "replicas" "repair" "repairNode" "skipCheck") (pick .Values.tls "generation" "revoke") }}
+{{- $claims := list (print $prefix "-backups") }}
+{{- range until 7 }}{{ $claims = append $claims (printf "data-%s-%d" $prefix .) }}{{ end }}
+{{- $_ := set $plan "name" $prefix }}
 {{- $_ := set $plan "release" .Release.Name }}
+{{- $_ := set $plan "claims" $claims }}
+{{- $_ := set $plan "founding" (include "raftcoord.founding" .) }}
+{{- $_ := set $plan "found" (and .Values.found (not .Values.repair) (not .Values.backup.existingClaim)) }}
+{{- $_ := set $plan "image" (include "raftcoord.image" .) }}
+{{- $_ := set $plan "pod" (include "raftcoord.nodePod" . | fromYaml | toJson | sha256sum) }}
 {{- $_ := set $plan "certificates" $certificates }}
-{{- $_ := set $plan "config" (include "raftcoord.config" (list (dict "Release" .Release "Values" (omit .Values "databases")) .Values.replicas)) }}
-{{- if $issues }}
+{{- $_ := set $plan "config" (include "raftcoord.config" (list (dict "Release" .Release "Chart" .Chart "Template" .Template "Values" (omit .Values "databases")) .Values.replicas)) }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -19,11 +27,21 @@ metadata:
   name: {{ $name }}
   annotations: {{ toJson $hook }}
 rules:
+  {{- if $issues }}
   - {apiGroups: [""], resources: [secrets], verbs: [create]} # Kubernetes cannot limit this verb to names
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, update]
-    resourceNames: {{ concat (keys $certificates | sortAlpha) (list (print .Release.Name "-authority") (print .Release.Name "-certs")) | toJson }}
+    resourceNames: {{ concat (keys $certificates | sortAlpha) (list (print $prefix "-authority") (print $prefix "-certs")) | toJson }}
+  {{- end }}
+  - {apiGroups: [""], resources: [configmaps], verbs: [create]}
+  - {apiGroups: [""], resources: [configmaps], verbs: [get, update], resourceNames: [{{ $plan.founding }}]}
+  - {apiGroups: [""], resources: [serviceaccounts], verbs: [get], resourceNames: [{{ $prefix }}-backups]}
+  - {apiGroups: [""], resources: [persistentvolumeclaims], verbs: [get], resourceNames: {{ toJson $claims }}}
+  - {apiGroups: [apps], resources: [statefulsets], verbs: [get], resourceNames: [{{ $prefix }}]}
+  {{- if ne $prefix .Release.Name }}
+  - {apiGroups: [""], resources: [secrets], verbs: [get], resourceNames: [{{ .Release.Name }}-tls-node-0]}
+  {{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -33,12 +51,11 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}]
 ---
-{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: {{ $name }}
-  annotations: {{ merge (dict "helm.sh/hook-weight" "1") $hook | toJson }}
+  annotations: {{ merge (dict "helm.sh/hook-weight" "1" "helm.sh/hook-output-log-policy" "hook-failed") $hook | toJson }}
 spec:
   backoffLimit: 0
   template:
@@ -46,10 +63,7 @@ spec:
       labels: {app.kubernetes.io/name: {{ $name }}, raftcoord-client: "true"}
     spec:
       {{- include "raftcoord.pod" . | nindent 6 }}
-      {{- if $issues }}
       serviceAccountName: {{ $name }}
-      {{- end }}
-      automountServiceAccountToken: {{ $issues }}
       restartPolicy: Never
       containers:
         - name: prepare
@@ -64,4 +78,4 @@ spec:
       volumes:
         - {name: temporary, emptyDir: {}}
         - name: certs
-          secret: {secretName: {{ .Release.Name }}-tls-operator-kubernetes, defaultMode: 288, optional: true}
+          secret: {secretName: {{ $prefix }}-tls-operator-kubernetes, defaultMode: 288, optional: true}

@@ -5,17 +5,20 @@
 {{- if ge (int .Values.repairNode) (int .Values.replicas) }}
 {{- fail "repairNode must be less than replicas" }}
 {{- end }}
-{{- $node := printf "%s-%d" .Release.Name (int .Values.repairNode) }}
+{{- $node := printf "%s-%d" (include "raftcoord.name" $) (int .Values.repairNode) }}
 {{- $restores := eq .Values.repair "restore" }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ .Release.Name }}-repair-{{ .Release.Revision }}
+  name: {{ include "raftcoord.name" $ }}-repair-{{ .Release.Revision }}
 spec:
   backoffLimit: 3 # the command refuses to run until all nodes have stopped
+  {{- if .Release.IsUpgrade }}
+  ttlSecondsAfterFinished: 600 # Helm leaves the job of a failed upgrade, and its pods would keep the node's claim
+  {{- end }}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ .Release.Name }}-repair, raftcoord-client: "true"}
+      labels: {app.kubernetes.io/name: {{ include "raftcoord.name" $ }}-repair, raftcoord-client: "true"}
     spec:
       {{- include "raftcoord.pod" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -23,21 +26,27 @@ spec:
       containers:
         - name: repair
           {{- include "raftcoord.container" . | nindent 10 }}
-          {{- $command := ternary (list "restore" "/var/lib/raftcoord-backups" "--node" $node) (list "recover") $restores }}
-          args: {{ concat $command (list "--yes") .Values.repairOptions | toJson }}
+          {{- if $restores }}
+          command: [python, /chart/backups.py, restore, --node, {{ $node }}]
+          env:
+            - {name: STORE, value: {{ include "raftcoord.name" $ }}-backups}
+          {{- else }}
+          command: [raftcoord, recover]
+          {{- end }}
+          args: {{ prepend .Values.repairOptions "--yes" | toJson }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftcoord}
             - {name: temporary, mountPath: /tmp}
             - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
             {{- if $restores }}
-            - {name: backups, mountPath: /var/lib/raftcoord-backups}
+            {{- include "raftcoord.backupMounts" . | nindent 12 }}
             {{- end }}
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: data-{{ $node }}}}
         - {name: temporary, emptyDir: {}}
-        - {name: config, configMap: {name: {{ .Release.Name }}}}
+        - {name: config, configMap: {name: {{ include "raftcoord.name" $ }}}}
         {{- if $restores }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ include "raftcoord.backupClaim" . }}}}
+        {{- include "raftcoord.backupVolumes" . | nindent 8 }}
         {{- end }}
 {{- end }}

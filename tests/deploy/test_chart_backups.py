@@ -1,0 +1,81 @@
+"""The chart's jobs move a real node's backup to the store and back."""
+
+from __future__ import annotations
+
+import runpy
+import socket
+import ssl
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftcoord.config import Config
+from raftcoord.processes.ports import find_free_ports
+from raftcoord.tls.authority import Authority
+from raftcoord.tls.principals import Principal
+from tests.deploy.files import CHART
+from tests.deploy.sandbox import PATH
+from tests.support.until import until
+
+pytestmark = pytest.mark.cluster
+
+
+def write_secret(directory: Path, authority: Authority) -> None:
+    blocks = authority.issue(Principal.parse("node:backups")).read_text().split("-----BEGIN ")[1:]
+    directory.mkdir()
+    for name, block in zip(("tls.key", "tls.crt", "ca.crt"), blocks, strict=True):
+        (directory / name).write_text(f"-----BEGIN {block}")
+
+
+@pytest.fixture
+def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
+    """A copy of the script whose store is running, with its files and log in ``tmp_path``."""
+    authority = Authority.init(tmp_path / "authority", "shop")
+    for name in ("previous", "certs"):
+        write_secret(tmp_path / name, authority)
+    (tmp_path / "backups").mkdir()
+    text = (CHART / "files" / "backups.py").read_text().replace("7701", str(find_free_ports(1)[0]))
+    text = text.replace("/var/lib/raftcoord-backups", f"{tmp_path}/backups")
+    path, log = tmp_path / "backups.py", tmp_path / "log"
+    path.write_text(text.replace("/etc/raftcoord/backups", f"{tmp_path}/certs"))
+    for name, value in {"LISTEN": "127.0.0.1", "STORE": "127.0.0.1", "KEEP_DAYS": "2", "PATH": PATH}.items():
+        monkeypatch.setenv(name, value)
+    with log.open("w") as out, subprocess.Popen([sys.executable, path, "serve"], stdout=out, stderr=out) as store:
+        try:
+            until(lambda: "listening" in log.read_text())
+            yield path
+        finally:
+            store.kill()
+
+
+@pytest.mark.usefixtures("client")
+def test_store_keeps_only_complete_backups(
+    script: Path, config: Config, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    job = runpy.run_path(str(script))
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with pytest.raises(SystemExit, match="has no backup"):
+        job["restore"](["--check"])
+    monkeypatch.setenv("RAFTCOORD_CONFIG", str(tmp_path / "missing.yaml"))
+    assert job["back_up"]() == 1
+    assert "missing.yaml" in (tmp_path / "log").read_text()
+
+    monkeypatch.setenv("RAFTCOORD_CONFIG", str(config.path))
+    assert job["back_up"]() == 0
+    copied = subprocess.check_output([sys.executable, script, "newest"])
+    with pytest.raises(SystemExit, match="incomplete"), job["request"]("PUT", copied[:-30]):
+        pass
+    assert [each.read_bytes() for each in (tmp_path / "backups").iterdir()] == [copied]
+    assert job["restore"](["--check"]) == 0
+
+
+def test_store_refuses_other_certificates(script: Path, tmp_path: Path) -> None:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.load_verify_locations(tmp_path / "previous" / "ca.crt")
+    context.load_cert_chain(tmp_path / "previous" / "tls.crt", tmp_path / "previous" / "tls.key")
+    with context.wrap_socket(socket.create_connection(("127.0.0.1", runpy.run_path(str(script))["PORT"]))):
+        until(lambda: "another certificate" in (tmp_path / "log").read_text())
