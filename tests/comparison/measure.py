@@ -3,13 +3,15 @@
 DBOS is installed from PyPI into a temporary directory. Both products use this environment's SQLAlchemy and psycopg, the
 same SQL and the same number of processes, on temporary PostgreSQL servers with fsync enabled. Each turn has new
 databases and processes, so neither product runs during the other's turn. The clock starts after a warm-up, and stops
-when the last mail is sent. The books are audited after each turn. All cases take about 9 minutes.
+when the last mail is sent. The books are audited after each turn. All cases take about 12 minutes.
 
 cases:
   orders                a key, a charge at an instant provider, a stock update, an order row and a mail
   transfers             a key, and an update and an insert on each of two servers
   popular-stock-first   orders of one item, whose stock is updated before a charge that takes 200 ms
   popular-charge-first  the same, but the stock is updated after the charge
+  popular-units         the same, but raftcoord locks one row per unit, and DBOS updates its counter first
+  slow-payments         orders of 100 clients, with a charge that takes 1 s and SQLAlchemy's default pool
 
 Exit codes: 0 measured, 1 a request failed or the books are wrong, 5 DBOS or PostgreSQL is not available.
 """
@@ -200,7 +202,7 @@ def parse_arguments() -> argparse.Namespace:
         action="append",
         type=int,
         metavar="N",
-        help="concurrent clients, in up to one process per core; repeatable (default: 1 and 8; 8 for a popular item)",
+        help="concurrent clients, in up to one process per core; repeatable (default: depends on the case)",
     )
     parser.add_argument("--turns", type=int, default=5, metavar="N", help="turns of each product (default: 5)")
     parser.add_argument("--seconds", type=float, default=3, help="duration of a turn (default: 3)")
@@ -237,7 +239,7 @@ def main() -> int:
         print(describe_setup(servers[0]))
         print_row("case", "clients", "product", "per second: median (range)", "ratio to DBOS")
         for case in options.case or CASES:
-            for clients in options.clients or ((8,) if CASES[case].is_popular else (1, 8)):
+            for clients in options.clients or CASES[case].clients:
                 compare(servers, packages, case, clients, options.turns, options.seconds)
     print("\nThe books were correct after every turn.")
     return 0

@@ -29,9 +29,9 @@ _CHANGE_STOCK: Final = text("UPDATE stock SET amount = amount + :by WHERE id = :
 _INSERT_ENTRY: Final = text("INSERT INTO entries VALUES (:key, :id, :by, :charge)")
 
 
-def create_pooled_engine(url: str, threads: int) -> Engine:
-    """Return an engine with a connection for each client thread."""
-    return create_engine(url.replace("postgresql://", "postgresql+psycopg://"), pool_size=threads)
+def create_pooled_engine(url: str, pool_size: int) -> Engine:
+    """Return an engine with SQLAlchemy's default overflow of 10 connections."""
+    return create_engine(url.replace("postgresql://", "postgresql+psycopg://"), pool_size=pool_size)
 
 
 def change_stock(db: Session | Connection, row: int, by: int) -> bool:
@@ -76,6 +76,8 @@ class Shop(Protocol):
 
     def order_stock_first(self, key: str, item: int, card: str) -> bool: ...
 
+    def order_unit(self, key: str, item: int, card: str) -> bool: ...
+
     def transfer(self, key: str, source: int, target: int, cents: int) -> bool: ...
 
 
@@ -90,7 +92,7 @@ class Clients:
     def open(self, case: str, threads: int) -> None:
         """Start the product, and send a repeated request and refused ones, which the audit then covers."""
         self._case: Case = CASES[case]
-        self._shop: Shop = self._create_shop(self._urls, threads, self._provider)
+        self._shop: Shop = self._create_shop(self._urls, self._case.pool_size or threads, self._provider)
         self._threads, self._pool = threads, ThreadPoolExecutor(threads)
         key = self._send_new_request()
         assert self._send(key, 1, 1), "a repeated request was refused"
@@ -130,8 +132,7 @@ class Clients:
         """Without ``target``, the card is declined, or the receiving account does not exist."""
         if self._case.is_transfer:
             return self._shop.transfer(key, row, target or ROWS + 1, 1)
-        order = self._shop.order_stock_first if self._case.is_stock_first else self._shop.order_charge_first
-        return order(key, row, "visa" if target else DECLINED)
+        return bool(getattr(self._shop, self._case.order)(key, row, "visa" if target else DECLINED))
 
 
 def main(module: str, *urls: str) -> None:

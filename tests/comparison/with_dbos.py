@@ -19,11 +19,11 @@ from sqlalchemy import text
 from tests.comparison.shop import PRICE_CENTS, Provider, change_stock, create_pooled_engine, insert_entry
 
 
-def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleNamespace:
+def create_shop(urls: list[str], pool_size: int, provider: Provider) -> SimpleNamespace:
     config: DBOSConfig = {
         "name": "shop",
         "system_database_url": urls[0],
-        "sys_db_pool_size": threads + 20,
+        "sys_db_pool_size": pool_size + 20,
         "db_engine_kwargs": {"pool_pre_ping": False},
         "executor_id": str(os.getpid()),
         "application_version": "1",
@@ -31,7 +31,7 @@ def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleName
         "log_level": "WARNING",
     }
     DBOS(config=config)
-    sources = [SQLAlchemyDatasource.create(url, engine=create_pooled_engine(url, threads)) for url in urls]
+    sources = [SQLAlchemyDatasource.create(url, engine=create_pooled_engine(url, pool_size)) for url in urls]
     first, second = sources[0], sources[-1]
 
     def provider_key() -> str:
@@ -115,5 +115,6 @@ def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleName
     return SimpleNamespace(
         order_charge_first=once_per_key(order_charge_first),
         order_stock_first=once_per_key(order_stock_first),
+        order_unit=once_per_key(order_stock_first),  # a workflow holds no lock, so a counter is enough
         transfer=once_per_key(transfer),
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from types import SimpleNamespace
 
-from sqlalchemy import Connection
+from sqlalchemy import Connection, text
 from sqlalchemy.orm import sessionmaker
 
 import raftcoord
@@ -14,7 +14,7 @@ from tests.comparison.books import RESOURCES
 from tests.comparison.shop import PRICE_CENTS, Provider, change_stock, create_pooled_engine, insert_entry
 
 
-def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleNamespace:
+def create_shop(urls: list[str], pool_size: int, provider: Provider) -> SimpleNamespace:
     @raftcoord.step(name="charge")
     def charge(key: str, card: str, cents: int) -> str:
         if (charge_id := provider.charge(key, card, cents)) is None:
@@ -30,7 +30,7 @@ def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleName
         provider.mail(key, order)
 
     resources = dict(zip(RESOURCES, urls, strict=False))
-    engines = [attach(create_pooled_engine(url, threads), name) for name, url in resources.items()]
+    engines = [attach(create_pooled_engine(url, pool_size), name) for name, url in resources.items()]
     client = raftcoord.Client.from_env(resources=resources, worker=True)
     sessions = sessionmaker(engines[0], class_=Session, client=client)
 
@@ -46,6 +46,14 @@ def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleName
 
     def order_stock_first(session: Session, key: str, item: int, card: str) -> None:
         change_or_refuse(session, item, -1)
+        insert_entry(session, key, item, -1, session.step(charge, card, PRICE_CENTS))
+        session.after_commit(confirm, key)
+
+    def order_unit(session: Session, key: str, item: int, card: str) -> None:
+        query = text("SELECT id FROM units WHERE item = :item ORDER BY id LIMIT 1 FOR UPDATE SKIP LOCKED")
+        if (unit := session.scalar(query, {"item": item})) is None:
+            raise raftcoord.Refused("the item is sold out")
+        session.execute(text("DELETE FROM units WHERE id = :id"), {"id": unit})
         insert_entry(session, key, item, -1, session.step(charge, card, PRICE_CENTS))
         session.after_commit(confirm, key)
 
@@ -69,5 +77,6 @@ def create_shop(urls: list[str], threads: int, provider: Provider) -> SimpleName
     return SimpleNamespace(
         order_charge_first=once_per_key(order_charge_first),
         order_stock_first=once_per_key(order_stock_first),
+        order_unit=once_per_key(order_unit),
         transfer=once_per_key(transfer),
     )
