@@ -132,8 +132,9 @@ def test_paused_resolver_takes_over_from_stopping_ones(
     monkeypatch.setattr(pausing, "_REPORT_TTL_S", 3600)
     monkeypatch.setattr(limits, "STOP_DRAIN_MS", 3_600_000)
     set_join_flag(pg, name, client.cluster_id())
-    old = [start(resolver=True) for _ in range(2)]
     start(worker=True)
+    until(lambda: reports(client, name), "a report before the pause")
+    old = [start(resolver=True) for _ in range(2)]
     until(lambda: any(each["ago_ms"] > 500 for each in reports(client, name)), "a paused resolver")
     with ThreadPoolExecutor() as pool, client.transaction(timeout=60) as tx:
         tx.http(name, serve, old[0], name, pg.url, [])
@@ -146,7 +147,9 @@ def test_paused_resolver_of_a_service_resumes_between_two_reports(
 ) -> None:
     monkeypatch.setattr(pausing, "_REPORT_TTL_S", 3600)
     set_join_flag(pg, name, client.cluster_id())
-    old, service = [start(resolver=True) for _ in range(2)], start(worker=True)
+    service = start(worker=True)
+    until(lambda: reports(client, name), "a report before the pause")
+    old = [start(resolver=True) for _ in range(2)]
     until(lambda: any(each["ago_ms"] > 500 for each in reports(client, name)), "a paused resolver")
     monkeypatch.setattr(threads, "_STANDBY_CHECKS", 36_000)
     monkeypatch.setattr(limits, "REPORT_EVERY_MS", 3_600_000)
