@@ -30,7 +30,7 @@ from tests.releases import sources
 from tests.support.paths import ROOT
 from tests.support.servers import SharedServers, initialized_once
 
-pytest_plugins = ["tests.support.effort", "tests.support.fork_server", "tests.support.markers", "tests.support.shards"]
+pytest_plugins = [f"tests.support.{name}" for name in ("effort", "fork_server", "markers", "resume", "shards")]
 
 NOT_TESTED = "NOT TESTED: "
 LEFT_OUT = pytest.StashKey[set[str]]()
