@@ -103,7 +103,7 @@ def test_subchart_has_its_own_names(tmp_path: Path) -> None:
     skip_without("helm")
     shutil.copytree(CHART, tmp_path / "charts" / "raftcoord")
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
-    (tmp_path / "values.yaml").write_text("raftcoord: {enabled: true, podSecurityContext: null}")
+    (tmp_path / "values.yaml").write_text("raftcoord: {enabled: true, podSecurityContext: {enabled: false}}")
     text = output_of(["helm", "template", "shop", tmp_path])
     assert all(each["metadata"]["name"].startswith("shop-raftcoord") for each in yaml.safe_load_all(text) if each)
     assert set(re.findall(r"app.kubernetes.io/name: (\w+-?\w*)", text)) == {"shop-raftcoord"}

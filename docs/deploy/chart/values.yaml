@@ -27,7 +27,11 @@ nodeSelector: {}
 tolerations: []
 podAntiAffinityPreset: hard # each node needs its own machine; `soft` allows a trial on one
 affinity: {} # for the nodes; a podAntiAffinity replaces the preset
-podSecurityContext: {runAsUser: 10001, runAsGroup: 10001, fsGroup: 10001} # null if the cluster assigns ids, as OpenShift does
+podSecurityContext:
+  enabled: true # false omits the three ids, for a cluster that assigns them, such as OpenShift
+  runAsUser: 10001
+  runAsGroup: 10001
+  fsGroup: 10001
 skipCheck: "" # the code that a refusal prints; it permits only that change
 
 tls:

@@ -71,7 +71,8 @@ enableServiceLinks: false
 {{- $_ := set $context $key $value }}
 {{- if kindIs "invalid" $value }}{{ $_ := unset $context $key }}{{ end }}
 {{- end }}
-securityContext: {{ toJson $context }}
+{{- if eq (toString $context.enabled) "false" }}{{ $context = omit $context "runAsUser" "runAsGroup" "fsGroup" }}{{ end }}
+securityContext: {{ omit $context "enabled" | toJson }}
 {{- with .Values.image.pullSecrets }}
 imagePullSecrets: [{{ range . }}{name: {{ quote . }}}, {{ end }}]
 {{- end }}
