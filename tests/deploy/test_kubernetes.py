@@ -211,6 +211,7 @@ def test_chart_installs_upgrades_and_renews(shop: Installation, application: App
 def test_chart_grows_shrinks_and_replaces_a_volume(shop: Installation) -> None:
     install(shop)
     shop.fill_stock()
+    shop.cluster.add_machines("d", "e")
     with shop.step("grow, with an old pod that restarts before the first `node add`"):
         pids, (grow, *add) = shop.pids(), documented_task("grow to five")
         shop.run(grow, "kubectl delete --wait=false pod/raftcoord-2")

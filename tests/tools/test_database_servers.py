@@ -141,7 +141,8 @@ def ready_servers(tmp_path: Path, *, user: int, missing: str, apt_get: str, **se
         f'#!/bin/sh\n[ "$1" = -m ] && {{ echo "$@" >>{tmp_path}/pip; exit 1; }}\n'
         f'case " {missing} " in *" $3 "*) exit 0;; esac\nexit 1\n'
     )
-    present = [name for name in ("redis-server", "valkey-server", "mongod", "nginx") if name not in missing.split()]
+    programs = ("redis-server", "valkey-server", "mongod", "nginx", "helm")
+    present = [name for name in programs if name not in missing.split()]
     stubs = make_stub_programs(tmp_path / "bin", "apt-get", "micromamba", "pgbouncer", *present)
     (stubs / "apt-get").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/apt\n[ {apt_get} = works ]\n')
     (stubs / "micromamba").write_text(f'#!/bin/sh\necho "$@" >>{tmp_path}/conda\n')
@@ -187,12 +188,14 @@ def test_nothing_is_installed_if_all_servers_exist(tmp_path: Path) -> None:
     assert not (tmp_path / "conda").exists()
 
 
-@pytest.mark.parametrize(("settings", "packages"), [({}, []), ({"CI": "true"}, ["mysql-server=8.4", "valkey-server"])])
+@pytest.mark.parametrize(
+    ("settings", "packages"), [({}, []), ({"CI": "true"}, ["mysql-server=8.4", "valkey-server", "kubernetes-helm"])]
+)
 def test_conda_installs_missing_servers_only_on_request(
     tmp_path: Path, settings: dict[str, str], packages: list[str]
 ) -> None:
     (tmp_path / "conda").touch()
-    assert ready_servers(tmp_path, user=1000, missing="MySQL valkey-server", apt_get="works", **settings)[0] == 0
+    assert ready_servers(tmp_path, user=1000, missing="MySQL valkey-server helm", apt_get="works", **settings)[0] == 0
     assert [line.split()[-1] for line in (tmp_path / "conda").read_text().splitlines()] == packages
 
 
