@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import compileall
 import json
 import re
 import secrets
@@ -16,8 +17,9 @@ from pathlib import Path
 import pytest
 
 from tests.deploy.application import Application, http_status, place_order, readable_keys
+from tests.deploy.control_plane import SHARED
 from tests.deploy.files import CHART, DEPLOY, documented_commands, documented_task
-from tests.deploy.kubernetes import BAD_TAG, Kubernetes
+from tests.deploy.kubernetes import ASSIGNED_USER, BAD_TAG, MISSING_TAG, Kubernetes
 from tests.deploy.sandbox import Site
 from tests.releases.sources import unpack
 
@@ -26,6 +28,11 @@ pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
 WITH_MANIFESTS = "c087821b"
 """Release 0.5.0."""
 
+WITH_FIRST_CHART = "35106629"
+"""Release 0.6.0."""
+
+IMAGE = "--set image.repository=registry.example.com/raftcoord"
+INSTALL = f"helm upgrade --install raftcoord ./chart {IMAGE} --set 'repairOptions={{--ahead=1}}'"
 NODES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]
 STOCK = 1_000_000
 SHELL = ("python", "manage.py", "shell", "-v0", "-c")
@@ -57,8 +64,7 @@ class Installation:
         return output
 
     def refusal(self, command: str) -> str:
-        self.run(command, code=1)
-        reason = self.run("kubectl logs job/raftcoord-prepare")
+        reason = self.run(command, code=1)
         print(reason.strip())
         return reason
 
@@ -88,14 +94,56 @@ class Installation:
         code = f"Item.objects.using('stock').update(amount={STOCK} - Order.objects.count())"
         self.cluster.pod("shop").run(*SHELL, f"from shop.models import *; {code}")
 
-    def back_up(self) -> None:
-        name = f"backup-{secrets.token_hex(2)}"
-        self.run(f"kubectl create job {name} --from=cronjob/raftcoord-backup")
-        self.run(f"kubectl wait --for=condition=Complete job/{name}")
+    def backups(self) -> list[Path]:
+        return sorted(self.cluster.claim("raftcoord-backups").glob("ledger-*"))
 
-    def lose_volumes(self, *nodes: str) -> None:
-        self.run(*(f"kubectl delete --wait=false pvc/data-{each} pod/{each}" for each in nodes))
+    def back_up(self) -> None:
+        before, name = self.backups(), f"backup-{secrets.token_hex(2)}"
+        self.run(f"kubectl create job {name} --from=cronjob/raftcoord-backup")
+        self.cluster.wait(lambda: self.backups() != before and not self.has_pod(name), "the backup is complete")
+
+    def has_pod(self, prefix: str) -> bool:
+        return any(name.startswith(prefix) for name in self.cluster.listed("pods"))
+
+    def volumes(self) -> dict[str, str | None]:
+        """Return the volume of each claim."""
+        claims = self.cluster.listed("persistentvolumeclaims")
+        return {name: each["spec"].get("volumeName") for name, each in claims.items()}
+
+    def zone_of(self, prefix: str) -> str:
+        pods = self.cluster.listed("pods")
+        return next(str(each["spec"]["nodeName"]) for name, each in pods.items() if name.startswith(prefix))
+
+    def lose_volumes(self, *nodes: str, zones: str = "") -> None:
+        """Give the nodes empty volumes. ``zones`` has a letter for each node; by default the scheduler chooses."""
+        delete = "kubectl delete --wait=false " + " ".join(f"pvc/data-{each} pod/{each}" for each in nodes)
+        self.run(f"kubectl cordon a b c; {delete}" if zones else delete)
+        if zones:
+            self.cluster.wait(lambda: not any(self.volumes()[f"data-{each}"] for each in nodes), "new claims")
+            for node, zone in zip(nodes, zones, strict=True):
+                self.cluster.kubectl("annotate", f"pvc/data-{node}", f"volume.kubernetes.io/selected-node={zone}")
+            self.cluster.wait(lambda: all(self.volumes().values()), "new volumes")
+            self.run("kubectl uncordon a b c")
         self.wait_until_running(*nodes)
+
+    def restore_in(self, zones: str) -> None:
+        """Lose all volumes, and restore the newest backup with the nodes in ``zones``."""
+        before = self.ledger()
+        self.lose_volumes(*NODES, zones=zones)
+        newest = self.backups()[-1].name
+        self.run(*documented_commands("Restore"))
+        self.wait_until_ready()
+        assert self.ledger() == before
+        assert "".join(map(self.zone_of, NODES)) == zones
+        assert re.findall("sent .*/(.*)", self.cluster.kubectl("logs", "deploy/raftcoord-backups"))[-1] == newest
+        print(f"restored {newest} from zone {self.zone_of('raftcoord-backups')} in zone {zones[0]}")
+
+    def check_no_founding(self) -> None:
+        """Check that the empty nodes have no ledger after the founding step has ended."""
+        self.wait_until_running(*NODES)
+        self.run("kubectl rollout status deploy/raftcoord-backups")
+        assert "No ledger is created" in self.run("kubectl logs deploy/raftcoord-backups -c found")
+        assert self.cluster.ready.keys().isdisjoint(NODES)
 
     def record_missing_outcomes(self) -> None:
         """Abort the order that was prepared in both databases when the quorum was lost. Its caller got an error."""
@@ -151,6 +199,12 @@ def shop(site: Site, application: Application) -> Installation:
     return Installation(site, application)
 
 
+def unpack_release(revision: str, site: Site) -> Path:
+    release = unpack(revision, site.volume("release"), "cli", "docs")
+    compileall.compile_dir(release / "raftcoord", quiet=1)  # a pod cannot store bytecode
+    return release
+
+
 def install(shop: Installation) -> None:
     print("\n== install")
     assert "RAFTCOORD_URL" in shop.run(*documented_commands("Kubernetes"))
@@ -159,7 +213,7 @@ def install(shop: Installation) -> None:
 
 def test_ledger_with_default_values_survives_uninstall(shop: Installation) -> None:
     print("\n== install with only an image name, uninstall, and install again")
-    command = "helm install raftcoord ./chart --set image.repository=registry.example.com/raftcoord --wait"
+    command = f"helm install raftcoord ./chart {IMAGE} --wait"
     print(shop.run(command))
     before = shop.ledger()
     shop.run("helm uninstall raftcoord --wait", "kubectl get pvc/raftcoord-backups secret/raftcoord-authority", command)
@@ -259,11 +313,12 @@ def test_chart_restores(shop: Installation) -> None:
     with shop.step("lose all volumes, install again, and restore", has_outage=True):
         shop.back_up()
         shop.lose_volumes(*NODES)
-        shop.run("helm uninstall raftcoord", documented_commands("Kubernetes")[1].removesuffix(" --wait"))
-        assert "raftcoord-found" not in shop.cluster.kubectl("get", "jobs")
-        shop.wait_until_running(*NODES)
+        shop.run(
+            "helm uninstall raftcoord --cascade=foreground --wait",
+            documented_commands("Kubernetes")[1].removesuffix(" --wait"),
+        )
+        shop.check_no_founding()
         shop.cluster.wait(lambda: "raftcoord restore" in shop.cluster.pod(NODES[0]).log.read_text(), "the advice")
-        assert shop.cluster.ready.keys().isdisjoint(NODES)
         shop.run(*restore[:2])
         (ledger,) = shop.cluster.claim("data-raftcoord-0").glob("raftcoord-0/node.db")
         restored = ledger.stat().st_ino
@@ -277,7 +332,7 @@ def test_chart_restores(shop: Installation) -> None:
 
 
 def test_chart_adopts_the_manifests(shop: Installation, site: Site) -> None:
-    cluster, old = shop.cluster, unpack(WITH_MANIFESTS, site.volume("release"), "cli", "docs")
+    cluster, old = shop.cluster, unpack_release(WITH_MANIFESTS, site)
     manifests = shutil.copytree(old / "docs" / "deploy" / "kubernetes", site.directory / "kubernetes")
     shutil.copy(shop.directory / "raftcoord.env", manifests)
     for path in (manifests / "web.yaml", manifests / "worker.yaml"):
@@ -297,5 +352,122 @@ def test_chart_adopts_the_manifests(shop: Installation, site: Site) -> None:
         shop.run(*documented_commands("Move to the Helm chart"), "kubectl rollout status deploy/shop")
         assert not [image for name, image in cluster.ready.items() if name in NODES and image.endswith(":old")]
         assert (shop.ledger(), cluster.fewest_ready_nodes) == (before, 2)
-        assert "raftcoord-found" not in cluster.kubectl("get", "jobs")
         shop.back_up()
+        assert "No ledger is created" in shop.run("kubectl logs deploy/raftcoord-backups -c found")
+
+
+def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(shop: Installation, site: Site) -> None:
+    cluster, old = shop.cluster, unpack_release(WITH_FIRST_CHART, site)
+    cluster.releases = {f"registry.example.com/{name}": old for name in ("raftcoord:old", "shop:1.0.0")}
+    chart = f"{old}/docs/deploy/chart --set image.tag=old,backup.keepDays=9"
+    shop.run(*(each.replace("./chart", chart) for each in documented_commands("Kubernetes")))
+    shop.fill_stock()
+    shop.back_up()
+    before, backups = (shop.ledger(), shop.volumes()), shop.backups()
+    values = shop.run("helm get values raftcoord")
+
+    with shop.step("upgrade the chart and the image of 0.6.0"):
+        cluster.fewest_ready_nodes = 3
+        shop.run(*(each.replace("TAG", "next") for each in documented_task("upgrade")[:2]))
+        assert [cluster.ready[name].rpartition(":")[2] for name in NODES] == ["next"] * 3
+        assert cluster.fewest_ready_nodes == 2
+        assert (shop.ledger(), shop.volumes()) == before
+        assert shop.run("helm get values raftcoord") == values.replace("tag: old", "tag: next")
+        shop.back_up()
+        assert set(backups) < set(shop.backups())
+
+
+def test_backup_and_restore_work_in_other_zones(shop: Installation) -> None:
+    shop.run(f"{INSTALL} --wait")
+    home = shop.zone_of("raftcoord-backups")
+    others = "abc".replace(home, "")
+    for zones in (others + home, others[::-1] + home):
+        shop.back_up()
+        shop.restore_in(zones)
+    assert "stored ledger-" in shop.run(*documented_commands("Backups"))
+    assert (shop.directory / "ledger").read_bytes() == shop.backups()[-1].read_bytes()
+
+
+def test_failed_backup_keeps_its_reason_and_frees_the_claim(shop: Installation) -> None:
+    cluster = shop.cluster
+    shop.run(f"{INSTALL} --wait")
+    cluster.down = {NODES[0]}
+    cluster.wait(lambda: NODES[0] not in cluster.ready, "the node is down")
+    shutil.rmtree(cluster.claim("data-raftcoord-0") / NODES[0])
+    cluster.down = set()
+    shop.run("kubectl create job backup-1 --from=cronjob/raftcoord-backup")
+    shop.run("kubectl wait --for=condition=Failed job/backup-1 --timeout=5m")
+    assert re.search(r"failed with status \d+: .*ledger", shop.run(documented_commands("Backups")[0]))
+
+    volumes = shop.volumes()
+    shop.run(*(each.replace(NODES[1], NODES[0]) for each in documented_task("replace a lost volume")))
+    shop.wait_until_ready()
+    assert shop.volumes()["data-raftcoord-0"] != volumes["data-raftcoord-0"]
+    before = shop.backups()
+    shop.run("upgrade --set 'backup.schedule=* * * * *'")
+    cluster.wait(lambda: shop.backups() != before, "a scheduled backup")
+
+
+def test_revocation_and_override_work_while_a_node_is_down(shop: Installation) -> None:
+    cluster, file = shop.cluster, shop.directory / "reports.pem"
+    shop.run(f"{INSTALL} --set 'clients={{shop,reports}}' --wait")
+    file.write_text("".join(shop.secret("raftcoord-tls-client-reports", key) for key in ("tls.key", "tls.crt")))
+    assert shop.status_of(NODES[1], "/metrics", file) == 200
+    pids, cluster.down = shop.pids(), {NODES[0]}
+    cluster.wait(lambda: cluster.ready.keys() & NODES == set(NODES[1:]), "the other nodes have a leader")
+
+    change = "upgrade --set image.tag=20261231,tls.generation=2"
+    assert "would stop the quorum" in shop.refusal(change)
+    shop.run(*documented_task("revoke a program"))
+    cluster.wait(lambda: [shop.status_of(name, "/metrics", file) for name in NODES[1:]] == [401] * 2, "it is refused")
+    assert [cluster.pod(name).pid for name in NODES[1:]] == pids[1:]
+
+    before = shop.secret("raftcoord-tls-node-0", "tls.crt")
+    override = re.findall(r"--set skipCheck=[\w-]+", shop.refusal(change))[0]
+    shop.run(f"{change} {override}")
+    assert shop.secret("raftcoord-tls-node-0", "tls.crt") != before
+    cluster.down = set()
+    cluster.wait(lambda: all(cluster.ready[name].endswith(":20261231") for name in NODES), "all nodes are upgraded")
+
+
+def test_subchart_runs_on_one_machine_with_assigned_ids_and_shared_backups(shop: Installation) -> None:
+    cluster, parent = shop.cluster, shop.directory / "store"
+    shop.run("kubectl delete node b c; helm create store; cp -r chart store/charts/raftcoord")
+    with (parent / "Chart.yaml").open("a") as file:
+        file.write("dependencies: [{name: raftcoord, version: '*', condition: raftcoord.enabled}]\n")
+    values = {
+        "enabled": True,
+        "podAntiAffinityPreset": "soft",
+        "podSecurityContext": {"enabled": False},
+        "backup": {"className": SHARED, "accessModes": ["ReadWriteMany"]},
+    }
+    with (parent / "values.yaml").open("a") as file:
+        file.write(f"raftcoord: {json.dumps(values)}\n")
+    for name in NODES:
+        shop.site.address(f"store-{name}.store-raftcoord")
+    shop.run("helm install store ./store --set replicaCount=0 --wait")  # there is no image for the parent's pods
+    assert [each["port"] for each in cluster.listed("services")["store"]["spec"]["ports"]] == [80]
+    assert Path(f"/proc/{cluster.pod('store-raftcoord-0').pid}").stat().st_uid == ASSIGNED_USER
+    shop.run("kubectl exec deploy/store-raftcoord-operator -- raftcoord doctor")
+    shop.run("kubectl create job backup-1 --from=cronjob/store-raftcoord-backup")
+    cluster.wait(lambda: any(cluster.claim("store-raftcoord-backups").glob("ledger-*")), "a backup")
+
+
+def test_repeated_installation_creates_one_ledger(shop: Installation) -> None:
+    shop.run(f"{INSTALL} --set image.tag={MISSING_TAG} --wait --timeout=5s", code=1)
+    shop.run(f"{INSTALL} --wait")
+    assert shop.ledger()[1] == NODES
+    shop.run("helm uninstall raftcoord --cascade=foreground --wait", "kubectl delete pvc --all", INSTALL)
+    shop.check_no_founding()
+
+
+def test_applying_rendered_files_again_creates_one_ledger(shop: Installation) -> None:
+    apply = f"helm template raftcoord ./chart {IMAGE} | kubectl apply -f -"
+    shop.run(apply, apply)
+    shop.wait_until_ready()
+    before = shop.ledger()
+    shop.run(apply)
+    assert shop.ledger() == before
+    shop.lose_volumes(*NODES)
+    shop.run("kubectl delete --cascade=foreground deploy/raftcoord-backups job/raftcoord-prepare", apply)
+    shop.check_no_founding()
