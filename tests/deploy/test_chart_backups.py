@@ -2,16 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import runpy
+import shutil
 import socket
 import ssl
 import subprocess
 import sys
+import zipfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from raftcoord.admin.backup import archive, series
 from raftcoord.config import Config
 from raftcoord.processes.ports import find_free_ports
 from raftcoord.tls.authority import Authority
@@ -19,6 +24,7 @@ from raftcoord.tls.principals import Principal
 from tests.deploy.files import CHART
 from tests.deploy.sandbox import PATH
 from tests.support.until import until
+from tests.tls.cert_manager import new_issuer, pem
 
 pytestmark = pytest.mark.cluster
 
@@ -70,6 +76,52 @@ def test_store_keeps_only_complete_backups(
         pass
     assert [each.read_bytes() for each in (tmp_path / "backups").iterdir()] == [copied]
     assert job["restore"](["--check"]) == 0
+
+
+def write_backup(path: Path, day: int, size: int = 1) -> Path:
+    """Write a backup that was made on ``day`` of 1970, and whose ledger is invalid."""
+    manifest = archive.Manifest(archive.FORMAT, "shop", "a", "n1", (day - 1) * 86_400_000, day, 1, size, 0)
+    with zipfile.ZipFile(path := path / series.format_name(manifest.made_at_ms), "w") as file:
+        file.writestr(archive._MANIFEST_FILE, json.dumps(manifest._asdict()))
+        file.writestr("padding", bytes(size))
+    return path
+
+
+def test_store_deletes_expired_backups(script: Path, tmp_path: Path) -> None:
+    job = runpy.run_path(str(script))
+    for day in (1, 3, 4):
+        with write_backup(tmp_path, day).open("rb") as file, job["request"]("PUT", file):
+            pass
+    assert sorted(each.name[13:15] for each in tmp_path.glob("backups/ledger-*")) == ["03", "04"]
+
+
+def test_restore_names_a_damaged_backup(script: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    damaged = write_backup(tmp_path / "backups", 1)
+    assert runpy.run_path(str(script))["restore"](["--check"])
+    assert damaged.name in capfd.readouterr().err
+
+
+def test_interrupted_download_is_not_called_damaged(
+    script: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    stored, copy = write_backup(tmp_path / "backups", 1, size=32 << 20), shutil.copyfileobj
+
+    def interrupt(source: Any, target: Any) -> None:
+        stored.write_bytes(b"")  # the store closes the connection early
+        copy(source, target)
+
+    monkeypatch.setattr(shutil, "copyfileobj", interrupt)
+    with pytest.raises(SystemExit, match="interrupted"):
+        runpy.run_path(str(script))["restore"](["--check"])
+
+
+def test_store_accepts_a_renewal_by_an_intermediate(script: Path, tmp_path: Path) -> None:
+    issuer, job = new_issuer("CN=intermediate", new_issuer()), runpy.run_path(str(script))
+    for name, content in (issuer.secret("node:backups") | {"ca.crt": pem(issuer.chain[0])}).items():
+        (tmp_path / "certs" / name).write_bytes(content)
+    job["secure"](socket.create_connection(("127.0.0.1", job["PORT"])), is_server=False).close()
+    with job["request"]("POST", b"renewed"):
+        assert "renewed" in (tmp_path / "log").read_text()
 
 
 def test_store_refuses_other_certificates(script: Path, tmp_path: Path) -> None:

@@ -26,6 +26,7 @@ from http.server import BaseHTTPRequestHandler
 from pathlib import Path
 from socketserver import ThreadingTCPServer
 from typing import BinaryIO
+from urllib.parse import quote
 
 from raftcoord.admin.backup import archive, series
 from raftcoord.admin.backup.scratch import scratch_directory
@@ -43,6 +44,7 @@ def secure(plain: socket.socket, *, is_server: bool) -> ssl.SSLSocket:
     """Start TLS. The files are read for each connection, so a renewal also shuts out the previous certificate."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_REQUIRED
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as for the nodes, ca.crt may lack the root
     context.load_verify_locations(CERTS / "ca.crt")
     context.load_cert_chain(CERTS / "tls.crt", CERTS / "tls.key")
     first, footer, _ = (CERTS / "tls.crt").read_text().partition("-----END CERTIFICATE-----")
@@ -89,7 +91,10 @@ class Store(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         with self.reporting_errors(), series.find_newest(BACKUPS).open("rb") as file:
-            self.send_ok()
+            self.send_response(HTTPStatus.OK)
+            self.send_header("Content-Length", str(os.fstat(file.fileno()).st_size))
+            self.send_header("Content-Location", quote(Path(file.name).name))
+            self.end_headers()
             shutil.copyfileobj(file, self.wfile)
             log(f"sent {file.name}")
 
@@ -165,10 +170,11 @@ def back_up() -> int:
 
 
 def restore(options: list[str]) -> int:
-    with tempfile.NamedTemporaryFile(prefix="ledger-") as file:
-        with request("GET") as response:
+    with tempfile.TemporaryDirectory() as place:
+        with request("GET") as response, Path(place, response.headers["Content-Location"]).open("wb") as file:
             shutil.copyfileobj(response, file)
-        file.flush()
+            if response.length:
+                sys.exit("the download of the backup was interrupted, and nothing was changed. Run the restore again")
         return subprocess.call(["raftcoord", "restore", file.name, *options])  # it verifies the checksums
 
 
