@@ -110,6 +110,17 @@ def test_subchart_has_its_own_names(tmp_path: Path) -> None:
     assert "runAsUser" not in text
 
 
+def test_alias_keeps_the_founding_record(tmp_path: Path) -> None:
+    skip_without("helm")
+    shutil.copytree(CHART, tmp_path / "charts" / "raftcoord")
+    dependency = "{name: raftcoord, version: '*', alias: ledger}"
+    (tmp_path / "Chart.yaml").write_text(
+        f"{{apiVersion: v2, name: shop, version: 1.0.0, dependencies: [{dependency}]}}"
+    )
+    text = output_of(["helm", "template", "shop", tmp_path])
+    assert set(re.findall(r"shop\.\w+\.founding", text)) == {"shop.raftcoord.founding"}
+
+
 def test_repair_can_be_rendered_without_a_release() -> None:
     assert any("repair" in name for name in render("--set", "repair=restore,found=false"))
 
@@ -237,6 +248,7 @@ def stored(monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
         pytest.param({}, "pending", id="new"),
         pytest.param({"r-backups": 1, "data": 1}, "pending", id="applied together with the hook"),
         pytest.param({"data": 1}, "closed", id="earlier chart"),
+        pytest.param({"r-tls-node-0": 1}, "closed", id="only the Secrets remain"),
         pytest.param({"data": 1, "r-backups": 2}, "closed", id="applied over an earlier chart"),
         pytest.param({"r-backups": 1, "data": 1, "r-tls-node-0": 1}, "closed", id="record deleted"),
     ],

@@ -168,12 +168,12 @@ def issue_certificates(plan: dict[str, Any], directory: Path) -> None:
 
 def was_installed(plan: dict[str, Any], stateful_set: dict[str, Any] | None) -> bool:
     """Return whether an installation without a founding record may have had a ledger."""
+    if plan["certificates"] and request("GET", f"{plan['name']}-tls-node-0"):
+        return True
     claims = [request("GET", name, kind="persistentvolumeclaims") for name in plan["claims"]]
     created = [each["metadata"]["creationTimestamp"] for each in (stateful_set, *claims) if each]
     if not created:
         return False
-    if plan["certificates"] and request("GET", f"{plan['name']}-tls-node-0"):
-        return True
     # `kubectl apply` creates all objects without waiting for this job. It creates the account before the volumes.
     account = request("GET", f"{plan['name']}-backups", kind="serviceaccounts")
     return not account or bool(min(created) < account["metadata"]["creationTimestamp"])

@@ -4,9 +4,9 @@
 {{- .Values.fullnameOverride | default (list .Release.Name $suffix | uniq | join "-") }}
 {{- end }}
 
-{{/* The ConfigMap that permits one founding (files/prepare.py). No value changes its name. */}}
+{{/* The ConfigMap that permits one founding (files/prepare.py). No value or alias changes its name. */}}
 {{- define "raftcoord.founding" -}}
-{{ .Release.Name }}.{{ .Chart.Name | lower | replace "_" "-" }}.founding
+{{ .Release.Name }}.raftcoord.founding
 {{- end }}
 
 {{- define "raftcoord.image" -}}
