@@ -203,7 +203,7 @@ class AsyncAdmin:
 
         Raises:
             LocalProtocolError: The cluster refused the change.
-            Unavailable: The change did not complete within ``timeout`` seconds.
+            Unavailable: The change was not confirmed. It may still have been made, and the call is safe to repeat.
         """
         return await self.ask(operations.CHANGE_MEMBERS, "add", node_name, why, timeout=timeout)
 

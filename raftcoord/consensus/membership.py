@@ -85,6 +85,11 @@ def _plan_replace(name: NodeName, members: Members, view: LeaderView) -> Members
             "to replace. To give up its data, stop the node and start a new one in an empty directory"
         )
     non_member = view.non_members.get(name)
+    if non_member is None and not member.voter:  # not a success, because the learner may have lost its data too
+        raise NotYet(
+            f"node {name} is already a new member, but is not connected to the leader; start it if it is down, then "
+            "check `raftcoord status`"
+        )
     if non_member is None:
         raise NotYet(_describe_missing_node(name, "replace"))
     return members.with_member_replaced(name, *non_member)

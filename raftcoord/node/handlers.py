@@ -141,13 +141,10 @@ class RequestHandlers:
 
         def read(request: R, caller: Caller, answer: OnAnswer) -> None:
             if self._replica.position().role == "removed":
-                raise self._make_removed_error()
+                raise Unavailable(f"node {self._node} is no longer a member; ask another one")
             function(request, caller, answer)
 
         self.add(operation, read)
-
-    def _make_removed_error(self) -> Unavailable:
-        return Unavailable(f"node {self._node} is no longer a member; ask another one")
 
     def _wrap_with_audit(
         self, text: Callable[[Any, Any, Ledger], str], request: Any, caller: Caller, answer: OnAnswer
@@ -376,7 +373,7 @@ class RequestHandlers:
         def on_changed(result: dict[str, Any] | RaftcoordError) -> None:
             if isinstance(result, dict) and self._node not in [member["name"] for member in result["members"]]:
                 # The next leader gives the same response and records the action. This node can no longer propose.
-                result = self._make_removed_error()
+                result = NotKnown()
             answer(result)
 
         change_members(self._replica, self._node, request.step, request.node, deadline, on_changed)
@@ -531,14 +528,7 @@ def change_members(
     """
 
     def on_changed(result: Members | RaftcoordError) -> None:
-        if isinstance(result, NotKnown):
-            done(
-                Unavailable(
-                    "no majority has confirmed the change in time; check `raftcoord status` and run `raftcoord "
-                    f"node {step} {name}` again, that is safe"
-                )
-            )
-        elif isinstance(result, RaftcoordError):
+        if isinstance(result, RaftcoordError):
             done(result)
         else:
             done({"node": name, "step": step, "by": here, **_build_members_status(replica, result)})

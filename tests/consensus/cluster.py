@@ -16,7 +16,7 @@ from raftcoord.consensus.consensus import Consensus
 from raftcoord.consensus.sync_thread import DiskExecutor
 from raftcoord.core.tables.decisions import Decide, Result
 from raftcoord.core.tables.table import Command
-from raftcoord.errors import Unavailable
+from raftcoord.errors import NotKnown, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.handlers import change_members
 from raftcoord.processes.ports import find_free_ports
@@ -143,7 +143,7 @@ class Cluster:
             change_members(self.nodes[leader], leader, step, name, end, answer.set_result)
             async with asyncio.timeout_at(end + 5):  # a node that halts may owe it for ever
                 await answer
-            if not isinstance(answer.result(), Unavailable) or loop.time() > end:
+            if not isinstance(answer.result(), Unavailable | NotKnown) or loop.time() > end:
                 return answer.result()
             await asyncio.sleep(0.02)
 

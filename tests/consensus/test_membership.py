@@ -103,6 +103,8 @@ def test_only_disconnected_node_can_be_replaced() -> None:
         plan_change("replace", N3, THREE, make_view(2))
     replaced = plan_change("replace", N3, THREE, make_view(2, non_members={N3: NEW}))
     assert plan_change("replace", N3, replaced, make_view(2, 4)) is replaced, "again, while the new one catches up"
+    with pytest.raises(NotYet, match="n3 is already a new member"):
+        plan_change("replace", N3, replaced, make_view(2))
     with pytest.raises(LocalProtocolError, match="it was replaced already"):
         plan_change("replace", N3, replaced.with_learner_promoted(), make_view(2, 4))
     with pytest.raises(LocalProtocolError, match="n4 is not a member"):

@@ -400,7 +400,7 @@ async def test_invalid_membership_change_is_not_proposed(params: Any, why: str) 
     [
         (Unavailable("node n1 does not lead"), "unavailable", "does not lead"),
         (LocalProtocolError("node n2 is a member already"), "bad_request", "already"),
-        (NotKnown(), "unavailable", "run `raftcoord node remove n2` again, that is safe"),
+        (NotKnown(), "not_known", "not known yet"),
     ],
 )
 async def test_failed_membership_change_reports_reason(result: Any, code: str, why: str) -> None:
@@ -411,12 +411,12 @@ async def test_failed_membership_change_reports_reason(result: Any, code: str, w
         assert why in error.message
 
 
-async def test_self_removed_leader_returns_unavailable() -> None:
+async def test_self_removed_leader_returns_unknown_result() -> None:
     """It can no longer propose the audit log entry, so the next leader must respond."""
     async with serving(Log("n1", "n2")) as (n1, _):
         n1.consensus.changed = FOUNDING.with_new_epoch().without_member(NodeName("n1"))
         error = await (await Caller.of(n1)).refused("change_members", "remove", "n1")
-        assert (error.code, error.message) == ("unavailable", "node n1 is no longer a member; ask another one")
+        assert error.code == "not_known"
         assert n1.proposed(AuditEntry) == []
 
 

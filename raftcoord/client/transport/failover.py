@@ -9,7 +9,8 @@ After these errors, the request had no effect:
 
 After a timeout, a lost connection, an in-doubt response or an internal error, the request may have taken effect. An
 idempotent request (status, resolve, decide) is then sent to another node. If it can decide a transaction, it now either
-succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt.
+succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt. A membership change
+either succeeds or raises an Unavailable error whose message states that the result is unknown.
 
 Retries continue until ``deadline``, or for ``grace`` seconds longer if the transaction is in doubt.
 """
@@ -23,7 +24,7 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.fields import to_milliseconds
-from raftcoord.api.operations import DECIDE, A, Operation, R
+from raftcoord.api.operations import CHANGE_MEMBERS, DECIDE, A, Operation, R
 from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
@@ -154,7 +155,7 @@ class Failover:
     def mark_in_doubt(self, link: Link, why: str) -> None:
         """Record that the request may have taken effect on the node at ``link``.
 
-        If the remaining attempts fail, the call raises InDoubt instead of Unavailable.
+        If the remaining attempts fail, the call reports an unknown result.
         """
         self.fate_unknown = True
         self._why[str(link)] = self._doubts[str(link)] = why
@@ -201,7 +202,7 @@ class Failover:
                 if len(self._future) * 2 > len(self._links):
                     raise self._make_final_error() if self.fate_unknown else codes.to_error(failure)
             case codes.BAD_REQUEST if self.fate_unknown:
-                raise self._make_final_error()
+                raise self._make_final_error(failure.message)
             case codes.BAD_REQUEST | codes.TXID_USED | codes.WRONG_CLUSTER:
                 raise codes.to_error(failure)
             case _:  # including codes of newer releases
@@ -250,7 +251,7 @@ class Failover:
             raise RequestInDoubt(link, failure)
         if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
-        if self._call.txid is not None:
+        if self._call.txid is not None or self._call.operation is CHANGE_MEMBERS:
             self.mark_in_doubt(link, extract_reason(failure))
 
     async def _back_off(self) -> None:
@@ -260,7 +261,7 @@ class Failover:
         self._pauses += 1
         await self._nodes.runtime.sleep(max(0.0, min(pause, self._deadline - self._time())))
 
-    def _make_final_error(self) -> RaftcoordError:
+    def _make_final_error(self, refusal: str = "") -> RaftcoordError:
         each = _format_reasons(self._why) or "the client is closed"
         is_closed = any(link.closed for link in self._links)
         if self.fate_unknown and self._call.txid is not None:
@@ -272,6 +273,11 @@ class Failover:
             # Omit rejections: their "nothing was attempted" does not hold for the transaction as a whole.
             hint = "" if is_closed else f"; {self._nodes.advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_format_reasons(self._doubts)}){hint}")
+        if self.fate_unknown:
+            return Unavailable(
+                f"the members may have changed, but no node confirmed it ({refusal or _format_reasons(self._doubts)}). "
+                "Check `raftcoord status`; it is safe to repeat the request"
+            )
         # An operator request, or an earlier request with this txid, may have taken effect.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"
         if is_closed:

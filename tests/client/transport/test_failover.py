@@ -598,6 +598,20 @@ def test_add_node_fails_before_timeout_if_new_node_is_not_connected(
     on_cluster(script)
 
 
+@pytest.mark.parametrize("first", [HANG_UP, to_rpc(NotKnown())], ids=["lost", "unconfirmed"])
+@pytest.mark.parametrize("later", [to_rpc(NotYet("nothing was changed")), BAD], ids=["not yet", "refused"])
+def test_refused_retry_leaves_membership_change_unknown(client_of: ClientOf, first: Any, later: RpcError) -> None:
+    async def script(nodes: list[ScriptedNode]) -> None:
+        nodes[0].answers["change_members"] = in_turn(first, later)
+        async with client_of(nodes) as client:
+            error = await caught(client.replace_node("n3", timeout=0.5))
+            assert type(error) is Unavailable
+            assert "may have changed" in str(error)
+            assert "nothing was changed" not in str(error)
+
+    on_cluster(script, 1)
+
+
 def test_add_node_waits_for_node_startup(client_of: ClientOf) -> None:
     first = to_rpc(NotYet("the leader is not connected to a new node n4; start it"))
 
