@@ -30,6 +30,8 @@ from shop.models import Item, Order
 
 from raftcoord import Aborted, ConfigError, KeyReused, LocalProtocolError, Refused, Unavailable
 from raftcoord._internal.log_once import warn_once
+from raftcoord.client.txn.commit import CommitProtocol
+from raftcoord.databases.programs import Statement
 from raftcoord.django import atomic, conf, runtime, task, tx
 from raftcoord.django.testing import cluster, stub
 from raftcoord.integrations import django as older
@@ -478,7 +480,11 @@ def test_hooks_run_and_see_all_rows_after_lost_decision(raftcoord_django: Any) -
 
     raftcoord_django.fail_next("after-decision")
     buy()
-    assert seen == [(1, 1)]
+    with mock.patch.object(
+        CommitProtocol, "_commit_prepared", side_effect=lambda *_: (yield Statement("FAIL", outside=True))
+    ):
+        buy()  # the resolver commits this one
+    assert seen == [(1, 1), (2, 2)]
 
 
 @COMMITS

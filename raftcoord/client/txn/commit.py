@@ -7,8 +7,8 @@ ledger keeps the decision. What happens next depends on the progress:
 
 - Before the first prepare: the databases roll back automatically, and the ledger has no record.
 - Prepared, COMMIT not proposed: only this process can propose COMMIT, so the resolver rolls the branches back.
-- COMMIT proposed, no response: the transaction is in doubt. The branches stay prepared, and their connections are
-  closed so that the resolver can finish them.
+- COMMIT proposed, no response: the transaction is in doubt. Unless ``resolves_doubt`` gets the outcome, the branches
+  stay prepared, and their connections are closed so that the resolver can finish them.
 - COMMIT recorded: the transaction has succeeded. The resolver commits any branches that are still prepared.
 - ABORT recorded: the transaction was resolved first. The client rolls back and raises Aborted.
 
@@ -77,7 +77,6 @@ from raftcoord.databases.programs import (
 )
 from raftcoord.errors import (
     AbortCause,
-    Aborted,
     ForgottenTxid,
     FutureTxid,
     InDoubt,
@@ -141,6 +140,9 @@ class CommitProtocol:
         self._readers: list[EnlistedBranch] = []
         self._abort_reason = _INTERRUPTED_ABORT_REASON
         """The reason to record if the transaction aborts."""
+        self.resolves_doubt = False
+        """Whether to ask the nodes for the outcome before raising InDoubt."""
+        self._was_in_doubt = False
 
     async def commit(self) -> None:
         """Commit the transaction. Raises Aborted, InDoubt or ConnectionLost, or LocalProtocolError for misuse."""
@@ -283,15 +285,32 @@ class CommitProtocol:
             why = f"no node accepted the decision, so the transaction was rolled back: {error}"
             self._abort_reason = AbortReason(why, AbortCause.UNAVAILABLE)
             raise tx.make_aborted_error(why, cause=AbortCause.UNAVAILABLE) from None
-        except InDoubt:
-            raise
         except RaftcoordError as error:
-            raise InDoubt(self._txid, str(error)) from None
+            tx.outcome = await self._resolve() if self.resolves_doubt else None
+            if tx.outcome is None and isinstance(error, InDoubt):
+                raise
+            if tx.outcome is None:
+                raise InDoubt(self._txid, str(error)) from None
+            outcome = tx.outcome
         tx.calls.are_named = outcome.committed
         self._progress = CommitProgress.COMMITTED if outcome.committed else CommitProgress.ABORTED
         if self._events.transactions_wanted:
             self._events.emit(Decided(self._txid, State.COMMITTED if outcome.committed else State.ABORTED))
         return outcome
+
+    async def _resolve(self) -> Outcome | None:
+        """Ask the nodes for the outcome of an in-doubt commit. Return None if it is still unknown."""
+        tx = self._tx
+        self._was_in_doubt = True
+        self._io.answer_by += tx.timeout  # the deadline has usually passed, and the second phase is still to come
+        with contextlib.suppress(RaftcoordError):
+            found = await tx.services.requests.resolve(self._txid, tx.timeout)
+            if found.final:
+                committed = found.state is State.COMMITTED
+                return Outcome(
+                    self._txid, committed, found.reason, found.term, found.index, found.branch, found.cause, found.code
+                )
+        return None
 
     async def _apply_outcome(self, outcome: Outcome) -> None:
         tx = self._tx
@@ -316,12 +335,13 @@ class CommitProtocol:
     async def _commit_one(self, branch: EnlistedBranch, reach: FailurePointHook | None) -> bool:
         """Commit a prepared branch, and return whether that succeeded.
 
-        If the result is uncertain, close the connection so that the resolver can finish the branch.
+        If the result is uncertain, leave the branch to the resolver.
         """
         try:
             effect = await run_on_branch(self._io, branch, self._commit_prepared, reach)
-        except BRANCH_ERRORS:
-            effect = BranchStatus.UNKNOWN
+        except BRANCH_ERRORS as error:
+            await branch.end_after(self._io, error)
+            return False
         if effect is not BranchStatus.COMMITTED:
             await branch.close(self._io)
             return False
@@ -377,36 +397,13 @@ class CommitProtocol:
         for branch in self._readers:
             try:
                 await run_on_branch(self._io, branch, self._commit_reader)
-            except BRANCH_ERRORS:
-                await branch.close(self._io)
+            except BRANCH_ERRORS as error:
+                await branch.end_after(self._io, error)
             else:
                 await branch.reset(self._io)
 
     def _commit_reader(self, branch: EnlistedBranch) -> SqlProgram[None]:
         return branch.session.dialect.commit_one_phase(branch.gid, self._io.time_limit_s())
-
-    async def resolve(self, doubt: InDoubt) -> None:
-        """Ask the nodes for the outcome of an in-doubt commit.
-
-        Returns normally if the transaction committed, and raises Aborted if it aborted. If the outcome is still
-        unknown, for example because no node responds, ``doubt`` is raised again. Raising Unavailable would wrongly
-        imply that nothing happened.
-        """
-        tx = self._tx
-        try:
-            answer = await tx.services.requests.resolve(doubt.txid, tx.timeout)
-        except RaftcoordError:
-            raise doubt from None
-        if answer.state is State.ABORTED:
-            cause = answer.cause or AbortCause.OTHER
-            raise Aborted(doubt.txid, answer.reason, answer.branch, cause, answer.code) from None
-        if answer.state is not State.COMMITTED:
-            raise doubt
-        tx.lifecycle.advance(Stage.COMMITTED)
-        await tx.service_calls.finish(tx.timeout)
-        tx.left_to_resolver = tuple(each.gid.branch for each in self._writers)
-        if tx.waits_for_all:
-            await self._wait_until_complete()
 
     # -- aborting -----------------------------------------------------------------------------------------------------
 
@@ -513,7 +510,7 @@ class CommitProtocol:
         if not (tx.calls.called or tx.locks is not None or tx.left_to_resolver or tx.service_calls.used_branches):
             return
         if tx.outcome is not None and (tx.outcome.committed or tx.waits_for_all):
-            await tx.service_calls.finish(tx.remaining_s())
+            await tx.service_calls.finish(tx.timeout if self._was_in_doubt else tx.remaining_s())
         if tx.outcome is not None and tx.waits_for_all:
             await self._wait_until_complete()
         elif tx.outcome is not None and (names := tx.calls.list_unreleased()):

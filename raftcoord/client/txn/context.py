@@ -16,7 +16,7 @@ from raftcoord.client.txn.joined.service import JoinedCoordinator
 from raftcoord.client.txn.nesting import open_block, set_runner
 from raftcoord.client.txn.services import ClientServices
 from raftcoord.databases.isolation import parse_isolation_level
-from raftcoord.errors import InDoubt, LocalProtocolError
+from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch, Outcome, TxId
 
 if TYPE_CHECKING:
@@ -54,7 +54,6 @@ class TransactionBlock:
         self._home: HomeBranch | None = None
         self._steps: StepCalls | None = None
         self._joined_locks: JoinedLocks | None = None
-        self._resolves_doubt = False
         self._defers_undo = False
         """Whether an integration calls ``_undo`` itself after its framework has left the transaction."""
         self._must_undo = False
@@ -177,13 +176,8 @@ class TransactionBlock:
             await self._coordinator.fence(branch, lock, kept_tokens)
 
     async def _commit(self) -> None:
-        """Commit the transaction. If ``_resolves_doubt`` is set, resolve an InDoubt error to get the real outcome."""
         try:
             await self._protocol.commit()
-        except InDoubt as doubt:
-            if not (self._resolves_doubt and isinstance(self._protocol, CommitProtocol)):
-                raise
-            await self._protocol.resolve(doubt)
         finally:
             if self._joined_locks is not None:
                 self._keep_joined_locks(self._joined_locks)

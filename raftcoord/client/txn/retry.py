@@ -35,7 +35,7 @@ from raftcoord._internal.user_code import await_result, call_blocking, check_sig
 from raftcoord.api.fields import DECIDED
 from raftcoord.client.transport.runtime import run_now
 from raftcoord.client.txn.abort_reason import make_abort_reason
-from raftcoord.client.txn.commit import wait_until_released
+from raftcoord.client.txn.commit import CommitProtocol, wait_until_released
 from raftcoord.client.txn.context import TransactionBlock
 from raftcoord.client.txn.coordinator import TookTooLong
 from raftcoord.client.txn.services import BlockClient
@@ -173,7 +173,8 @@ def finalize_result(tx: TransactionBlock, result: _T) -> _T:
     """
     stored = tx.store_result(_reject_generator(result))
     tx._coordinator.check_not_timed_out()
-    tx._resolves_doubt = True
+    if isinstance(tx._protocol, CommitProtocol):
+        tx._protocol.resolves_doubt = True
     return stored
 
 

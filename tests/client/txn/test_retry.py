@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import sqlite3
 from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, closing, contextmanager
+from contextlib import asynccontextmanager, closing, contextmanager, nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -24,7 +24,9 @@ from raftcoord import (
     transactional,
 )
 from raftcoord.errors import NotYet
+from raftcoord.rpc.codes import RpcError
 from tests.client.scripted_node import CLUSTER, SILENCE, ClientOf, ScriptedNode, aborted, cluster, committed
+from tests.client.scripted_node import client_of as async_client_of
 from tests.databases.banks import SqliteBank
 from tests.support.ports import CLOSED_PORT
 
@@ -160,6 +162,38 @@ def test_in_doubt_resolved_as_commit_is_not_retried(client_of: ClientOf, tmp_pat
         node.answers |= {"decide": SILENCE, "resolve": committed()}
 
     assert run(client_of, program, scene, timeout=TIMEOUT_S) == "attempt 1"
+    assert program.balance(1) == 110, "without a resolver"
+
+
+@pytest.mark.parametrize("locked", ["commit", "rollback", "read-only commit", "nothing"])
+def test_sqlite_connection_stays_open(tmp_path: Path, locked: str) -> None:
+    """The first attempt is in doubt and aborts. A reader then locks the file during the second attempt's ending."""
+    SqliteBank(path := tmp_path / "bank.db").close()
+    txids: list[TxId] = []
+
+    async def work(tx: Any) -> None:
+        txids.append(tx.txid)
+        where = "false" if locked == "read-only commit" else "true"
+        (await tx.enlist(db, "bank")).execute(f"UPDATE accounts SET amount = amount + 10 WHERE {where}")
+
+    def decide(method: str, params: list[Any]) -> object:
+        if len(txids) == 1:
+            return RpcError("in_doubt", "lost", {"txid": params[0], "final": True})
+        if locked != "nothing":
+            reader.executescript("BEGIN; SELECT * FROM accounts")
+        return aborted("resolved") if locked == "rollback" else committed()
+
+    async def play() -> None:
+        async with cluster(1) as (node,), async_client_of([node]) as client:
+            node.answers |= {"node": SERVING, "complete": True, "decide": decide, "resolve": aborted("resolved")}
+            with pytest.raises(Aborted) if locked == "rollback" else nullcontext():
+                await client.run(work, attempts=2)
+
+    with closing(sqlite3.connect(path, timeout=0)) as db, closing(sqlite3.connect(path)) as reader:
+        db.executescript("PRAGMA journal_mode = DELETE; PRAGMA foreign_keys = 1")
+        asyncio.run(play())
+        assert (len(txids), db.in_transaction, db.execute("PRAGMA foreign_keys").fetchone()) == (2, False, (1,))
+        assert db.execute("SELECT count(*) FROM raftcoord_prepared").fetchone() == (locked in ("commit", "rollback"),)
 
 
 def test_in_doubt_resolved_as_abort_is_retried(client_of: ClientOf, tmp_path: Path) -> None:

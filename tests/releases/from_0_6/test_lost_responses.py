@@ -1,0 +1,64 @@
+"""A lost response neither hides a membership change nor closes the connections of ``client.run``."""
+
+from __future__ import annotations
+
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import raftcoord.testing
+from raftcoord.client.transport import failover
+from raftcoord.consensus.identity import NonMember
+from raftcoord.consensus.membership import LeaderView, plan_change
+from raftcoord.core.tables.members import make_initial_members
+from raftcoord.rpc.codes import to_rpc
+from raftcoord.types import NodeName
+from tests.client import scripted_node
+
+if TYPE_CHECKING:
+    from tests.releases.pairs import Pair
+
+
+async def replace_node(is_started: bool) -> str:
+    """The leader's first response is lost, and the new member connects only before the fourth request."""
+    vars(failover)["STARTUP_RETRY_S"] = 0.0
+    name = NodeName("n3")
+    members = make_initial_members({NodeName(f"n{n}"): (n, f"{n:032x}", "", "") for n in (1, 2, 3)})
+    waiting = {name: NonMember("0a" * 16, "h:1", "h:2")} if is_started else {}
+    links = map(frozenset[int], [{2}, {2}, {2}, {2, 4}])
+
+    def respond(method: str, params: list[Any]) -> Any:
+        nonlocal members
+        linked = next(links)
+        try:
+            members = plan_change("replace", name, members, LeaderView(1, linked, linked, waiting))
+        except raftcoord.RaftcoordError as error:
+            return to_rpc(error)
+        return scripted_node.HANG_UP if waiting.pop(name, None) else {"by": "n1", "members": []}
+
+    async with scripted_node.cluster(1) as nodes, scripted_node.client_of(nodes) as client:
+        nodes[0].answers["change_members"] = respond
+        await client.replace_node(name, timeout=60)
+    return "replaced"
+
+
+def test_replacement_is_reported_after_lost_response(pair: Pair) -> None:
+    pair.changed(replace_node, True, before="raises NotYet", now="replaced")
+    pair.same(replace_node, False, result="raises NotYet")
+
+
+def count_orders(reconnects: bool) -> Any:
+    with closing(sqlite3.connect("shop.db")) as db:
+        db.execute("CREATE TABLE orders (txid)")
+        with raftcoord.testing.cluster({"shop": f"sqlite:///{Path.cwd()}/shop.db"}) as nodes, nodes.client() as client:
+            nodes.fail_next("after-decision")
+            insert = "INSERT INTO orders VALUES (?)"
+            client.run(lambda tx: tx.enlist(db, "shop").execute(insert, [str(tx.txid)]).rowcount, wait="completed")
+        with closing(sqlite3.connect("shop.db")) as new:
+            return (new if reconnects else db).execute("SELECT count(*) FROM orders").fetchone()[0]
+
+
+def test_run_keeps_connection_after_lost_response(pair: Pair) -> None:
+    pair.changed(count_orders, False, before="raises ProgrammingError", now=1)
+    pair.same(count_orders, True, result=1)
