@@ -231,11 +231,11 @@ def test_chart_installs_upgrades_and_renews(shop: Installation, application: App
 
     with shop.step("upgrade, first to an image whose nodes do not start"):
         cluster.fewest_ready_nodes = 3
-        upgrade, rollout = documented_task("upgrade")
+        upgrade, rollout, raise_version = documented_task("upgrade")
         shop.run(upgrade.replace("TAG", BAD_TAG))
         shop.run(f"{rollout} --timeout=5s", code=1)
         assert [name in cluster.ready for name in NODES] == [True, True, False]
-        shop.run(upgrade.replace("TAG", "next"), rollout)
+        shop.run(upgrade.replace("TAG", "next"), rollout, raise_version)
         assert [cluster.ready[name].rpartition(":")[2] for name in NODES] == ["next"] * 3
         assert cluster.fewest_ready_nodes == 2
 
