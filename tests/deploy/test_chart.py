@@ -87,6 +87,17 @@ def test_hook_detects_restarts() -> None:
     assert HOOK["restarts_nodes"](render_plan("--set", "settings.retention_hours=9"), running)
 
 
+@pytest.mark.parametrize(("edited", "restarts"), [("f:spec", True), ("f:metadata", False)])
+def test_hook_detects_manual_edits(edited: str, restarts: bool) -> None:
+    """`kubectl set resources` edits the spec. `kubectl rollout restart` adds an annotation, which an upgrade keeps."""
+    running = copy.deepcopy(render()["StatefulSet/raftcoord"])
+    running["metadata"]["managedFields"] = [
+        {"manager": manager, "fieldsV1": {"f:spec": {"f:template": {part: {}}}}}
+        for manager, part in {"helm": "f:spec", "kubectl": edited}.items()
+    ]
+    assert HOOK["restarts_nodes"](render_plan(), running) == restarts
+
+
 def test_site_policy_comes_from_values() -> None:
     values = "podSecurityContext=null,podAntiAffinityPreset=soft,backup.accessModes={ReadWriteMany},backup.className=a"
     objects = render("--set", values, "--set-json", "image.tag=20261231")

@@ -50,11 +50,14 @@ def has_ledger(status: dict[str, Any]) -> bool:
 
 
 def restarts_nodes(plan: dict[str, Any], stateful_set: dict[str, Any] | None) -> bool:
-    return (
-        stateful_set is None
-        or stateful_set["metadata"].get("annotations", {}).get("checksum/pod") != plan["pod"]
-        or stateful_set["spec"]["template"]["spec"]["containers"][0]["image"] != plan["image"]  # `kubectl set image`
-    )
+    """Return whether the pods may change. The checksum misses a manual edit, which an upgrade may undo."""
+    metadata = stateful_set["metadata"] if stateful_set else {}
+    editors = {
+        each["manager"]
+        for each in metadata.get("managedFields", ())
+        if "f:spec" in each.get("fieldsV1", {}).get("f:spec", {}).get("f:template", {})
+    }
+    return len(editors) > 1 or bool(metadata.get("annotations", {}).get("checksum/pod") != plan["pod"])
 
 
 def check_change(plan: dict[str, Any], status: dict[str, Any], stateful_set: dict[str, Any] | None) -> None:

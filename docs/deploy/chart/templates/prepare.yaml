@@ -11,7 +11,6 @@
 {{- $_ := set $plan "claims" $claims }}
 {{- $_ := set $plan "founding" (include "raftcoord.founding" .) }}
 {{- $_ := set $plan "found" (and .Values.found (not .Values.repair) (not .Values.backup.existingClaim)) }}
-{{- $_ := set $plan "image" (include "raftcoord.image" .) }}
 {{- $_ := set $plan "pod" (include "raftcoord.nodePod" . | fromYaml | toJson | sha256sum) }}
 {{- $_ := set $plan "certificates" $certificates }}
 {{- $_ := set $plan "config" (include "raftcoord.config" (list (dict "Release" .Release "Chart" .Chart "Template" .Template "Values" (omit .Values "databases")) .Values.replicas)) }}
