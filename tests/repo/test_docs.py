@@ -37,7 +37,7 @@ from tests.support.until import until
 
 pytestmark = pytest.mark.real_start
 
-DOCS = [*PAGES, *GENERATED, *sorted((ROOT / "tests").glob("*.md"))]
+DOCS = [*PAGES, *GENERATED, *sorted((ROOT / "tests").glob("*.md")), ROOT / "scripts" / "README.md"]
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
 PROMISES = (ROOT / "tests" / "promises.md").read_text()
 PYSYNCOBJ = (ROOT / "tests" / "pysyncobj.md").read_text()
