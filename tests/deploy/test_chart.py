@@ -130,6 +130,8 @@ def test_alias_keeps_the_founding_record(tmp_path: Path) -> None:
     )
     text = output_of(["helm", "template", "shop", tmp_path])
     assert set(re.findall(r"shop\.\w+\.founding", text)) == {"shop.raftcoord.founding"}
+    assert r"\"scope\":\"ledger.\"" in text
+    assert not render_plan()["scope"]
 
 
 def test_repair_can_be_rendered_without_a_release() -> None:
@@ -188,7 +190,7 @@ def test_objects_match_kubernetes_schemas() -> None:
 # -- the hook -----------------------------------------------------------------------------------------------------
 
 
-PLAN: dict[str, Any] = {"name": "r", "replicas": 3, "repair": "", "repairNode": 0, "pod": "new"}
+PLAN: dict[str, Any] = {"name": "r", "replicas": 3, "repair": "", "repairNode": 0, "pod": "new", "scope": ""}
 PLAN |= {"release": "r", "found": True, "founding": "record", "claims": ["data"], "certificates": {"own": {}}}
 WAITING = {"nodes": [{"awaits_founding": True}] * 3}
 
@@ -295,8 +297,8 @@ def test_ledger_is_founded_at_most_once(
 @pytest.mark.parametrize("evidence", ["record", "r-tls-node-0"])
 def test_hook_refuses_another_name(evidence: str, stored: dict[str, Any]) -> None:
     stored[evidence] = {"data": {"name": "r"}}
-    with pytest.raises(SystemExit, match=r"fullnameOverride=r$"):
-        HOOK["update_record"](PLAN | {"name": "r-raftcoord"}, {}, None)
+    with pytest.raises(SystemExit, match=r"Set raftcoord\.fullnameOverride=r$"):
+        HOOK["update_record"](PLAN | {"name": "r-raftcoord", "scope": "raftcoord."}, {}, None)
 
 
 @pytest.fixture

@@ -95,6 +95,15 @@ def test_store_deletes_expired_backups(script: Path, tmp_path: Path) -> None:
     assert sorted(each.name[13:15] for each in tmp_path.glob("backups/ledger-*")) == ["03", "04"]
 
 
+def test_failed_upload_reports_the_reason(script: Path, tmp_path: Path) -> None:
+    (tmp_path / "backups").rmdir()
+    with (
+        pytest.raises(SystemExit, match="No such file"),
+        runpy.run_path(str(script))["request"]("PUT", bytes(16 << 20)),
+    ):
+        pass
+
+
 def test_restore_names_a_damaged_backup(script: Path, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     damaged = write_backup(tmp_path / "backups", 1)
     assert runpy.run_path(str(script))["restore"](["--check"])

@@ -18,7 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
 from http import HTTPStatus
 from http.client import HTTPResponse, HTTPSConnection
@@ -77,12 +77,20 @@ class Store(BaseHTTPRequestHandler):
     def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
         pass
 
+    def read_body(self) -> Iterator[bytes]:
+        left = int(self.headers["Content-Length"])
+        while chunk := self.rfile.read(min(left, 1 << 20)):
+            left -= len(chunk)
+            yield chunk
+
     @contextmanager
-    def reporting_errors(self) -> Iterator[None]:
+    def reporting_errors(self, body: Iterable[bytes] = ()) -> Iterator[None]:
         try:
             yield
         except (RaftcoordError, OSError) as error:
             log(f"failed: {error}")
+            for _ in body:  # the job reads the response only after it has sent everything
+                pass
             self.send_error(HTTPStatus.INTERNAL_SERVER_ERROR, explain=str(error))
 
     def send_ok(self) -> None:
@@ -99,12 +107,12 @@ class Store(BaseHTTPRequestHandler):
             log(f"sent {file.name}")
 
     def do_PUT(self) -> None:
-        with self.reporting_errors(), scratch_directory(BACKUPS, ".upload-") as place:
-            upload, size = place / "backup", int(self.headers["Content-Length"])
+        body = self.read_body()
+        with self.reporting_errors(body), scratch_directory(BACKUPS, ".upload-") as place:
+            upload = place / "backup"
             upload.touch(0o600)
             with upload.open("wb") as file:
-                while chunk := self.rfile.read(min(size - file.tell(), 1 << 20)):
-                    file.write(chunk)
+                file.writelines(body)
             if not (made := archive.peek_manifest(upload, is_thorough=True)):
                 raise CorruptionError("the uploaded backup is incomplete, so it was not stored. Run the job again")
             sync_file(upload)

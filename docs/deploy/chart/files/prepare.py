@@ -68,18 +68,21 @@ def check_change(plan: dict[str, Any], status: dict[str, Any], stateful_set: dic
     code = "change-" + hashlib.sha256(json.dumps(change).encode()).hexdigest()[:8]
     if plan.get("skipCheck") == code:
         return
+    scope = plan["scope"]
+    override = f"`--set {scope}skipCheck={code}`"
     names = [f"{plan['name']}-{number}" for number in range(plan["replicas"])]
     ledgers = {node["name"]: node for node in status.get("nodes", ()) if node.get("members")}
     leader = ledgers.get(status.get("leader", ""))
     if plan["repair"] and leader:
         refuse(
             f"the cluster has a leader, and needs no {plan['repair']}. If the volumes were restored from snapshots, "
-            f"recover with `--set skipCheck={code}`, and delete the other nodes' claims before you clear `repair`"
+            f"recover with {override}, and delete the other nodes' claims before you clear `repair`"
         )
     if plan["repair"] and ledgers:
         newest = max(ledgers, key=lambda name: (ledgers[name]["applied_index"], name == names[plan["repairNode"]]))
         if (plan["repair"], names[plan["repairNode"]]) != ("recover", newest):
-            refuse(f"{newest} has the newest ledger. Set repair=recover,repairNode={newest.rpartition('-')[2]}")
+            number = newest.rpartition("-")[2]
+            refuse(f"{newest} has the newest ledger. Set {scope}repair=recover,{scope}repairNode={number}")
     if not leader:
         return
     if extra := [member["name"] for member in leader["members"] if member["name"] not in names]:
@@ -92,7 +95,7 @@ def check_change(plan: dict[str, Any], status: dict[str, Any], stateful_set: dic
     if down - {names[-1]} and 2 * (len(down | {names[-1]})) >= len(voters):
         refuse(
             f"a restart would stop the quorum, because these nodes are down: {', '.join(sorted(down))}. Repair them "
-            f"first. If this upgrade is the repair, add `--set skipCheck={code}` and expect a short outage"
+            f"first. If this upgrade is the repair, add {override} and expect a short outage"
         )
 
 
@@ -105,7 +108,7 @@ def request(method: str, name: str = "", body: dict[str, Any] | None = None, *, 
     path = f"/{group}/v1/namespaces/{(ACCOUNT / 'namespace').read_text()}/{kind}/{name}".rstrip("/")
     headers = {"Authorization": f"Bearer {(ACCOUNT / 'token').read_text()}", "Content-Type": "application/json"}
     with closing(HTTPSConnection(host, port, timeout=30, context=context)) as connection:
-        connection.request(method, path, body and json.dumps(body), headers)
+        connection.request(method, path, json.dumps(body) if body else None, headers)
         response = connection.getresponse()
         text = response.read().decode()
     if (method, response.status) == ("GET", HTTPStatus.NOT_FOUND):
@@ -196,7 +199,10 @@ def update_record(plan: dict[str, Any], status: dict[str, Any], stateful_set: di
     elif name != plan["release"] and request("GET", f"{plan['release']}-tls-node-0"):  # the names of 0.6.0
         name = plan["release"]
     if name != plan["name"]:
-        refuse(f"the name {plan['name']} would replace this installation's nodes. Set fullnameOverride={name}")
+        refuse(
+            f"a release has only one cluster, and the name {plan['name']} would replace its nodes. "
+            f"Set {plan['scope']}fullnameOverride={name}"
+        )
     may_found = plan["found"] and not has_ledger(status)
     if not record:
         data = {"name": name, "state": "pending" if may_found and not was_installed(plan, stateful_set) else "closed"}

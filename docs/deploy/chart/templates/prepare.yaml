@@ -8,6 +8,9 @@
 {{- range until 7 }}{{ $claims = append $claims (printf "data-%s-%d" $prefix .) }}{{ end }}
 {{- $_ := set $plan "name" $prefix }}
 {{- $_ := set $plan "release" .Release.Name }}
+{{- $scope := "" }}{{/* the prefix of a subchart's values */}}
+{{- range dir .Template.BasePath | splitList "/charts/" | rest }}{{ $scope = print $scope . "." }}{{ end }}
+{{- $_ := set $plan "scope" $scope }}
 {{- $_ := set $plan "claims" $claims }}
 {{- $_ := set $plan "founding" (include "raftcoord.founding" .) }}
 {{- $_ := set $plan "found" (and .Values.found (not .Values.repair) (not .Values.backup.existingClaim)) }}
