@@ -102,6 +102,10 @@ class Installation:
         self.run(f"kubectl create job {name} --from=cronjob/raftcoord-backup")
         self.cluster.wait(lambda: self.backups() != before and not self.has_pod(name), "the backup is complete")
 
+    def uninstall(self) -> None:
+        self.run("helm uninstall raftcoord")
+        self.cluster.wait(lambda: not self.has_pod("raftcoord"), "the pods are deleted")
+
     def has_pod(self, prefix: str) -> bool:
         return any(name.startswith(prefix) for name in self.cluster.listed("pods"))
 
@@ -313,10 +317,8 @@ def test_chart_restores(shop: Installation) -> None:
     with shop.step("lose all volumes, install again, and restore", has_outage=True):
         shop.back_up()
         shop.lose_volumes(*NODES)
-        shop.run(
-            "helm uninstall raftcoord --cascade=foreground --wait",
-            documented_commands("Kubernetes")[1].removesuffix(" --wait"),
-        )
+        shop.uninstall()
+        shop.run(documented_commands("Kubernetes")[1].removesuffix(" --wait"))
         shop.check_no_founding()
         shop.cluster.wait(lambda: "raftcoord restore" in shop.cluster.pod(NODES[0]).log.read_text(), "the advice")
         shop.run(*restore[:2])
@@ -457,7 +459,8 @@ def test_repeated_installation_creates_one_ledger(shop: Installation) -> None:
     shop.run(f"{INSTALL} --set image.tag={MISSING_TAG} --wait --timeout=5s", code=1)
     shop.run(f"{INSTALL} --wait")
     assert shop.ledger()[1] == NODES
-    shop.run("helm uninstall raftcoord --cascade=foreground --wait", "kubectl delete pvc --all", INSTALL)
+    shop.uninstall()
+    shop.run("kubectl delete pvc --all", INSTALL)
     shop.check_no_founding()
 
 
