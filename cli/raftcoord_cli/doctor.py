@@ -75,7 +75,7 @@ def doctor(audit: bool, strict: bool, files: dict[str, Path], config: Config, ou
     \b
     Exit code: 0  no errors; there may be warnings
                2  invalid setup, or prepared branches without a resolver;
-                  with --strict, also overdue work
+                  with --strict or without nodes, also overdue work
                5  a node or a resource cannot be reached, or there is no leader
                6  a damaged branch is not acknowledged, or --audit has found
                   a contradiction

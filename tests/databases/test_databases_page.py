@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -72,7 +71,7 @@ def test_every_driver_is_documented_and_tested() -> None:
     rows = [
         [cell.strip() for cell in line.strip("|").split("|")] for line in table.splitlines() if line.startswith("|")
     ][2:]
-    told = {row[0]: tuple(row[3:5]) for row in rows}
+    told = {row[0]: tuple(row[2:4]) for row in rows}
     drivers = [driver for database in registry.DATABASES for driver in database.drivers]
     known = {
         name: (
@@ -87,8 +86,6 @@ def test_every_driver_is_documented_and_tested() -> None:
         name.lower(): (YES[name in SYNC], YES[name in ASYNC]) for name in {*SYNC, *ASYNC} - {"mysql-connector-pure"}
     }
     assert tried == {name.lower(): kinds for name, kinds in known.items()}
-    for row in rows:
-        assert re.search(r"\d+\.\d+", row[1]), row
 
 
 def test_reference_lists_fixed_postgresql_releases() -> None:

@@ -29,8 +29,98 @@ from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-NAMES = ("fastapi", "flask", "celery", "celery_submit", "alembic", "zope", "django", "middleware")
-EXAMPLES = {name: block(f"python {name}") for name in NAMES}
+# The manual describes these two without code.
+PLAIN_FASTAPI = """
+from contextlib import asynccontextmanager
+from typing import Annotated
+
+from fastapi import Depends, FastAPI
+from fastapi.responses import JSONResponse
+from shop.models import Account, Order
+from shop.settings import BILLING, ORDERS
+from sqlalchemy import create_engine, update
+from sqlalchemy.orm import sessionmaker
+
+from raftcoord.fastapi import Client, Session, attach
+from raftcoord.integrations.http import NOT_COMMITTED, answer
+
+billing = attach(create_engine(BILLING), "billing")
+orders = attach(create_engine(ORDERS), "orders")
+
+
+@asynccontextmanager
+async def lifespan(app: FastAPI):
+    with Client.from_env(worker=True) as client:
+        binds = {Account: billing, Order: orders}
+        app.state.sessions = sessionmaker(class_=Session, client=client, timeout=10, binds=binds)
+        yield
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+def transaction():
+    with app.state.sessions.begin() as session:
+        yield session
+
+
+Transaction = Annotated[Session, Depends(transaction, scope="function")]
+
+
+@app.post("/buy")
+def buy(session: Transaction):
+    session.execute(update(Account).where(Account.name == "alice").values(amount=Account.amount - 10))
+    session.add(Order(customer="alice", amount=10))
+    return "bought"
+
+
+def not_committed(request, error):
+    return JSONResponse(*answer(error))
+
+
+for kind in NOT_COMMITTED:
+    app.add_exception_handler(kind, not_committed)
+"""
+PLAIN_FLASK = """
+from functools import cache
+
+from flask import Flask
+from shop.models import Account, Order
+from shop.settings import BILLING, ORDERS
+from sqlalchemy import create_engine, update
+from sqlalchemy.orm import sessionmaker
+
+from raftcoord import Client
+from raftcoord.integrations.http import NOT_COMMITTED, answer
+from raftcoord.integrations.sqlalchemy import Session, attach
+
+app = Flask(__name__)
+billing = attach(create_engine(BILLING), "billing")
+orders = attach(create_engine(ORDERS), "orders")
+
+
+@cache
+def sessions():
+    client = Client.from_env(worker=True)
+    return sessionmaker(class_=Session, client=client, timeout=10, binds={Account: billing, Order: orders})
+
+
+@app.post("/buy")
+def buy():
+    def work(session):
+        session.execute(update(Account).where(Account.name == "alice").values(amount=Account.amount - 10))
+        session.add(Order(customer="alice", amount=10))
+
+    with sessions()() as session:
+        session.run(work)
+    return "bought"
+
+
+for kind in NOT_COMMITTED:
+    app.register_error_handler(kind, answer)
+"""
+NAMES = ("celery", "celery_submit", "alembic", "zope", "django", "middleware")
+EXAMPLES = {"fastapi": PLAIN_FASTAPI, "flask": PLAIN_FLASK} | {name: block(f"python {name}") for name in NAMES}
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """The examples that debit alice by 10 in the billing database and insert an order."""
 

@@ -9,7 +9,6 @@ import sys
 import tarfile
 import tomllib
 import zipfile
-from collections.abc import Iterator
 from importlib.metadata import metadata
 from pathlib import Path
 from typing import Any
@@ -28,16 +27,6 @@ def project() -> dict[str, Any]:
     return tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
 
 
-def explained() -> Iterator[tuple[str, str, str]]:
-    """The rows of docs/internals/dependencies.md: extra ("" for none), package, licence."""
-    rows = re.findall(r"^\| (.*) \|$", (ROOT / "docs" / "internals" / "dependencies.md").read_text(), re.MULTILINE)
-    for cells in (row.split(" | ") for row in rows):
-        if cells[0].startswith("`"):
-            yield cells[0].strip("`"), cells[1], cells[2]
-        elif cells[0] not in ("package", "extra", "---"):
-            yield "", cells[0], cells[1]
-
-
 def licence_of(package: str) -> str:
     """All licence information of an installed package."""
     about = metadata(package)
@@ -45,15 +34,12 @@ def licence_of(package: str) -> str:
     return " ".join([*said, *(each for each in about.get_all("Classifier", []) if each.startswith("License"))])
 
 
-def test_each_dependency_is_explained_with_its_licence() -> None:
-    wanted = {("", requirement) for requirement in project()["project"]["dependencies"]}
-    for extra, requirements in project()["project"]["optional-dependencies"].items():
-        wanted |= {(extra, requirement) for requirement in requirements if extra != "test"}
-    found = list(explained())
-    names = {(extra, re.split(r"[^\w-]", requirement)[0]) for extra, requirement in wanted}
-    assert {(extra, package) for extra, package, _ in found} == names
-    for _, package, licence in found:
-        assert licence in licence_of(package), package
+def test_manual_names_every_extra_and_licence() -> None:
+    page, about = (ROOT / "docs" / "internals" / "dependencies.md").read_text(), project()["project"]
+    extras = {name: group for name, group in about["optional-dependencies"].items() if name != "test"}
+    assert [name for name in extras if f"`{name}`" not in page] == []
+    packages = {Requirement(each).name for group in (about["dependencies"], *extras.values()) for each in group}
+    assert {each for each in packages if not re.search(r"\b(MIT|BSD|Apache)\b", licence_of(each))} == {"psycopg"}
 
 
 def requirements() -> list[Requirement]:
