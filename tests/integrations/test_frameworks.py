@@ -29,7 +29,7 @@ from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 from tests.support.until import until
 
-# The manual describes these two without code.
+# The manual describes these three without code.
 PLAIN_FASTAPI = """
 from contextlib import asynccontextmanager
 from typing import Annotated
@@ -119,8 +119,44 @@ def buy():
 for kind in NOT_COMMITTED:
     app.register_error_handler(kind, answer)
 """
-NAMES = ("celery", "celery_submit", "alembic", "zope", "django", "middleware")
-EXAMPLES = {"fastapi": PLAIN_FASTAPI, "flask": PLAIN_FLASK} | {name: block(f"python {name}") for name in NAMES}
+CELERY_SUBMIT = """
+from functools import cache
+from itertools import count
+from time import monotonic
+
+from celery import Celery
+
+from raftcoord import Client, InDoubt, Overloaded, Unavailable, txid_for
+
+app = Celery("shop")
+AGAIN = (InDoubt, Overloaded, Unavailable, TimeoutError)
+
+
+@cache
+def coordinator():
+    return Client.from_env()
+
+
+@app.task(
+    bind=True, acks_late=True, reject_on_worker_lost=True,
+    autoretry_for=AGAIN, retry_backoff=True, max_retries=None,
+)
+def pay(self, amount, created_ms):
+    payloads = {"bank": [{"op": "add", "key": "alice", "amount": -amount}]}
+    give_up_at = monotonic() + 10
+    for attempt in count():
+        txid = txid_for(self.request.id, created_ms, attempt)
+        outcome = coordinator().submit(payloads, txid=txid)
+        if outcome:
+            return "paid"
+        if not outcome.cause.retryable:
+            raise LookupError(f"cannot be paid: {outcome.reason}")
+        if monotonic() > give_up_at:
+            raise TimeoutError(f"not paid yet: {outcome.reason}")
+"""
+NAMES = ("celery", "alembic", "zope", "django", "middleware")
+EXAMPLES = {"fastapi": PLAIN_FASTAPI, "flask": PLAIN_FLASK, "celery_submit": CELERY_SUBMIT}
+EXAMPLES |= {name: block(f"python {name}") for name in NAMES}
 BUYING = [name for name in EXAMPLES if name not in ("celery_submit", "alembic")]
 """The examples that debit alice by 10 in the billing database and insert an order."""
 

@@ -28,10 +28,10 @@ def pytest_in(directory: Path, *arguments: str) -> subprocess.CompletedProcess[s
 
 @pytest.mark.nightly
 def test_documented_in_doubt_tests_pass(tmp_path: Path) -> None:
-    for name in ("shop.py", "test_shop.py"):
-        (tmp_path / name).write_text(block(f"python {name}"))
+    (tmp_path / "payments.py").write_text(block("python payments.py"))
+    (tmp_path / "test_shop.py").write_text(block("python test_checkout.py", "# test") + block("python in doubt"))
     done = pytest_in(tmp_path)
-    assert (done.returncode, "3 passed" in done.stdout) == (0, True), done.stdout + done.stderr
+    assert (done.returncode, "2 passed" in done.stdout) == (0, True), done.stdout + done.stderr
 
 
 def test_unused_plugin_does_not_import_node(tmp_path: Path) -> None:
