@@ -3,6 +3,7 @@
 That database commits every transaction in one phase, so nothing is prepared and nothing needs a decision.
 """
 
+from collections.abc import Callable, Collection
 from typing import Final
 
 from raftcoord.errors import ConfigError
@@ -26,6 +27,20 @@ def require_nodes(has_nodes: bool, what: str) -> None:
     """Raise ConfigError if there are no nodes. ``what`` is the subject of the message."""
     if not has_nodes:
         raise make_error(what)
+
+
+def require_one_database(
+    names: Collection[str], commits_alone: Callable[[], bool], *, advice: str = "", label: str = ""
+) -> None:
+    """Raise ConfigError if there are several databases, or if the only one cannot commit by itself.
+
+    ``advice`` ends the message in the first case. ``label`` identifies the database in the second.
+    """
+    if len(names) > 1:
+        error = make_error(f"a second database (there are {', '.join(names)})")
+        raise ConfigError(f"{error}. {advice}") if advice else error
+    if not commits_alone():
+        raise make_error("MySQL or MariaDB" + (f" ({label})" if label else ""))
 
 
 def can_reveal_txid(has_nodes: bool, *, is_over: bool) -> bool:
