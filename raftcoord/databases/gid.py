@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from typing import Final, NamedTuple
 
+from raftcoord._internal import no_nodes
 from raftcoord.errors import LocalProtocolError
 from raftcoord.types import Branch, TxId, validate_branch, validate_cluster_id
 
@@ -34,6 +35,11 @@ class Gid(NamedTuple):
     cluster: str
     txid: TxId
     branch: Branch
+
+    @property
+    def has_nodes(self) -> bool:
+        """Whether the branch's client has nodes. If not, the branch is never prepared, and needs no owner."""
+        return self.cluster != no_nodes.CLUSTER_ID
 
     @property
     def gtrid(self) -> str:
