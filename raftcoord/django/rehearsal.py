@@ -197,9 +197,9 @@ class Rehearsal:
     """
 
     outcome = None
-    _has_nodes = True
 
-    def __init__(self, branches: Mapping[str, str]) -> None:
+    def __init__(self, branches: Mapping[str, str], *, has_nodes: bool = True) -> None:
+        self._has_nodes = has_nodes
         self._own_txid = TxId.new()
         self._branches = {alias: validate_branch(name) for alias, name in branches.items()}
         self._tasks: dict[_Row, Callable[[], None]] = {}

@@ -95,6 +95,7 @@ class OutboxRelay:
         adapter: An Adapter, or a function that returns one. An ``async def`` function runs in the adapter's event loop.
         unserved: Reports topics that have no relay. Relays in one process should share one instance per database.
         end_s: Seconds to wait for running ``send`` calls at shutdown, before ``close`` is called.
+        once: Whether ``run`` tries each existing message once and returns. It then raises database errors.
 
     Raises:
         LocalProtocolError: The adapter's methods have the wrong parameters.
@@ -108,6 +109,8 @@ class OutboxRelay:
         bounds: OutboxBounds = OutboxBounds(),
         unserved: UnservedTopics | None = None,
         end_s: float = END_S,
+        *,
+        once: bool = False,
     ) -> None:
         self.topic = validate_topic(topic)
         self._unserved = unserved or UnservedTopics([topic])
@@ -126,8 +129,7 @@ class OutboxRelay:
         """Accepted messages that have yet to be deleted."""
         self._stopping = threading.Event()
         self._is_closed = False
-        self._is_once = False
-        """Whether ``run`` tries each existing message once and returns, and raises the errors of the database."""
+        self._is_once: Final = once
         self._limited_log = RateLimitedLogger(log, time.monotonic)
         self._rng = random.Random()
         self._errors = ErrorWriter(self.topic, bounds)

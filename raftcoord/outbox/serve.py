@@ -69,12 +69,11 @@ def run_relays(
     for topic, to in targets.items():
         adapter = adapter_for(to, secret, config, timeout, (headers or {}).get(topic))
         end_s = END_S if isinstance(adapter, Webhook) else _BROKER_SHUTDOWN_TIMEOUT_S
-        relays.append(OutboxRelay(url, validate_topic(topic), adapter, unserved=unserved, end_s=end_s))
+        relays.append(OutboxRelay(url, validate_topic(topic), adapter, unserved=unserved, end_s=end_s, once=once))
     logging.getLogger("aiormq").setLevel(logging.CRITICAL)  # the relay logs why a message was not accepted
     if once:
         yield
         for relay in relays:
-            relay._is_once = True
             relay.run(stop)
     else:
         with daemon.run_in_threads({relay.topic: partial(relay.run, stop) for relay in relays}, stop, _JOIN_TIMEOUT_S):
