@@ -241,9 +241,9 @@ def _config_from_environment(ctx: click.Context, path: Path) -> Config:
         raise no_nodes.make_error(f"`raftcoord {' '.join(names)}`")
     config = _discover_cluster(ctx, url) if url else Config.load(path)
     if urls := environment.resource_urls():
-        from raftcoord.client.asynchronous import _merge_resource_urls
+        from raftcoord.client.constructors import merge_resource_urls
 
-        config = replace(config, resources=tuple(_merge_resource_urls(config.resources, urls)))
+        config = replace(config, resources=tuple(merge_resource_urls(config.resources, urls)))
     return config
 
 

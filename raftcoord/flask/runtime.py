@@ -29,7 +29,7 @@ from raftcoord._internal import no_nodes
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.forks import skip_in_child
 from raftcoord.api import environment
-from raftcoord.client.asynchronous import validate_worker_threads
+from raftcoord.client.constructors import validate_worker_threads
 from raftcoord.client.own_resolver import start_resolver
 from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import services_of
