@@ -37,6 +37,7 @@ from raftcoord.node.retention import ClusterIdProposer, HorizonAdvancer
 from raftcoord.node.revocations import RevocationHandlers
 from raftcoord.node.routes import add_routes
 from raftcoord.node.sessions import Sessions
+from raftcoord.node.shutdown import Shutdown, Stage
 from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.node.timers import TimerQueue
 from raftcoord.node.traces import TraceHistory, Traces
@@ -87,6 +88,7 @@ class Node:
         self._bounds = bounds
         self._server: Server | None = None
         self._timers = TimerQueue()
+        self._shutdown = Shutdown()
         self.consensus = consensus
         self.events = consensus.events
         self.sessions = Sessions(self._timers, (resource.name for resource in config.resources))
@@ -122,18 +124,25 @@ class Node:
             self.consensus, self.sessions, self.delivery, self._pauses, self.handlers, self.transactions.durations, env
         )
         self._handoff = Handoff(self.consensus, self.sessions, self.completion, self._timers)
-        self._calls = ParticipantCalls(
-            self.consensus, self.sessions, self.transactions, self._handoff, self.handlers, self._timers, env
+        calls = ParticipantCalls(
+            self.consensus,
+            self.sessions,
+            self.transactions,
+            self._handoff,
+            self.handlers,
+            self._timers,
+            self._shutdown,
+            env,
         )
         locks = LockHandlers(self.consensus, queue, self._timers, env, bounds)
         look_ups = LookUpRelay(self._timers, self.sessions.resources)
-        self._ticket_keys = TicketKeys(self.consensus, self._timers)
+        self._ticket_keys = TicketKeys(self.consensus, self._timers, self._shutdown)
         add_routes(
             self.handlers,
             self._pauses,
             watchers,
             decisions,
-            self._calls,
+            calls,
             locks,
             look_ups,
             RevocationHandlers(trust),
@@ -142,7 +151,7 @@ class Node:
         )
         LeaseExpiry(self.consensus, self._timers, env, bounds).start()
         leader_hints = LeaderHints(self.consensus, self._timers, env, bounds)
-        tenants = FairQueue(self._timers, bounds, lambda: len(watchers) + len(queue))
+        self._fair_queue = FairQueue(self._timers, bounds, lambda: len(watchers) + len(queue))
         self._port = ClientPort(
             self.handlers,
             decisions,
@@ -150,7 +159,8 @@ class Node:
             self.sessions,
             admission,
             leader_hints,
-            tenants,
+            self._fair_queue,
+            self._shutdown,
             env,
             bounds,
             trust,
@@ -200,7 +210,7 @@ class Node:
     async def stop(self) -> None:
         """Shut down gracefully: drain transactions and hand over leadership, then close the ports and timers."""
         await self._drain()
-        self._calls.is_stopping = True
+        self._shutdown.advance(Stage.CLOSING)
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()
@@ -215,8 +225,9 @@ class Node:
         This takes at most DRAIN_TIMEOUT_S in total. Without draining, clients would have to wait for an election, and
         their undecided transactions would abort.
         """
-        self._port.start_draining()
-        self._ticket_keys.start_draining()
+        self._shutdown.advance(Stage.DRAINING)
+        self._fair_queue.refuse_waiting()
+        self._ticket_keys.hand_over()
         self._pauses.end()
         end = self._loop.time() + DRAIN_TIMEOUT_S
         while self._has_work_to_finish and self._loop.time() < end:  # noqa: ASYNC110 - no single event

@@ -40,6 +40,7 @@ from raftcoord.node.leader_hints import LeaderHints
 from raftcoord.node.replication import ReplicatedLedger
 from raftcoord.node.rosters import RosterPublisher
 from raftcoord.node.sessions import DeliveryFailure, OnFinished, OnVote, ParticipantSession, Sessions, VoteUnknown
+from raftcoord.node.shutdown import Shutdown
 from raftcoord.node.trust import Authenticator
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import RpcError, unknown_method_error
@@ -220,6 +221,7 @@ class ClientPort:
         admission: Admission,
         leader_hints: LeaderHints,
         fair_queue: FairQueue,
+        shutdown: Shutdown,
         env: Env,
         bounds: NodeBounds,
         trust: Authenticator | None,
@@ -239,7 +241,7 @@ class ClientPort:
         self._fair_queue = fair_queue
         self._env = env
         self._prepares_max: Final = bounds.prepares_open_max
-        self._leaving = False
+        self._shutdown = shutdown
         self._node = node
         self._cluster_name = cluster_name
 
@@ -293,11 +295,6 @@ class ClientPort:
             **({} if other else self._rosters.on_connected(conn, details)),
         }
 
-    def start_draining(self) -> None:
-        """Refuse new work, because this node is stopping."""
-        self._leaving = True
-        self._fair_queue.refuse_waiting()
-
     def recheck_credentials(self, conn: Connection, trust: Authenticator) -> None:
         """Close the connection if the caller's certificate or token has expired or was revoked."""
         if isinstance(conn.context, RpcCaller):
@@ -346,7 +343,7 @@ class ClientPort:
                 raise LocalProtocolError(str(unknown_method_error(method)))
             raise self._handlers.permission_error(method, caller.principal)
         operation, handle = served
-        if self._leaving and not operation.reads and operation not in (ALIVE, TICKET_KEY):
+        if self._shutdown.has_begun and not operation.reads and operation not in (ALIVE, TICKET_KEY):
             raise Unavailable("this node is stopping; ask another one")
         try:
             handle(operation.decode(params), caller, partial(self._send_response, conn, request_id, operation))
@@ -364,7 +361,7 @@ class ClientPort:
             # The first request goes through the fair queue, which may switch the caller back to the plain handler.
             _, *request = requests.pop(0)
             conn.handle(*request)
-        is_plain = caller.methods.get(DECIDE.method) is self._decide and not self._leaving
+        is_plain = caller.methods.get(DECIDE.method) is self._decide and not self._shutdown.has_begun
 
         def answer(request_id: int, result: Any) -> None:
             self._send_response(conn, request_id, DECIDE, result)

@@ -24,6 +24,7 @@ from raftcoord.core.tables.version import SHARED_KEYS_VERSION
 from raftcoord.errors import Unavailable
 from raftcoord.node.callers import Caller, OnAnswer
 from raftcoord.node.replication import ReplicatedLedger, run_query
+from raftcoord.node.shutdown import Shutdown
 from raftcoord.node.timers import Timer, TimerQueue
 
 VALID_MS: Final = 2 * 3_600_000
@@ -90,13 +91,14 @@ class _UnsharedKeys(_Countdown):
 class TicketKeys:
     """Issues the keys, and keeps those in the ledger up to date."""
 
-    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue) -> None:
+    def __init__(self, replica: ReplicatedLedger, timers: TimerQueue, shutdown: Shutdown) -> None:
+        self._shutdown = shutdown
         self._replica = replica
         self._timers = timers
         self._shared = _Countdown(timers)
         self._unshared = _UnsharedKeys(timers)
         self._next_refresh: Timer | None = None
-        self._is_refreshing = self._is_stopping = False
+        self._is_refreshing = False
         self.is_handing_over = False
         """Whether this node is stopping, and may still add its unshared keys to the ledger."""
         replica.on_keys_change.append(self._refresh)
@@ -107,8 +109,8 @@ class TicketKeys:
 
     def describe(self, request: EmptyRequest, caller: Caller, answer: OnAnswer) -> None:
         if not self._can_share:
-            return answer(self._unshared.describe(is_stopping=self._is_stopping))
-        if self._is_stopping:  # the connection could close during a wait
+            return answer(self._unshared.describe(is_stopping=self._shutdown.has_begun))
+        if self._shutdown.has_begun:  # the connection could close during a wait
             return answer(self._build_response(is_stale=True))
         is_answered = False
 
@@ -127,13 +129,12 @@ class TicketKeys:
         timer = self._timers.call_after(_WAIT_MS, on_slow)
         return self._start_sync(on_synced, rotates=True)
 
-    def start_draining(self) -> None:
+    def hand_over(self) -> None:
         """Prepare for the node's stop. The version may have been raised by an entry that is not applied here yet."""
 
         def on_synced(error: object) -> None:
             self.is_handing_over = False
 
-        self._is_stopping = True
         if self._unshared.list_valid() and self._replica.leader is not None:
             self.is_handing_over = True
             self._start_sync(on_synced)
@@ -146,7 +147,9 @@ class TicketKeys:
         if not keys or keys[0].left_ms < _SIGNING_LEFT_MS_MIN:
             return Unavailable("no majority of the nodes has confirmed this node's ticket keys; ask another node")
         recent = [each for each in keys if VALID_MS - each.left_ms < REPLACED_AFTER_MS + OVERLAP_MS]
-        return _format_response(recent[-1] if recent else keys[0], keys, stopping=self._is_stopping, stale=is_stale)
+        return _format_response(
+            recent[-1] if recent else keys[0], keys, stopping=self._shutdown.has_begun, stale=is_stale
+        )
 
     def _refresh(self) -> None:
         """Synchronize now, and then every minute until all keys have expired."""
@@ -156,7 +159,7 @@ class TicketKeys:
             self._next_refresh = self._timers.call_after(_RETRY_MS if error else _STORE_EVERY_MS, self._refresh)
 
         has_keys = self._replica.ledger.ticket_keys.keys or self._list_valid()
-        if has_keys and self._can_share and not (self._is_refreshing or self._is_stopping):
+        if has_keys and self._can_share and not (self._is_refreshing or self._shutdown.has_begun):
             self._is_refreshing = True
             self._timers.cancel(self._next_refresh)
             self._start_sync(on_synced)

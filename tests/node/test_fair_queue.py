@@ -190,10 +190,10 @@ async def test_stopping_node_refuses_queued_requests() -> None:
         await activate_tenants(served, greedy, polite)
         asked = [greedy.submit(new_txid(), "bank", timeout_ms=PATIENT_MS) for _ in range(SHARE + 1)]
         await async_until(lambda: list_tenants(served)[0].waiting)
-        served.node._port.start_draining()
+        draining = asyncio.create_task(served.node._drain())
         assert (await refusal_of(asked[-1])).code == codes.UNAVAILABLE
         bank.speak(YES)
-        await asyncio.gather(*asked[:-1])
+        await asyncio.gather(*asked[:-1], draining)
 
 
 async def test_overloaded_node_still_reports_outcomes() -> None:

@@ -14,6 +14,7 @@ from raftcoord.client.txn.joined.keys import TicketKeys as CachedKeys
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.version import RaiseVersion
 from raftcoord.limits import NodeBounds
+from raftcoord.node.shutdown import Shutdown
 from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.node.timers import TimerQueue
 from raftcoord.tls.principals import Role
@@ -36,7 +37,7 @@ class Issuer:
 
     def __init__(self, replica: LocalConsensus) -> None:
         self.replica, self.timers = replica, TimerQueue()
-        self.keys = TicketKeys(replica, self.timers)
+        self.keys = TicketKeys(replica, self.timers, Shutdown())
 
     def kill(self) -> None:
         self.timers.close()
@@ -44,7 +45,7 @@ class Issuer:
 
     async def restart(self) -> None:
         self.kill()
-        self.keys = TicketKeys(self.replica, self.timers)
+        self.keys = TicketKeys(self.replica, self.timers, Shutdown())
         await self.replica.start()
 
     async def ask(self) -> Any:

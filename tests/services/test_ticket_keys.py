@@ -24,6 +24,7 @@ from raftcoord.client.txn.joined import keys as joined_keys
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
 from raftcoord.core.tables.version import SHARED_KEYS_VERSION, RaiseVersion
+from raftcoord.node.shutdown import Shutdown
 from raftcoord.node.ticket_keys import TicketKeys
 from raftcoord.node.timers import TimerQueue
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
@@ -160,7 +161,7 @@ def test_raising_the_version_shares_keys_without_a_request_or_a_graceful_stop(tm
             caller: Any = None
             leader, answers, nodes = await cluster.leader(), list[Any](), cluster.nodes.values()
             for node in nodes:
-                TicketKeys(node, TimerQueue()).describe(EmptyRequest(), caller, answers.append)
+                TicketKeys(node, TimerQueue(), Shutdown()).describe(EmptyRequest(), caller, answers.append)
             await cluster.propose(leader, RaiseVersion(SHARED_KEYS_VERSION))
             held = {each["key"] for each in answers}
             assert len(held) == 3
