@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class _AsyncClient(Protocol):
-    """What the constructors use of AsyncClient, whose module imports this one."""
+    """The members of AsyncClient that the constructors use. Importing the class would create a cycle."""
 
     _settings: ClientSettings
     resources: frozenset[str]
