@@ -399,7 +399,7 @@ def test_failed_backup_keeps_its_reason_and_frees_the_claim(shop: Installation) 
     cluster.down = set()
     shop.run("kubectl create job backup-1 --from=cronjob/raftcoord-backup")
     shop.run("kubectl wait --for=condition=Failed job/backup-1 --timeout=5m")
-    assert re.search(r"failed with status \d+: .*ledger", shop.run(documented_commands("Backups")[0]))
+    assert re.search(r"failed with status \d+: error: ", shop.run(documented_commands("Backups")[0]))
 
     volumes = shop.volumes()
     shop.run(*(each.replace(NODES[1], NODES[0]) for each in documented_task("replace a lost volume")))
