@@ -104,7 +104,7 @@ class Installation:
 
     def uninstall(self) -> None:
         self.run("helm uninstall raftcoord")
-        self.cluster.wait(lambda: not self.has_pod("raftcoord"), "the pods are deleted")
+        self.cluster.wait(lambda: not any(map(self.has_pod, [*NODES, "raftcoord-backups"])), "the pods are deleted")
 
     def has_pod(self, prefix: str) -> bool:
         return any(name.startswith(prefix) for name in self.cluster.listed("pods"))
