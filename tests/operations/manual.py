@@ -30,7 +30,7 @@ def commands(page: str, heading: str) -> list[tuple[str, str]]:
 def move_under_systemd(hosts: Hosts) -> None:
     """Follow the steps for a node that joined with release 0.4. The test stands in for sudo and systemd."""
     commits, home = hosts.commits(), hosts.root / "host2"
-    block = dict(blocks("upgrade.md", "If you have invited nodes"))["host2"]
+    block = dict(blocks("upgrade-older.md", "If you have invited nodes"))["host2"]
     for old, new in {
         "systemctl .*": "raftcoord node start n2 -c lib",
         "sudo ": "",

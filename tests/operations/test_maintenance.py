@@ -50,7 +50,7 @@ def test_steps_for_invited_nodes_renew_web_servers_and_move_nodes(grown: Hosts) 
     certs = grown.directory("host1") / "certs"
     age(certs / "client.shop.pem", certs, -1)
     grown.install_client(grown.directory("host1"))
-    block = dict(blocks("upgrade.md", "If you have invited nodes"))["host1"]
+    block = dict(blocks("upgrade-older.md", "If you have invited nodes"))["host1"]
     grown.start("host1", re.sub(r"scp (.*) (host\d):", r"cp \1 ~/../\2", block)).succeed()
     for host in HOSTS[:2]:
         with grown.client(grown.root / host / "client.shop.pem") as client:
