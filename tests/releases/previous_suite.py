@@ -35,6 +35,10 @@ EXCLUDED: Final[dict[str, tuple[str, ...]]] = {
         "tests/integrations/test_private_names.py::test_private_names_are_listed_and_used_in_one_file",
         "test_private.py::test_private_names_are_listed_and_used_in_one_file",  # in the Django app's suite
     ),
+    "They call a method of the private class StoredBranch, which has another parameter.": (
+        "tests/steps/test_values.py::test_typed_payload_keeps_its_extra_fields",
+        "tests/steps/test_values.py::test_encoding_rejects_oversized_nested_value",
+    ),
     "The shell also completes 'leader' and 'follower'.": (
         "tests/cli/test_usage.py::test_shell_completes_nodes_resources_and_drills",
     ),
