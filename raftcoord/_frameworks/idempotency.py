@@ -28,6 +28,8 @@ from raftcoord.steps.request import (
 
 REPLAYED_HEADER: Final = "Idempotent-Replayed"
 """The header that marks a stored response."""
+KEY_FIELD: Final = "idempotency_key"
+"""The hidden field that holds the key of an HTML form."""
 SAFE_METHODS: Final = frozenset({"GET", "HEAD", "OPTIONS"})
 HANDLED_ERRORS: Final[tuple[type[Exception], ...]] = (*http.NOT_COMMITTED, Refused, KeyReused, ConnectionLost)
 """The errors to pass to ``error_response``."""
@@ -56,6 +58,13 @@ class ErrorResponse(Exception):
     def __init__(self, response: Any) -> None:
         super().__init__()
         self.response = response
+
+
+def read_form_key(form: Mapping[str, Any]) -> str:
+    """Return the idempotency key in a submitted form. Raises InvalidKey."""
+    if not (key := form.get(KEY_FIELD)):
+        raise InvalidKey(f"the form has no field {KEY_FIELD}; reload the page and submit it again")
+    return str(key)
 
 
 def parse_key_header(name: str, value: str | None) -> str:

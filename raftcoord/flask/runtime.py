@@ -25,6 +25,7 @@ from flask import Flask, current_app, has_app_context
 from flask.cli import with_appcontext
 from sqlalchemy import Engine
 
+from raftcoord._frameworks.tasks import get_home
 from raftcoord._internal import no_nodes
 from raftcoord._internal.env import monotonic
 from raftcoord._internal.forks import skip_in_child
@@ -170,8 +171,7 @@ class AppState:
             _log.error("the worker could not start; a later request will try again: %s", error)
 
     def settle(self) -> None:
-        home = services_of(self.client()).settings.home
-        assert home is not None
+        home = get_home(self.client())
         with _own_job(self._app()):
             if left := StepWorker(home).run_pending():
                 reasons = "; ".join(f"{job.name}: {job.last_error or 'it has not run'}" for job in left)

@@ -23,7 +23,6 @@ from raftcoord.integrations.sqlalchemy import JoinTicket
 from raftcoord.integrations.sqlalchemy.shared import SharedSession
 from raftcoord.steps.request import KeyOptions, format_id
 
-_KEY_FIELD: Final = "idempotency_key"
 _TICKET_VARIABLE: Final = "raftcoord.ticket"
 
 
@@ -31,14 +30,12 @@ def form_key() -> str | None:
     """Return the key that ``{{ idempotency_key() }}`` has put into a form. Pass this function as ``key``."""
     if request.method in idempotency.SAFE_METHODS:
         return None
-    if not (key := request.form.get(_KEY_FIELD)):
-        raise idempotency.InvalidKey(f"the form has no field {_KEY_FIELD}; reload the page and submit it again")
-    return key
+    return idempotency.read_form_key(request.form)
 
 
 def idempotency_key() -> Markup:
     """Return a hidden field with a new random key."""
-    return Markup('<input type="hidden" name="{}" value="{}">').format(_KEY_FIELD, secrets.token_hex(16))
+    return Markup('<input type="hidden" name="{}" value="{}">').format(idempotency.KEY_FIELD, secrets.token_hex(16))
 
 
 def get_ticket() -> JoinTicket:

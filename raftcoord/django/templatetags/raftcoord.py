@@ -8,7 +8,7 @@ from typing import Any, Final
 from django.template import Library
 from django.utils.html import format_html
 
-from raftcoord.django.views import KEY_FIELD
+from raftcoord._frameworks.idempotency import KEY_FIELD
 
 register: Final = Library()
 
