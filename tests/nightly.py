@@ -286,7 +286,7 @@ def fuzzing(night: Night) -> None:
 def tests(night: Night) -> None:
     """All other tests marked nightly pass, and Kubernetes accepts the manifests; coverage is measured."""
     others = [f"--ignore={path}" for path in (*DATABASES, "tests/fuzz")]
-    night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", *others)
+    night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--real-starts", *others)
     schemas = night.with_packages("kubernetes-validate")
     night.tests("tests", "tests/deploy", PYTHONPATH=schemas)
     measured = ("tests/core", "tests/consensus", "tests/node")

@@ -5,8 +5,8 @@ it also covers the processes that raftcoord itself starts. The caller gets a rea
 files, environment and exit code.
 
 A process is not forked if its options, variables or module path could change what the server has imported. Nor is a
-process of a test with the marker ``real_start`` or ``nightly``, or of a run with ``--real-starts``. Use ``real_start``
-if a test concerns imports, the hash seed, starting, signals, daemons or upgrades.
+process of a test with the marker ``real_start``, or of a run with ``--real-starts``. Use ``real_start`` if a test
+concerns imports, the hash seed, starting, signals, daemons or upgrades.
 """
 
 from __future__ import annotations
@@ -197,4 +197,4 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     if server := item.config.stash.get(_SERVER_KEY, None):
-        server.is_enabled = not (item.get_closest_marker("real_start") or item.get_closest_marker("nightly"))
+        server.is_enabled = not item.get_closest_marker("real_start")

@@ -4,9 +4,9 @@ A default test that takes over 3 s needs the marker `slow` with a reason. The su
 that are clearly over that limit. The time is estimated for an idle machine: it excludes waiting for a processor, and
 allows for a slow one. Nothing is listed on a system that does not measure that waiting.
 
-With several workers (pytest -n), tests that are marked `cluster` run one at a time. Every other file stays in one
-piece, and files that share an expensive fixture can name one `xdist_group`. The groups that take longest start first,
-so that the last ones are short.
+With several workers (pytest -n), default tests that are marked `cluster` run one at a time. Every other file stays in
+one piece, and files that share an expensive fixture can name one `xdist_group`. The groups that take longest start
+first, so that the last ones are short.
 """
 
 from __future__ import annotations
@@ -39,7 +39,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if named := item.get_closest_marker("xdist_group"):
             groups[item] = named.args[0]
         else:
-            groups[item] = "cluster" if item.get_closest_marker("cluster") else item.nodeid.partition("::")[0]
+            is_serial = item.get_closest_marker("cluster") and not item.get_closest_marker("nightly")
+            groups[item] = "cluster" if is_serial else item.nodeid.partition("::")[0]
             item.add_marker(pytest.mark.xdist_group(groups[item]))
         if marker := item.get_closest_marker("slow"):
             slow[groups[item]] += 1

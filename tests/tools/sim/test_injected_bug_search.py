@@ -80,6 +80,7 @@ def test_concurrency_bugs_are_found_without_faults(name: str) -> None:
 def test_every_injected_bug_is_found(name: str) -> None:
     start = FIRST_SEEDS.get(name, 1)
     found = hunt(name, start, SEEDS_MAX, end=end_of_tests())
+    print(found)
     if found.seeds is None:
         skip_after_the_end()
     assert found.seeds is not None, f"search for a new seed: python -m tests.tools.sim.bug_table --plant {name!r}"
