@@ -21,20 +21,20 @@ import yaml
 
 from raftcoord.config import Config
 from tests.deploy.files import CHART, CONTAINERFILE, DEPLOY
+from tests.deploy.rendering import pod_specs, render_chart
 from tests.deploy.sandbox import output_of, skip_without
 from tests.support.paths import ROOT
 
 HOOK = runpy.run_path(str(CHART / "files" / "prepare.py"))
 ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
+UPGRADE = ("--is-upgrade", "--set", "backup.store=true")
 EVERYTHING = ("-f", str(DEPLOY / "shop" / "values.yaml"), "--set", "prometheus.podMonitor=true")
 
 
 @cache
 def render(*options: str) -> dict[str, Any]:
     """Return the chart's objects, keyed by KIND/NAME."""
-    skip_without("helm")
-    objects = yaml.safe_load_all(output_of(["helm", "template", "raftcoord", CHART, *options]))
-    return {f"{each['kind']}/{each['metadata']['name']}": each for each in objects if each}
+    return render_chart("raftcoord", CHART, *options)
 
 
 def test_chart_has_this_version() -> None:
@@ -57,27 +57,37 @@ def test_invalid_values_are_refused(value: str) -> None:
     assert subprocess.run(["helm", "template", CHART, "--set", value], capture_output=True, check=False).returncode
 
 
-def pod_specs(objects: dict[str, Any]) -> dict[str, Any]:
-    specs = {name: each.get("spec", {}).get("jobTemplate", each).get("spec", {}) for name, each in objects.items()}
-    return {name: each["template"]["spec"] for name, each in specs.items() if "template" in each}
-
-
 def render_plan(*options: str) -> Any:
     return json.loads(pod_specs(render(*options))["Job/raftcoord-prepare"]["containers"][0]["env"][0]["value"])
 
 
-@pytest.mark.parametrize("value", ["found=false", "backup.existingClaim=a", "repair=restore"])
+@pytest.mark.parametrize("value", ["found=false", "backup.existingClaim=a", "repair=restore", "backup.store=false"])
 def test_values_forbid_founding(value: str) -> None:
     assert render_plan()["found"]
-    assert not render_plan("--is-upgrade", "--set", value)["found"]
+    assert not render_plan(*UPGRADE, "--set", value)["found"]
 
 
 def test_repeated_installation_has_the_same_objects() -> None:
-    assert render() == render("--is-upgrade")
+    assert render("--set", "backup.store=true") == render(*UPGRADE)
+
+
+@pytest.mark.parametrize(
+    ("values", "config_map", "has_store"),
+    [
+        ("found=false", "r.raftcoord.founding", True),
+        ("backup.existingClaim=a", "r-backup-scripts", True),
+        ("backup.store=false", "r.raftcoord.founding", False),
+        ("backup.store=true", "r", True),
+        ("backup.store=null", "r", False),  # as with --reuse-values
+    ],
+)
+def test_only_its_value_adds_or_removes_the_store(values: str, config_map: str, has_store: bool) -> None:
+    objects = render_chart("r", CHART, "--set", values, existing=["secrets/r-tls-node-0", f"configmaps/{config_map}"])
+    assert ("Deployment/r-backups" in objects) == has_store
 
 
 def test_no_pod_mounts_two_claims() -> None:
-    for pod in pod_specs(render("--is-upgrade", "--set", "repair=restore")).values():
+    for pod in pod_specs(render(*UPGRADE, "--set", "repair=restore")).values():
         assert sum("persistentVolumeClaim" in each for each in pod["volumes"]) <= 1
 
 
@@ -115,7 +125,7 @@ def test_subchart_has_its_own_names(tmp_path: Path) -> None:
     shutil.copytree(CHART, tmp_path / "charts" / "raftcoord")
     (tmp_path / "Chart.yaml").write_text("{apiVersion: v2, name: shop, version: 1.0.0}")
     (tmp_path / "values.yaml").write_text("raftcoord: {enabled: true, podSecurityContext: {enabled: false}}")
-    text = output_of(["helm", "template", "shop", tmp_path])
+    text = output_of(["helm", "template", "shop", tmp_path, "--set", "raftcoord.nameOverride=raftcoord"])
     assert all(each["metadata"]["name"].startswith("shop-raftcoord") for each in yaml.safe_load_all(text) if each)
     assert set(re.findall(r"app.kubernetes.io/name: (\w+-?\w*)", text)) == {"shop-raftcoord"}
     assert "runAsUser" not in text
@@ -147,7 +157,7 @@ def test_scaling_changes_no_running_node() -> None:
 
 
 def test_network_policy_admits_only_labelled_pods() -> None:
-    objects = render("--is-upgrade", *EVERYTHING)
+    objects = render(*UPGRADE, *EVERYTHING)
     shop = [each for path in DEPLOY.glob("shop/manifests/*") for each in yaml.safe_load_all(path.read_text())]
 
     def open_ports(labels: dict[str, str]) -> set[int]:
@@ -192,6 +202,7 @@ def test_objects_match_kubernetes_schemas() -> None:
 
 PLAN: dict[str, Any] = {"name": "r", "replicas": 3, "repair": "", "repairNode": 0, "pod": "new", "scope": ""}
 PLAN |= {"release": "r", "found": True, "founding": "record", "claims": ["data"], "certificates": {"own": {}}}
+PLAN |= {"store": True, "storeIsGuessed": False}
 WAITING = {"nodes": [{"awaits_founding": True}] * 3}
 
 
@@ -299,6 +310,22 @@ def test_hook_refuses_another_name(evidence: str, stored: dict[str, Any]) -> Non
     stored[evidence] = {"data": {"name": "r"}}
     with pytest.raises(SystemExit, match=r"Set raftcoord\.fullnameOverride=r$"):
         HOOK["update_record"](PLAN | {"name": "r-raftcoord", "scope": "raftcoord."}, {}, None)
+
+
+def test_hook_refuses_to_remove_the_store_by_default(stored: dict[str, Any]) -> None:
+    without = render_plan("--set", "found=false")
+    HOOK["update_record"](without, {}, None)
+    assert not stored  # with a record, the next upgrade would add the store
+    HOOK["update_record"](render_plan(), {}, None)
+    with pytest.raises(SystemExit, match=r"Set backup\.store=true"):
+        HOOK["update_record"](without, {}, None)
+    HOOK["update_record"](render_plan("--set", "found=false,backup.store=true"), {}, None)
+
+
+def test_hook_needs_no_api_server_with_an_issuer_and_no_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PLAN", json.dumps(render_plan("--set", "found=false,tls.issuerRef.name=ca")))
+    monkeypatch.delitem(HOOK["store"].__globals__, "request")
+    HOOK["prepare"]()
 
 
 @pytest.fixture

@@ -1,6 +1,6 @@
 # docs/operations/containers.md has the procedures.
 enabled: true # for a parent chart's `condition: raftcoord.enabled`
-# Names begin with RELEASE, or in a subchart with RELEASE-raftcoord. That PREFIX has at most 30 characters, and cannot change.
+# Names begin with the release's name. That PREFIX has at most 30 characters, and cannot change.
 nameOverride: "" # makes it RELEASE-NAME
 fullnameOverride: "" # replaces it
 
@@ -40,6 +40,10 @@ tls:
   issuerRef: {} # a cert-manager issuer that replaces the chart's authority, such as {kind: Issuer, name: ca}
 
 backup:
+  # true: one pod holds the backups, for nodes in any zone. It also creates the ledger.
+  # false: the jobs mount the backups' claim, and you run `raftcoord found` in a new installation.
+  # auto: Helm keeps what is installed. If it finds nothing, this is true unless you set found=false or existingClaim.
+  store: auto
   schedule: "17 * * * *"
   keepDays: 2
   size: 50Gi

@@ -1,8 +1,8 @@
 """Runs before Helm changes anything. It refuses an unsafe change, and then issues the missing certificates.
 
-It also keeps the founding record, a ConfigMap that outlives the release and the volumes. The record is `pending` in a
-new installation, and never leaves the state `closed`. With the argument `found`, this program runs once the pods exist:
-it closes a pending record, and then creates the ledger.
+With the backup store, it also keeps the founding record, a ConfigMap that outlives the release and the volumes. The
+record is `pending` in a new installation, and never leaves the state `closed`. With the argument `found`, this program
+runs once the pods exist: it closes a pending record, and then creates the ledger.
 """
 
 from __future__ import annotations
@@ -203,11 +203,13 @@ def update_record(plan: dict[str, Any], status: dict[str, Any], stateful_set: di
             f"a release has only one cluster, and the name {plan['name']} would replace its nodes. "
             f"Set {plan['scope']}fullnameOverride={name}"
         )
+    if record and plan["storeIsGuessed"] and not plan["store"]:  # rendered without access to the cluster
+        refuse(f"these values would remove the backup store. Set {plan['scope']}backup.store=true")
     may_found = plan["found"] and not has_ledger(status)
-    if not record:
+    if not record and plan["store"]:
         data = {"name": name, "state": "pending" if may_found and not was_installed(plan, stateful_set) else "closed"}
         request("POST", body={"metadata": {"name": plan["founding"]}, "data": data}, kind="configmaps")
-    elif not may_found and record["data"]["state"] == "pending":
+    elif record and not may_found and record["data"]["state"] == "pending":
         close_record(record)
 
 
@@ -233,7 +235,7 @@ def found() -> None:
         sys.exit(subprocess.call(["raftcoord", "found", "--timeout", "600"]))
     print(
         "No ledger is created, because this installation may have had one. If all volumes are empty, restore a backup "
-        "as docs/operations/containers.md describes. Only if there has never been a ledger, run `raftcoord found` in "
+        "as docs/operations/containers.md describes. Only to start with an empty ledger, run `raftcoord found` in "
         "the operator's pod."
     )
 
@@ -245,6 +247,9 @@ def prepare() -> None:
         config.write_text(plan["config"])
         Config.load(config)
         status = read_status("-c", str(config)) if Path("/etc/raftcoord/certs/tls.key").exists() else {}
+        if not plan["certificates"] and not plan["store"]:  # the job has no access to the API server
+            check_change(plan, status, None)
+            return
         stateful_set = request("GET", plan["name"], kind="statefulsets")
         check_change(plan, status, stateful_set)
         update_record(plan, status, stateful_set)

@@ -1,7 +1,42 @@
-{{/* The prefix of all names and labels. In a subchart, the release's name belongs to the application. */}}
-{{- define "raftcoord.name" -}}
-{{- $suffix := .Values.nameOverride | default (ternary .Chart.Name .Release.Name (contains "/charts/" .Template.BasePath)) }}
-{{- .Values.fullnameOverride | default (list .Release.Name $suffix | uniq | join "-") }}
+{{/* The prefix of all names and labels. It depends on no lookup, so that every tool renders the same names. */}}
+{{- define "raftcoord.prefix" -}}
+{{ .Values.fullnameOverride | default (list .Release.Name .Values.nameOverride | compact | uniq | join "-") }}
+{{- end }}
+
+{{/* The prefix of a subchart's values. */}}
+{{- define "raftcoord.scope" -}}
+{{ range dir .Template.BasePath | splitList "/charts/" | rest }}{{ . }}.{{ end }}
+{{- end }}
+
+{{/*
+Not empty unless there is a sign of an earlier installation. Under `helm template` and Argo CD, lookup finds nothing.
+There, 0.6.0 can be applied again only with found=false, backup.existingClaim or --is-upgrade (whose revision is 1).
+*/}}
+{{- define "raftcoord.isNew" -}}
+{{- $name := include "raftcoord.prefix" . }}
+{{- if not (or
+  (not .Values.found)
+  .Values.backup.existingClaim
+  (and .Release.IsUpgrade (eq .Release.Revision 1))
+  (lookup "v1" "Secret" .Release.Namespace (print $name "-tls-node-0"))
+  (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (print $name "-backups"))
+  (lookup "v1" "PersistentVolumeClaim" .Release.Namespace (printf "data-%s-0" $name))
+) }}true{{ end }}
+{{- end }}
+
+{{/* Not empty if backups go through the store's pod. Otherwise, the jobs mount the backups' claim. */}}
+{{- define "raftcoord.hasStore" -}}
+{{- if kindIs "bool" .Values.backup.store }}
+{{- if .Values.backup.store }}true{{ end }}
+{{- else if or
+  (lookup "v1" "ConfigMap" .Release.Namespace (include "raftcoord.founding" .))
+  (lookup "v1" "ConfigMap" .Release.Namespace (print (include "raftcoord.prefix" .) "-backup-scripts"))
+  (include "raftcoord.isNew" .)
+}}true{{ end }}
+{{- end }}
+
+{{- define "raftcoord.backupClaim" -}}
+{{ .Values.backup.existingClaim | default (print (include "raftcoord.prefix" .) "-backups") }}
 {{- end }}
 
 {{/* The ConfigMap that permits one founding (files/prepare.py). No value or alias changes its name. */}}
@@ -23,8 +58,8 @@ data_dir: /var/lib/raftcoord
 tls: /etc/raftcoord/certs
 nodes:
 {{- range until (int (last .)) }}
-{{- $host := printf "%s-%d.%s" (include "raftcoord.name" $) . (include "raftcoord.name" $) }}
-  - {name: {{ include "raftcoord.name" $ }}-{{ . }}, peer: "{{ $host }}:7401", client: "{{ $host }}:7501", http: "{{ $host }}:7601", listen: {{ quote $.Values.listen }}}
+{{- $host := printf "%s-%d.%s" (include "raftcoord.prefix" $) . (include "raftcoord.prefix" $) }}
+  - {name: {{ include "raftcoord.prefix" $ }}-{{ . }}, peer: "{{ $host }}:7401", client: "{{ $host }}:7501", http: "{{ $host }}:7601", listen: {{ quote $.Values.listen }}}
 {{- end }}
 {{- with $.Values.databases }}
 resources: {{ toJson . }}
@@ -36,7 +71,7 @@ resources: {{ toJson . }}
 
 {{/* The name of a TLS Secret. The arguments are the root context and ROLE-NAME. */}}
 {{- define "raftcoord.secret" -}}
-{{ include "raftcoord.name" (first .) }}-tls-{{ last . | replace "_" "-" }}
+{{ include "raftcoord.prefix" (first .) }}-tls-{{ last . | replace "_" "-" }}
 {{- end }}
 
 {{/* The principal and host names of each TLS Secret, as YAML. */}}
@@ -49,15 +84,16 @@ resources: {{ toJson . }}
 {{ include "raftcoord.secret" (list $ (replace ":" "-" .)) }}: {principal: {{ quote . }}, hosts: []}
 {{- end }}
 {{- range until (int .Values.replicas) }}
-{{- $host := printf "%s-%d.%s" (include "raftcoord.name" $) . (include "raftcoord.name" $) }}
-{{ include "raftcoord.name" $ }}-tls-node-{{ . }}:
-  principal: node:{{ include "raftcoord.name" $ }}-{{ . }}
+{{- $host := printf "%s-%d.%s" (include "raftcoord.prefix" $) . (include "raftcoord.prefix" $) }}
+{{ include "raftcoord.prefix" $ }}-tls-node-{{ . }}:
+  principal: node:{{ include "raftcoord.prefix" $ }}-{{ . }}
   hosts: [{{ $host }}, {{ $host }}.{{ $.Release.Namespace }}.svc, localhost]
 {{- end }}
-{{- $store := print (include "raftcoord.name" $) "-backups" }}
+{{- if include "raftcoord.hasStore" . }}
 {{ include "raftcoord.secret" (list $ "backups") }}:
   principal: node:backups # only this role's certificates are valid for a server
-  hosts: [{{ $store }}]
+  hosts: [{{ include "raftcoord.prefix" . }}-backups]
+{{- end }}
 {{- end }}
 
 {{/* The settings of every pod. */}}
@@ -101,17 +137,25 @@ resources:
   limits: {memory: 512Mi}
 {{- end }}
 
-{{/* The volumes and mounts that files/backups.py needs. */}}
+{{/* The volumes and mounts through which a job reaches the backups. */}}
 {{- define "raftcoord.backupVolumes" -}}
-- {name: scripts, configMap: {name: {{ include "raftcoord.name" . }}-scripts}}
+{{- if include "raftcoord.hasStore" . -}}
+- {name: scripts, configMap: {name: {{ include "raftcoord.prefix" . }}-backup-scripts}}
 - {name: backup-certs, secret: {secretName: {{ include "raftcoord.secret" (list . "backups") }}, defaultMode: 288}}
+{{- else -}}
+- {name: backups, persistentVolumeClaim: {claimName: {{ include "raftcoord.backupClaim" . }}}}
+{{- end }}
 {{- end }}
 
 {{- define "raftcoord.backupMounts" -}}
+{{- if include "raftcoord.hasStore" . -}}
 - {name: scripts, mountPath: /chart, readOnly: true}
 - {name: backup-certs, mountPath: /etc/raftcoord/backups, readOnly: true}
+{{- else -}}
+- {name: backups, mountPath: /var/lib/raftcoord-backups}
+{{- end }}
 {{- end }}
 
 {{- define "raftcoord.operatorVolume" -}}
-{name: certs, secret: {secretName: {{ include "raftcoord.name" $ }}-tls-operator-kubernetes, defaultMode: 288}}
+{name: certs, secret: {secretName: {{ include "raftcoord.prefix" $ }}-tls-operator-kubernetes, defaultMode: 288}}
 {{- end }}

@@ -1,4 +1,5 @@
-{{- $name := include "raftcoord.name" . }}
+{{- if include "raftcoord.hasStore" . }}
+{{- $name := include "raftcoord.prefix" . }}
 {{- $store := print $name "-backups" -}}
 # The hook treats volumes that are older than this object as those of an earlier installation, so it comes first.
 apiVersion: v1
@@ -20,24 +21,10 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $store }}}
 subjects: [{kind: ServiceAccount, name: {{ $store }}, namespace: {{ .Release.Namespace }}}]
 ---
-{{- if not .Values.backup.existingClaim }}
-apiVersion: v1
-kind: PersistentVolumeClaim
-metadata:
-  name: {{ $store }}
-  annotations: {helm.sh/resource-policy: keep}
-spec:
-  accessModes: {{ .Values.backup.accessModes | default (list "ReadWriteOnce") | toJson }}
-  resources: {requests: {storage: {{ .Values.backup.size }}}}
-  {{- with .Values.backup.className | default .Values.storage.className }}
-  storageClassName: {{ . }}
-  {{- end }}
----
-{{- end }}
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ $name }}-scripts
+  name: {{ $name }}-backup-scripts
 data:
   {{- (.Files.Glob "files/*.py").AsConfig | nindent 2 }}
 ---
@@ -99,7 +86,8 @@ spec:
             - {name: temporary, mountPath: /tmp}
       volumes:
         {{- include "raftcoord.backupVolumes" . | nindent 8 }}
-        - {name: backups, persistentVolumeClaim: {claimName: {{ .Values.backup.existingClaim | default $store }}}}
+        - {name: backups, persistentVolumeClaim: {claimName: {{ include "raftcoord.backupClaim" . }}}}
         - {name: temporary, emptyDir: {}}
         - {name: config, configMap: {name: {{ $name }}}}
         - {{ include "raftcoord.operatorVolume" . }}
+{{- end }}

@@ -1,5 +1,5 @@
 {{- if .Values.tls.issuerRef }}
-{{- if lookup "v1" "Secret" .Release.Namespace (print (include "raftcoord.name" $) "-authority") }}
+{{- if lookup "v1" "Secret" .Release.Namespace (print (include "raftcoord.prefix" $) "-authority") }}
 {{- fail "tls.issuerRef would replace this installation's authority, and disconnect its nodes. Leave it unset" }}
 {{- end }}
 {{- if or .Values.tls.revoke (ne (int .Values.tls.generation) 1) }}

@@ -1,8 +1,17 @@
 {{- if eq (toString .Values.enabled) "false" }}
 {{- fail "enabled=false needs `condition: raftcoord.enabled` in the dependencies of a parent chart" }}
 {{- end }}
-{{- if gt (len (include "raftcoord.name" .)) 30 }}
-{{- fail (printf "the name %s has more than 30 characters. Set a shorter fullnameOverride" (include "raftcoord.name" .)) }}
+{{- if gt (len (include "raftcoord.prefix" .)) 30 }}
+{{- fail (printf "the name %s has more than 30 characters. Set a shorter fullnameOverride" (include "raftcoord.prefix" .)) }}
+{{- end }}
+{{- $scope := include "raftcoord.scope" . }}
+{{- $parent := .Template.BasePath | splitList "/" | first }}
+{{- if and $scope (contains $parent .Release.Name) (not (or .Values.nameOverride .Values.fullnameOverride)) (include "raftcoord.isNew" .) }}
+{{- /* Call the parent's customary name template, if it has one. An empty block does not replace a definition. */}}
+{{- $context := dict "Chart" (dict "Name" $parent) "Release" .Release "Template" .Template "Values" .Values }}
+{{- if eq .Release.Name (tpl (printf `{{ block "%s.fullname" . }}{{ end }}` $parent) $context) }}
+{{- fail (printf "the chart %s also names its objects %s by default. Set %[3]sfullnameOverride=%[2]s-raftcoord. If the nodes already exist, set %[3]sfullnameOverride=%[2]s" $parent .Release.Name $scope) }}
+{{- end }}
 {{- end }}
 {{- if gt (int .Values.founders) (int .Values.replicas) }}
 {{- fail "founders is greater than replicas. Lower both to shrink the cluster" }}
@@ -10,7 +19,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  name: {{ include "raftcoord.name" $ }}
+  name: {{ include "raftcoord.prefix" $ }}
 data:
   cluster.yaml: |
     {{- include "raftcoord.config" (list . .Values.replicas) | nindent 4 }}
@@ -19,6 +28,6 @@ data:
   `replicas`: it lists the founders, and the nodes up to itself.
   */}}
   {{- range until 7 }}
-  {{ include "raftcoord.name" $ }}-{{ . }}.yaml: |
+  {{ include "raftcoord.prefix" $ }}-{{ . }}.yaml: |
     {{- include "raftcoord.config" (list $ (max $.Values.founders (add1 .))) | nindent 4 }}
   {{- end }}

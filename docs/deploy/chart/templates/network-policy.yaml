@@ -1,4 +1,4 @@
-{{- $name := include "raftcoord.name" $ -}}
+{{- $name := include "raftcoord.prefix" $ -}}
 # Pods that use raftcoord need the label raftcoord-client: "true". Pods in other namespaces need an additional policy.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -35,6 +35,7 @@ spec:
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: {{ .Values.prometheus.namespace }}}
       ports: [{port: 9465}]
+{{- if include "raftcoord.hasStore" . }}
 ---
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
@@ -50,3 +51,4 @@ spec:
             matchExpressions:
               - {key: app.kubernetes.io/name, operator: In, values: [{{ $name }}-backup, {{ $name }}-repair]}
       ports: [{port: 7701}]
+{{- end }}

@@ -1,4 +1,4 @@
-{{- $name := include "raftcoord.name" $ -}}
+{{- $name := include "raftcoord.prefix" $ -}}
 apiVersion: v1
 kind: Service
 metadata:
@@ -51,7 +51,7 @@ spec:
         {{- end }}
 
 {{- define "raftcoord.nodePod" -}}
-{{- $name := include "raftcoord.name" . -}}
+{{- $name := include "raftcoord.prefix" . -}}
 metadata:
   labels: {app.kubernetes.io/name: {{ $name }}}
   annotations:

@@ -1,4 +1,4 @@
-{{- $name := print (include "raftcoord.name" $) "-operator" -}}
+{{- $name := print (include "raftcoord.prefix" $) "-operator" -}}
 # A pod for an operator's commands, because the node names resolve only inside Kubernetes.
 # Anyone who can exec into it can change the cluster. The audit log shows the name `kubernetes`.
 apiVersion: apps/v1
@@ -22,7 +22,7 @@ spec:
           {{- include "raftcoord.tool" . | nindent 10 }}
           command: [sleep, infinity]
           envFrom:
-            - secretRef: {name: {{ include "raftcoord.name" $ }}-env, optional: true}
+            - secretRef: {name: {{ include "raftcoord.prefix" $ }}-env, optional: true}
           env:
             - {name: RAFTCOORD_CREDENTIALS, value: /etc/raftcoord/certs}
             - {name: RAFTCOORD_CONFIG, value: /etc/raftcoord/config/cluster.yaml}
@@ -33,5 +33,5 @@ spec:
             - {name: certs, mountPath: /etc/raftcoord/certs, readOnly: true}
       volumes:
         - {name: temporary, emptyDir: {}}
-        - {name: config, configMap: {name: {{ include "raftcoord.name" $ }}}}
+        - {name: config, configMap: {name: {{ include "raftcoord.prefix" $ }}}}
         - {{ include "raftcoord.operatorVolume" . }}

@@ -1,6 +1,8 @@
-{{- $prefix := include "raftcoord.name" . }}
+{{- $prefix := include "raftcoord.prefix" . }}
 {{- $name := print $prefix "-prepare" }}
 {{- $issues := empty .Values.tls.issuerRef }}
+{{- $hasStore := not (empty (include "raftcoord.hasStore" .)) }}
+{{- $usesApi := or $issues $hasStore }}
 {{- $certificates := ternary (include "raftcoord.certificates" . | fromYaml) dict $issues }}
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $plan := merge (pick .Values "cluster" "replicas" "repair" "repairNode" "skipCheck") (pick .Values.tls "generation" "revoke") }}
@@ -8,15 +10,16 @@
 {{- range until 7 }}{{ $claims = append $claims (printf "data-%s-%d" $prefix .) }}{{ end }}
 {{- $_ := set $plan "name" $prefix }}
 {{- $_ := set $plan "release" .Release.Name }}
-{{- $scope := "" }}{{/* the prefix of a subchart's values */}}
-{{- range dir .Template.BasePath | splitList "/charts/" | rest }}{{ $scope = print $scope . "." }}{{ end }}
-{{- $_ := set $plan "scope" $scope }}
+{{- $_ := set $plan "scope" (include "raftcoord.scope" .) }}
+{{- $_ := set $plan "store" $hasStore }}
+{{- $_ := set $plan "storeIsGuessed" (and (eq .Release.Revision 1) (not (kindIs "bool" .Values.backup.store))) }}
 {{- $_ := set $plan "claims" $claims }}
 {{- $_ := set $plan "founding" (include "raftcoord.founding" .) }}
-{{- $_ := set $plan "found" (and .Values.found (not .Values.repair) (not .Values.backup.existingClaim)) }}
+{{- $_ := set $plan "found" (and $hasStore .Values.found (not .Values.repair) (not .Values.backup.existingClaim)) }}
 {{- $_ := set $plan "pod" (include "raftcoord.nodePod" . | fromYaml | toJson | sha256sum) }}
 {{- $_ := set $plan "certificates" $certificates }}
-{{- $_ := set $plan "config" (include "raftcoord.config" (list (dict "Release" .Release "Chart" .Chart "Template" .Template "Values" (omit .Values "databases")) .Values.replicas)) }}
+{{- $_ := set $plan "config" (include "raftcoord.config" (list (dict "Release" .Release "Values" (omit .Values "databases")) .Values.replicas)) }}
+{{- if $usesApi }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -53,6 +56,7 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: {{ $name }}}
 subjects: [{kind: ServiceAccount, name: {{ $name }}, namespace: {{ .Release.Namespace }}}]
 ---
+{{- end }}
 apiVersion: batch/v1
 kind: Job
 metadata:
@@ -65,7 +69,10 @@ spec:
       labels: {app.kubernetes.io/name: {{ $name }}, raftcoord-client: "true"}
     spec:
       {{- include "raftcoord.pod" . | nindent 6 }}
+      {{- if $usesApi }}
       serviceAccountName: {{ $name }}
+      {{- end }}
+      automountServiceAccountToken: {{ $usesApi }}
       restartPolicy: Never
       containers:
         - name: prepare

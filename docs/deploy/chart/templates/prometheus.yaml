@@ -1,4 +1,4 @@
-{{- $name := include "raftcoord.name" $ }}
+{{- $name := include "raftcoord.prefix" $ }}
 {{- if .Values.prometheus.podMonitor }}
 {{- $secret := print $name "-tls-observer-prometheus" }}
 {{- /* The alerts need one job per cluster, whose name begins with raftcoord. */}}

@@ -1,16 +1,16 @@
 {{- if .Values.repair }}
 {{- if and .Release.IsInstall .Values.found }}
-{{- fail "repair needs the nodes' claims. Install with found=false, and then upgrade with repair" }}
+{{- fail "repair needs the nodes' claims. Install with found=false,backup.store=true, and then upgrade with repair" }}
 {{- end }}
 {{- if ge (int .Values.repairNode) (int .Values.replicas) }}
 {{- fail "repairNode must be less than replicas" }}
 {{- end }}
-{{- $node := printf "%s-%d" (include "raftcoord.name" $) (int .Values.repairNode) }}
+{{- $node := printf "%s-%d" (include "raftcoord.prefix" $) (int .Values.repairNode) }}
 {{- $restores := eq .Values.repair "restore" }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  name: {{ include "raftcoord.name" $ }}-repair-{{ .Release.Revision }}
+  name: {{ include "raftcoord.prefix" $ }}-repair-{{ .Release.Revision }}
 spec:
   backoffLimit: 3 # the command refuses to run until all nodes have stopped
   {{- if .Release.IsUpgrade }}
@@ -18,7 +18,7 @@ spec:
   {{- end }}
   template:
     metadata:
-      labels: {app.kubernetes.io/name: {{ include "raftcoord.name" $ }}-repair, raftcoord-client: "true"}
+      labels: {app.kubernetes.io/name: {{ include "raftcoord.prefix" $ }}-repair, raftcoord-client: "true"}
     spec:
       {{- include "raftcoord.pod" . | nindent 6 }}
       automountServiceAccountToken: false
@@ -26,14 +26,14 @@ spec:
       containers:
         - name: repair
           {{- include "raftcoord.container" . | nindent 10 }}
-          {{- if $restores }}
-          command: [python, /chart/backups.py, restore, --node, {{ $node }}]
+          {{- $command := ternary (list "restore" "/var/lib/raftcoord-backups" "--node" $node) (list "recover") $restores }}
+          {{- if and $restores (include "raftcoord.hasStore" .) }}
+          {{- $command = list "restore" "--node" $node }}
+          command: [python, /chart/backups.py]
           env:
-            - {name: STORE, value: {{ include "raftcoord.name" $ }}-backups}
-          {{- else }}
-          command: [raftcoord, recover]
+            - {name: STORE, value: {{ include "raftcoord.prefix" $ }}-backups}
           {{- end }}
-          args: {{ prepend .Values.repairOptions "--yes" | toJson }}
+          args: {{ concat $command (list "--yes") .Values.repairOptions | toJson }}
           resources: {{ toJson .Values.resources }}
           volumeMounts:
             - {name: data, mountPath: /var/lib/raftcoord}
@@ -45,7 +45,7 @@ spec:
       volumes:
         - {name: data, persistentVolumeClaim: {claimName: data-{{ $node }}}}
         - {name: temporary, emptyDir: {}}
-        - {name: config, configMap: {name: {{ include "raftcoord.name" $ }}}}
+        - {name: config, configMap: {name: {{ include "raftcoord.prefix" $ }}}}
         {{- if $restores }}
         {{- include "raftcoord.backupVolumes" . | nindent 8 }}
         {{- end }}

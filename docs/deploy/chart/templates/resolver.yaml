@@ -1,5 +1,5 @@
 {{- if .Values.databases }}
-{{- $name := print (include "raftcoord.name" $) "-resolver" -}}
+{{- $name := print (include "raftcoord.prefix" $) "-resolver" -}}
 # The resolver finishes the branches that crashed programs leave prepared. With two, one machine can fail.
 apiVersion: apps/v1
 kind: Deployment
@@ -38,7 +38,7 @@ spec:
             timeoutSeconds: 5
             failureThreshold: 6
           envFrom:
-            - secretRef: {name: {{ include "raftcoord.name" $ }}-env, optional: true}
+            - secretRef: {name: {{ include "raftcoord.prefix" $ }}-env, optional: true}
           volumeMounts:
             - {name: temporary, mountPath: /tmp}
             - {name: config, mountPath: /etc/raftcoord/cluster.yaml, subPath: cluster.yaml, readOnly: true}
@@ -47,7 +47,7 @@ spec:
             {{- end }}
       volumes:
         - {name: temporary, emptyDir: {}}
-        - {name: config, configMap: {name: {{ include "raftcoord.name" $ }}}}
+        - {name: config, configMap: {name: {{ include "raftcoord.prefix" $ }}}}
         {{- range $number, $each := .Values.databases }}
         - name: certs-{{ $number }}
           secret: {secretName: {{ include "raftcoord.secret" (list $ (print "resolver-" .name)) }}, defaultMode: 288}
