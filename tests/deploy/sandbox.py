@@ -13,8 +13,8 @@ import shutil
 import signal
 import subprocess
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import ExitStack, suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -165,3 +165,14 @@ class Site:
         self.stack.enter_context(process)
         self.stack.callback(process.kill)
         return process, log
+
+
+@contextmanager
+def open_site(directory: Path) -> Iterator[Site]:
+    skip_without("bwrap", "nsenter", "setpriv", "unshare")
+    probe = ["bwrap", "--ro-bind", "/", "/", "--unshare-pid", "--proc", "/proc", "true"]
+    if os.getuid() or subprocess.run(probe, capture_output=True, check=False).returncode:
+        pytest.skip("NOT TESTED: deployments, which need root and namespaces")
+    with ExitStack() as stack:
+        stack.callback(os.umask, os.umask(0o022))
+        yield Site(directory, stack)

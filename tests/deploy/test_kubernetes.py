@@ -10,8 +10,8 @@ import shutil
 import ssl
 import threading
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -20,7 +20,7 @@ from tests.deploy.application import Application, http_status, place_order, read
 from tests.deploy.control_plane import SHARED
 from tests.deploy.files import CHART, DEPLOY, documented_commands, documented_task
 from tests.deploy.kubernetes import ASSIGNED_USER, BAD_TAG, MISSING_TAG, Kubernetes
-from tests.deploy.sandbox import Site
+from tests.deploy.sandbox import Site, open_site
 from tests.releases.sources import unpack
 
 pytestmark = [pytest.mark.nightly, pytest.mark.cluster]
@@ -32,7 +32,7 @@ WITH_FIRST_CHART = "35106629"
 """Release 0.6.0."""
 
 IMAGE = "--set image.repository=registry.example.com/raftcoord"
-INSTALL = f"helm upgrade --install raftcoord ./chart {IMAGE} --set 'repairOptions={{--ahead=1}}'"
+INSTALL = f"helm upgrade --install raftcoord ./chart {IMAGE}"
 NODES = ["raftcoord-0", "raftcoord-1", "raftcoord-2"]
 STOCK = 1_000_000
 SHELL = ("python", "manage.py", "shell", "-v0", "-c")
@@ -41,7 +41,8 @@ SHELL = ("python", "manage.py", "shell", "-v0", "-c")
 class Installation:
     """Runs an operator's commands in a copy of docs/deploy."""
 
-    def __init__(self, site: Site, application: Application) -> None:
+    def __init__(self, site: Site) -> None:
+        self.application = application = Application(site)
         self.site, self.directory = site, site.volume("deploy")
         self.cluster = Kubernetes(site, application.code)
         for source in (CHART, DEPLOY / "shop"):
@@ -121,26 +122,15 @@ class Installation:
     def lose_volumes(self, *nodes: str, zones: str = "") -> None:
         """Give the nodes empty volumes. ``zones`` has a letter for each node; by default the scheduler chooses."""
         delete = "kubectl delete --wait=false " + " ".join(f"pvc/data-{each} pod/{each}" for each in nodes)
-        self.run(f"kubectl cordon a b c; {delete}" if zones else delete)
+        machines = " ".join(self.cluster.listed("/api/v1/nodes"))
+        self.run(f"kubectl cordon {machines}; {delete}" if zones else delete)
         if zones:
             self.cluster.wait(lambda: not any(self.volumes()[f"data-{each}"] for each in nodes), "new claims")
             for node, zone in zip(nodes, zones, strict=True):
                 self.cluster.kubectl("annotate", f"pvc/data-{node}", f"volume.kubernetes.io/selected-node={zone}")
             self.cluster.wait(lambda: all(self.volumes().values()), "new volumes")
-            self.run("kubectl uncordon a b c")
+            self.run(f"kubectl uncordon {machines}")
         self.wait_until_running(*nodes)
-
-    def restore_in(self, zones: str) -> None:
-        """Lose all volumes, and restore the newest backup with the nodes in ``zones``."""
-        before = self.ledger()
-        self.lose_volumes(*NODES, zones=zones)
-        newest = self.backups()[-1].name
-        self.run(*documented_commands("Restore"))
-        self.wait_until_ready()
-        assert self.ledger() == before
-        assert "".join(map(self.zone_of, NODES)) == zones
-        assert re.findall("sent .*/(.*)", self.cluster.kubectl("logs", "deploy/raftcoord-backups"))[-1] == newest
-        print(f"restored {newest} from zone {self.zone_of('raftcoord-backups')} in zone {zones[0]}")
 
     def check_no_founding(self) -> None:
         """Check that the empty nodes have no ledger after the founding step has ended."""
@@ -198,9 +188,29 @@ class Installation:
         assert summary.startswith("0 "), audit
 
 
-@pytest.fixture
-def shop(site: Site, application: Application) -> Installation:
-    return Installation(site, application)
+Start = Callable[[Callable[[Installation], None] | None], Installation]
+
+
+@pytest.fixture(scope="module")
+def start(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Start]:
+    """A function that returns a cluster on which ``install`` has run, or an empty one for None.
+
+    Consecutive tests with the same ``install`` share the cluster until one fails. Each must leave three ready nodes.
+    """
+    current: dict[object, Installation] = {}
+
+    def start(install: Callable[[Installation], None] | None) -> Installation:
+        key = (install, request.session.testsfailed)
+        if not install or key not in current:
+            current.clear()
+            stack.close()
+            current[key] = Installation(stack.enter_context(open_site(tmp_path_factory.mktemp("site"))))
+            if install:
+                install(current[key])
+        return current[key]
+
+    with ExitStack() as stack:
+        yield start
 
 
 def unpack_release(revision: str, site: Site) -> Path:
@@ -209,28 +219,23 @@ def unpack_release(revision: str, site: Site) -> Path:
     return release
 
 
-def install(shop: Installation) -> None:
+def install_shop(shop: Installation) -> None:
     print("\n== install")
     assert "RAFTCOORD_URL" in shop.run(*documented_commands("Kubernetes"))
     assert shop.ledger()[1] == NODES
-
-
-def test_ledger_with_default_values_survives_uninstall(shop: Installation) -> None:
-    print("\n== install with only an image name, uninstall, and install again")
-    command = f"helm install raftcoord ./chart {IMAGE} --wait"
-    print(shop.run(command))
-    before = shop.ledger()
-    shop.run("helm uninstall raftcoord --wait", "kubectl get pvc/raftcoord-backups secret/raftcoord-authority", command)
-    assert shop.ledger() == before
-    shop.run("kubectl exec raftcoord-0 -- raftcoord doctor", "rc doctor")
-    assert "would replace this installation's authority" in shop.run("upgrade --set tls.issuerRef.name=ca", code=1)
-
-
-def test_chart_installs_upgrades_and_renews(shop: Installation, application: Application) -> None:
-    cluster = shop.cluster
-    install(shop)
-    application.check_orders(cluster.pod("shop"))
+    shop.application.check_orders(shop.cluster.pod("shop"))
     shop.fill_stock()
+
+
+def install_defaults_at_second_try(shop: Installation) -> None:
+    shop.run(f"{INSTALL} --set image.tag={MISSING_TAG} --wait --timeout=5s", code=1)
+    shop.run(f"{INSTALL} --wait")
+    assert shop.ledger()[1] == NODES
+
+
+def test_chart_installs_upgrades_and_renews(start: Start) -> None:
+    shop = start(install_shop)
+    cluster = shop.cluster
     authority = shop.secret("raftcoord-authority", "authority.pem")
 
     with shop.step("upgrade, first to an image whose nodes do not start"):
@@ -262,13 +267,10 @@ def test_chart_installs_upgrades_and_renews(shop: Installation, application: App
 
     assert "another cluster" in shop.refusal("upgrade --set cluster=other")
     assert shop.secret("raftcoord-authority", "authority.pem") == authority
-    shop.run("kubectl delete secret raftcoord-authority")
-    assert "raftcoord-authority is missing" in shop.refusal("upgrade --set cluster=shop")
 
 
-def test_chart_grows_shrinks_and_replaces_a_volume(shop: Installation) -> None:
-    install(shop)
-    shop.fill_stock()
+def test_chart_grows_shrinks_and_replaces_a_volume(start: Start) -> None:
+    shop = start(install_shop)
     shop.cluster.add_machines("d", "e")
     with shop.step("grow, with an old pod that restarts before the first `node add`"):
         pids, (grow, *add) = shop.pids(), documented_task("grow to five")
@@ -283,18 +285,18 @@ def test_chart_grows_shrinks_and_replaces_a_volume(shop: Installation) -> None:
         shop.run(*documented_task("shrink to three"))
         assert shop.ledger()[1] == NODES
         assert shop.pids()[:2] == pids[:2]
+        shop.run("kubectl delete pvc/data-raftcoord-3 pvc/data-raftcoord-4")
 
     with shop.step("lose one volume, and try to upgrade before it is replaced"):
         delete, replace = documented_task("replace a lost volume")
         shop.run(delete)
-        assert "would stop the quorum" in shop.refusal("upgrade --set image.tag=next")
+        assert "would stop the quorum" in shop.refusal("upgrade --set image.tag=other")
         shop.run(replace)
         shop.wait_until_ready()
 
 
-def test_chart_recovers(shop: Installation) -> None:
-    install(shop)
-    shop.fill_stock()
+def test_chart_recovers(start: Start) -> None:
+    shop = start(install_shop)
     before = shop.ledger()
     restore, recover = documented_commands("Restore"), documented_commands("Recover")
 
@@ -309,19 +311,22 @@ def test_chart_recovers(shop: Installation) -> None:
         shop.record_missing_outcomes()
 
 
-def test_chart_restores(shop: Installation) -> None:
-    install(shop)
-    shop.fill_stock()
+def test_chart_restores_and_backs_up_in_another_zone(start: Start) -> None:
+    shop = start(install_shop)
     before, restore = shop.ledger(), documented_commands("Restore")
+    home = shop.zone_of("raftcoord-backups")
+    zones = "abc".replace(home, "") + home
 
     with shop.step("lose all volumes, install again, and restore", has_outage=True):
         shop.back_up()
-        shop.lose_volumes(*NODES)
+        shop.lose_volumes(*NODES, zones=zones)
         shop.uninstall()
         shop.run(documented_commands("Kubernetes")[1].removesuffix(" --wait"))
         shop.check_no_founding()
         shop.cluster.wait(lambda: "raftcoord restore" in shop.cluster.pod(NODES[0]).log.read_text(), "the advice")
         shop.run(*restore[:2])
+        sent = re.findall("sent .*/(.*)", shop.cluster.kubectl("logs", "deploy/raftcoord-backups"))
+        assert sent[-1] == shop.backups()[-1].name
         (ledger,) = shop.cluster.claim("data-raftcoord-0").glob("raftcoord-0/node.db")
         restored = ledger.stat().st_ino
         shop.run("upgrade")  # with the value still set
@@ -332,10 +337,16 @@ def test_chart_restores(shop: Installation) -> None:
         assert shop.ledger() == before
         shop.record_missing_outcomes()
 
+    assert "".join(map(shop.zone_of, NODES)) == zones
+    shop.back_up()
+    assert "stored ledger-" in shop.run(*documented_commands("Backups"))
+    assert (shop.directory / "ledger").read_bytes() == shop.backups()[-1].read_bytes()
 
-def test_chart_adopts_the_manifests(shop: Installation, site: Site) -> None:
-    cluster, old = shop.cluster, unpack_release(WITH_MANIFESTS, site)
-    manifests = shutil.copytree(old / "docs" / "deploy" / "kubernetes", site.directory / "kubernetes")
+
+def test_chart_adopts_the_manifests(start: Start) -> None:
+    shop = start(None)
+    cluster, old = shop.cluster, unpack_release(WITH_MANIFESTS, shop.site)
+    manifests = shutil.copytree(old / "docs" / "deploy" / "kubernetes", shop.site.directory / "kubernetes")
     shutil.copy(shop.directory / "raftcoord.env", manifests)
     for path in (manifests / "web.yaml", manifests / "worker.yaml"):
         path.write_text(path.read_text().replace("replicas: 2", "replicas: 1"))
@@ -351,15 +362,16 @@ def test_chart_adopts_the_manifests(shop: Installation, site: Site) -> None:
 
     with shop.step("move from the 0.5.0 manifests"):
         cluster.fewest_ready_nodes = 3
-        shop.run(*documented_commands("Move to the Helm chart"), "kubectl rollout status deploy/shop")
+        notes = shop.run(*documented_commands("Move to the Helm chart"), "kubectl rollout status deploy/shop")
         assert not [image for name, image in cluster.ready.items() if name in NODES and image.endswith(":old")]
         assert (shop.ledger(), cluster.fewest_ready_nodes) == (before, 2)
         shop.back_up()
-        assert "No ledger is created" in shop.run("kubectl logs deploy/raftcoord-backups -c found")
+        assert "creates no ledger" in notes
 
 
-def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(shop: Installation, site: Site) -> None:
-    cluster, old = shop.cluster, unpack_release(WITH_FIRST_CHART, site)
+def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(start: Start) -> None:
+    shop = start(None)
+    cluster, old = shop.cluster, unpack_release(WITH_FIRST_CHART, shop.site)
     cluster.releases = {f"registry.example.com/{name}": old for name in ("raftcoord:old", "shop:1.0.0")}
     chart = f"{old}/docs/deploy/chart --set image.tag=old,backup.keepDays=9"
     shop.run(*(each.replace("./chart", chart) for each in documented_commands("Kubernetes")))
@@ -370,7 +382,8 @@ def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(shop: Ins
 
     with shop.step("upgrade the chart and the image of 0.6.0"):
         cluster.fewest_ready_nodes = 3
-        shop.run(*(each.replace("TAG", "next") for each in documented_task("upgrade")[:2]))
+        notes = shop.run(*(each.replace("TAG", "next") for each in documented_task("upgrade")[:2]))
+        assert "backup.store=true" in notes
         assert [cluster.ready[name].rpartition(":")[2] for name in NODES] == ["next"] * 3
         assert cluster.fewest_ready_nodes == 2
         assert (shop.ledger(), shop.volumes()) == before
@@ -378,41 +391,35 @@ def test_upgrade_from_the_first_chart_keeps_values_volumes_and_backups(shop: Ins
         shop.back_up()
         assert set(backups) < set(shop.backups())
 
-
-def test_backup_and_restore_work_in_other_zones(shop: Installation) -> None:
-    shop.run(f"{INSTALL} --wait")
-    home = shop.zone_of("raftcoord-backups")
-    others = "abc".replace(home, "")
-    for zones in (others + home, others[::-1] + home):
-        shop.back_up()
-        shop.restore_in(zones)
+    pids = shop.pids()
+    shop.run("upgrade")
+    assert not shop.has_pod("raftcoord-backups")
+    assert "raftcoord-tls-backups" not in cluster.listed("secrets")
+    shop.run("upgrade --set backup.store=true --wait")
+    shop.back_up()
     assert "stored ledger-" in shop.run(*documented_commands("Backups"))
-    assert (shop.directory / "ledger").read_bytes() == shop.backups()[-1].read_bytes()
+    assert "No ledger is created" in shop.run("kubectl logs deploy/raftcoord-backups -c found")
+    assert set(backups) < set(shop.backups())
+    assert ((shop.ledger(), shop.volumes()), shop.pids()) == (before, pids)
+
+    shop.run("kubectl delete secret raftcoord-authority")
+    assert "raftcoord-authority is missing" in shop.refusal("upgrade --set cluster=shop")
 
 
-def test_failed_backup_keeps_its_reason_and_frees_the_claim(shop: Installation) -> None:
-    cluster = shop.cluster
-    shop.run(f"{INSTALL} --wait")
-    cluster.down = {NODES[0]}
-    cluster.wait(lambda: NODES[0] not in cluster.ready, "the node is down")
-    shutil.rmtree(cluster.claim("data-raftcoord-0") / NODES[0])
-    cluster.down = set()
-    shop.run("kubectl create job backup-1 --from=cronjob/raftcoord-backup")
-    shop.run("kubectl wait --for=condition=Failed job/backup-1 --timeout=5m")
-    assert re.search(r"failed with status \d+: error: ", shop.run(documented_commands("Backups")[0]))
-
-    volumes = shop.volumes()
-    shop.run(*(each.replace(NODES[1], NODES[0]) for each in documented_task("replace a lost volume")))
-    shop.wait_until_ready()
-    assert shop.volumes()["data-raftcoord-0"] != volumes["data-raftcoord-0"]
-    before = shop.backups()
-    shop.run("upgrade --set 'backup.schedule=* * * * *'")
-    cluster.wait(lambda: shop.backups() != before, "a scheduled backup")
+def test_ledger_with_default_values_survives_uninstall(start: Start) -> None:
+    shop = start(install_defaults_at_second_try)
+    command = f"helm install raftcoord ./chart {IMAGE} --wait"
+    before = shop.ledger()
+    shop.run("helm uninstall raftcoord --wait", "kubectl get pvc/raftcoord-backups secret/raftcoord-authority", command)
+    assert shop.ledger() == before
+    shop.run("kubectl exec raftcoord-0 -- raftcoord doctor", "rc doctor")
+    assert "would replace this installation's authority" in shop.run("upgrade --set tls.issuerRef.name=ca", code=1)
 
 
-def test_revocation_and_override_work_while_a_node_is_down(shop: Installation) -> None:
+def test_revocation_and_override_work_while_a_node_is_down(start: Start) -> None:
+    shop = start(install_defaults_at_second_try)
     cluster, file = shop.cluster, shop.directory / "reports.pem"
-    shop.run(f"{INSTALL} --set 'clients={{shop,reports}}' --wait")
+    shop.run(*documented_task("connect a program"))
     file.write_text("".join(shop.secret("raftcoord-tls-client-reports", key) for key in ("tls.key", "tls.crt")))
     assert shop.status_of(NODES[1], "/metrics", file) == 200
     pids, cluster.down = shop.pids(), {NODES[0]}
@@ -432,13 +439,47 @@ def test_revocation_and_override_work_while_a_node_is_down(shop: Installation) -
     cluster.wait(lambda: all(cluster.ready[name].endswith(":20261231") for name in NODES), "all nodes are upgraded")
 
 
-def test_subchart_runs_on_one_machine_with_assigned_ids_and_shared_backups(shop: Installation) -> None:
+def test_failed_backup_keeps_its_reason_and_frees_the_claim(start: Start) -> None:
+    shop = start(install_defaults_at_second_try)
+    cluster = shop.cluster
+    cluster.down = {NODES[0]}
+    cluster.wait(lambda: NODES[0] not in cluster.ready, "the node is down")
+    shutil.rmtree(cluster.claim("data-raftcoord-0") / NODES[0])
+    cluster.down = set()
+    shop.run("kubectl create job backup-1 --from=cronjob/raftcoord-backup")
+    shop.run("kubectl wait --for=condition=Failed job/backup-1 --timeout=5m")
+    assert re.search(r"failed with status \d+: error: ", shop.run(documented_commands("Backups")[0]))
+
+    volumes = shop.volumes()
+    shop.run(*(each.replace(NODES[1], NODES[0]) for each in documented_task("replace a lost volume")))
+    shop.wait_until_ready()
+    assert shop.volumes()["data-raftcoord-0"] != volumes["data-raftcoord-0"]
+    before = shop.backups()
+    shop.run("upgrade --set 'backup.schedule=* * * * *'")
+    cluster.wait(lambda: shop.backups() != before, "a scheduled backup")
+    shop.run("upgrade --set 'backup.schedule=17 * * * *'")
+
+
+def test_second_ledger_needs_a_command(start: Start) -> None:
+    shop = start(install_defaults_at_second_try)
+    before, _ = shop.ledger()
+    shop.uninstall()
+    shop.run("kubectl delete pvc --all", INSTALL)
+    shop.check_no_founding()
+    shop.run("kubectl rollout status deploy/raftcoord-operator", "rc found")
+    shop.wait_until_ready()
+    assert shop.ledger()[0] != before
+
+
+def test_subchart_runs_on_one_machine_with_assigned_ids_and_shared_backups(start: Start) -> None:
+    shop = start(None)
     cluster, parent = shop.cluster, shop.directory / "store"
     shop.run("kubectl delete node b c; helm create store; cp -r chart store/charts/raftcoord")
     with (parent / "Chart.yaml").open("a") as file:
         file.write("dependencies: [{name: raftcoord, version: '*', condition: raftcoord.enabled}]\n")
     values = {
         "enabled": True,
+        "nameOverride": "raftcoord",
         "podAntiAffinityPreset": "soft",
         "podSecurityContext": {"enabled": False},
         "backup": {"className": SHARED, "accessModes": ["ReadWriteMany"]},
@@ -455,16 +496,8 @@ def test_subchart_runs_on_one_machine_with_assigned_ids_and_shared_backups(shop:
     cluster.wait(lambda: any(cluster.claim("store-raftcoord-backups").glob("ledger-*")), "a backup")
 
 
-def test_repeated_installation_creates_one_ledger(shop: Installation) -> None:
-    shop.run(f"{INSTALL} --set image.tag={MISSING_TAG} --wait --timeout=5s", code=1)
-    shop.run(f"{INSTALL} --wait")
-    assert shop.ledger()[1] == NODES
-    shop.uninstall()
-    shop.run("kubectl delete pvc --all", INSTALL)
-    shop.check_no_founding()
-
-
-def test_applying_rendered_files_again_creates_one_ledger(shop: Installation) -> None:
+def test_applying_rendered_files_again_creates_one_ledger(start: Start) -> None:
+    shop = start(None)
     apply = f"helm template raftcoord ./chart {IMAGE} | kubectl apply -f -"
     shop.run(apply, apply)
     shop.wait_until_ready()
