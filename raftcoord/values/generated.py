@@ -27,8 +27,11 @@ from raftcoord.values.snapshots import EXACT_LEAVES, DoesNotFit, Restorer, Snaps
 
 _log: Final = logging.getLogger("raftcoord.values")
 _STATE_BYTES_MAX: Final = 1 << 16
-_ALWAYS_STORED: Final = (str, bytes, int, float, date, PurePath)
-"""Immutable types. Two validations may agree on a value that depends on the day or the host."""
+_ALWAYS_STORED: Final = (int, float, date, PurePath)
+"""Immutable types. Two validations may agree on a value that depends on the day or the host.
+
+Subclasses of str and bytes are not listed, because they often hold secrets.
+"""
 
 
 def fill_placeholders(kind: type, omitted: list[tuple[Any, list[Any]]], validate: Callable[[], Any]) -> None:

@@ -14,7 +14,7 @@ from uuid import uuid4
 import msgspec
 import pydantic
 import pytest
-from bson import Decimal128, Int64, ObjectId
+from bson import Binary, Decimal128, Int64, ObjectId
 
 from raftcoord.participants.stored import StoredBranch
 from raftcoord.participants.typed import make_payload_reader
@@ -65,9 +65,17 @@ def test_path_that_changes_later_is_kept() -> None:
     assert both_phases(lambda: Path(next(days)))[1] == Path("monday")
 
 
+def test_text_that_changes_later_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    keys = iter(["old", "old", "rotated"])
+    assert both_phases(lambda: Code(next(keys)))[1] == "rotated"
+    assert "Code in the payload Order" in caplog.text
+
+
 def test_shared_objects_and_constant_secrets_are_not_stored(caplog: pytest.LogCaptureFixture) -> None:
     service = Holder("api-key")
-    first, second, stored = both_phases(lambda: [Holder(uuid4(), service), service, pydantic.SecretStr("api-key")])
+    first, second, stored = both_phases(
+        lambda: [Holder(uuid4(), service), service, pydantic.SecretStr("api-key"), Code("api-key"), Binary(b"api-key")]
+    )
     assert (second[0].values, second[1:], caplog.messages) == (first[0].values, first[1:], [])
     assert b"api-key" not in stored
 
