@@ -12,20 +12,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Any
 
 from raftcoord.databases.programs import ConnectionLost
 from raftcoord.databases.session import DriverSession, execute
 from raftcoord.participants.records import STATEMENT_TIMEOUT_S, CommitUnconfirmed, statement_timeout
-
-_COMMIT_SETTINGS_SQL: Final = (
-    "SELECT set_config('client_min_messages', 'warning', true), CASE WHEN current_setting('synchronous_commit') IN "
-    "('off', 'local') THEN set_config('synchronous_commit', 'on', true) END"
-)
-"""SQL that enables warnings and synchronous commit in PostgreSQL.
-
-It runs in every transaction, because connection poolers drop session settings.
-"""
 
 
 def commit_durably(session: DriverSession, seconds: float) -> None:
@@ -38,11 +29,11 @@ def commit_durably(session: DriverSession, seconds: float) -> None:
     """
     try:
         with statement_timeout(session, max(seconds, STATEMENT_TIMEOUT_S)):
-            if session.database.name != "postgresql":
+            if not (settings := session.database.statements.own.commit_settings):
                 execute(session, "COMMIT")
                 return
             with _capture_warnings(session.connection) as warnings:
-                execute(session, _COMMIT_SETTINGS_SQL, "COMMIT")
+                execute(session, *settings, "COMMIT")
     except ConnectionLost as error:
         raise CommitUnconfirmed(str(error)) from None
     # The cancellation warning has no specific code, so any warning causes a retry. A warning from a deferred trigger

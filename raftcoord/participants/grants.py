@@ -1,8 +1,7 @@
-"""Closes a participant's PostgreSQL tables to roles that received them through default privileges.
+"""Reports the roles that received a participant's PostgreSQL tables through default privileges.
 
-The tables stay in the default schema, where every release looks for them. Some providers serve that schema over HTTP,
-through a login that switches to roles that cannot log in. Such roles lose their privileges on new tables. Any other
-role may run another instance or a backup, even if its logins are created later, so it only causes a warning.
+The tables stay in the default schema, where every release looks for them. Some providers serve that schema over HTTP.
+Nothing is revoked, because the catalog cannot distinguish a gateway's role from that of another instance or a backup.
 """
 
 from __future__ import annotations
@@ -19,16 +18,8 @@ _GRANTS: Final = """FROM pg_class c, aclexplode(relacl) a WHERE a.grantee <> rel
     AND c.oid IN (to_regclass('raftcoord_branches'), to_regclass('raftcoord_participants'))"""
 _HAS_NO_LOGIN: Final = """a.grantee <> 0 AND NOT EXISTS (SELECT FROM pg_roles r WHERE rolcanlogin
     AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
-_IS_GATEWAY_ROLE: Final = f"""{_HAS_NO_LOGIN} AND EXISTS (SELECT FROM pg_roles r WHERE rolcanlogin
-    AND pg_has_role(r.oid, a.grantee, 'MEMBER') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))
-    AND NOT EXISTS (SELECT FROM pg_db_role_setting, pg_roles r WHERE 'role=' || rolname = ANY (setconfig)
-    AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
 _REVOKE: Final = """'REVOKE ALL ON ' || string_agg(DISTINCT relnamespace::regnamespace::text || '.' || relname, ', ')
     || ' FROM ' || string_agg(DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END, ', ')"""
-
-CLOSE_NEW_TABLES: Final = (
-    f"DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'SELECT') {_GRANTS} AND {_IS_GATEWAY_ROLE}); END $$"
-)
 
 _FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
     AND (a.grantee = 0 OR pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(a.grantee, 'USAGE'))

@@ -65,12 +65,7 @@ COMMIT and user functions have separate limits. After a timeout the participant 
 primary after a failover.
 """
 
-_SYNCHRONOUS_COMMIT: Final = (
-    "SELECT set_config('synchronous_commit', 'on', true) "
-    "WHERE current_setting('synchronous_commit') IN ('off', 'local')"
-)
 _PERMISSION_DENIED: Final = "42501"
-_UNDEFINED_TABLE: Final = "42P01"
 _NOT_IN_TRANSACTION: Final = ("25001", "2D000")
 """PostgreSQL's errors for statements that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY."""
 
@@ -99,8 +94,9 @@ def statement_timeout(session: DriverSession, seconds: float | None) -> Iterator
 
 
 def _local_settings(session: DriverSession) -> list[str]:
-    """Return the settings for each PostgreSQL transaction. A pooler would pass session settings to other programs."""
-    return [f"SET LOCAL lock_timeout = {_LOCK_WAIT_MS}"] if session.database.name == "postgresql" else []
+    """Return the statements that set the lock timeout in each transaction, if the database needs them."""
+    sql = session.database.statements.own.local_lock_wait
+    return [sql.format(ms=_LOCK_WAIT_MS)] if sql else []
 
 
 def begin(session: DriverSession) -> None:
@@ -110,9 +106,9 @@ def begin(session: DriverSession) -> None:
 
 def write(session: DriverSession, *statements: str) -> None:
     """Run statements outside of ``begin``, durably and with the participant's lock timeout."""
-    if settings := _local_settings(session):
+    if settings := [*_local_settings(session), *session.database.statements.own.commit_settings]:
         try:
-            execute(session, "; ".join([*settings, _SYNCHRONOUS_COMMIT, *statements]))  # one implicit transaction
+            execute(session, "; ".join([*settings, *statements]))  # one implicit transaction
             return
         except SqlError as error:
             if error.code not in _NOT_IN_TRANSACTION:
@@ -244,13 +240,13 @@ class Records:
             known = None
             tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
             try:
-                write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
+                write(session, *tables)
                 self.read_state(session)
             except SqlError:
                 if error.code == _PERMISSION_DENIED:
                     raise StorageError(f"{error}; {grants.describe_missing_grant(session)}") from None
                 raise
-        if session.database.name == "postgresql":
+        if session.database.statements.own.has_default_grants:
             grants.warn_if_open(session)
         if known is None:
             identity = os.urandom(16).hex()

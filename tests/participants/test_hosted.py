@@ -35,9 +35,7 @@ def bank(postgresql: DatabaseServer) -> Iterator[PostgreSqlBank]:
         yield made
 
 
-def test_new_tables_are_closed_and_advice_closes_old_ones(
-    bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_advice_closes_open_tables(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
     owner, web, gateway = (f"{name}_{uuid4().hex}" for name in ("owner", "Web", "gateway"))
     bank.sql(
         f'CREATE ROLE "{web}"; CREATE ROLE {owner} LOGIN IN ROLE "{web}"; '
@@ -47,12 +45,8 @@ def test_new_tables_are_closed_and_advice_closes_old_ones(
     )
     url, txid = bank.url.replace("postgres@", f"{owner}@"), TxId.new()
     granted = f"SELECT 1 FROM information_schema.table_privileges WHERE grantee = '{web}'"
-    with closing(Seats("seats", url)) as seats:
-        assert seats.prepare(txid, {})
-    assert (bank.sql(granted), caplog.messages) == ([], [])
-
-    bank.sql(f'GRANT ALL ON ALL TABLES IN SCHEMA shop TO "{web}"')
     with closing(Seats("seats", url)) as seats, psycopg.connect(url, autocommit=True) as connection:
+        assert seats.prepare(txid, {})
         assert bank.sql(granted)
         (message,) = caplog.messages
         connection.execute(message[message.index("REVOKE") :])
@@ -72,6 +66,8 @@ def test_second_roles_keep_access_or_get_advice(bank: PostgreSqlBank) -> None:
 
     urls = [bank.url.replace("postgres@", f"{role}_login@") for role in (later, preset, chosen)]
     urls[2] += f"?options=-crole%3D{chosen}"
+    Seats("seats", urls[2]).close()
+    bank.sql(f"REVOKE ALL ON raftcoord_branches, raftcoord_participants FROM {chosen}")
     with pytest.raises(StorageError, match="GRANT") as raised:
         Seats("seats", urls[2])
     bank.sql(str(raised.value).partition("owner: ")[2])

@@ -3,6 +3,7 @@
 import logging
 import os
 from contextlib import closing, suppress
+from logging.handlers import BufferingHandler
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -19,19 +20,24 @@ from raftcoord.types import TxId
 from tests.releases.pairs import Pair
 
 
+class Secret(str):
+    __slots__ = ()
+
+
 class Order(pydantic.BaseModel, extra="forbid", arbitrary_types_allowed=True):
     site: pydantic.HttpUrl
     id: ObjectId = pydantic.Field(default_factory=ObjectId)
+    password: Secret = Secret("swordfish")
 
 
 class Stock(DatabaseParticipant):
     payload = Order
 
     def reserve(self, connection: Any, payload: Order) -> dict[str, str]:
-        return {name: str(value) for name, value in payload}
+        return {name: str(value) for name, value in payload if name != "password"}
 
     def confirm(self, connection: Any, payload: Order, result: Any = None) -> None:
-        self.kept = [name for name, value in payload if str(value) == result[name]]
+        self.kept = [name for name, value in payload if str(value) == result.get(name)]
 
     cancel = confirm
 
@@ -44,21 +50,31 @@ def sell(url: str) -> list[str]:
         return stock.kept
 
 
-def sell_with_default_grants(url: str, login: str) -> list[Any]:
+def sell_with_default_grants(url: str) -> list[str]:
+    logging.getLogger("raftcoord").addHandler(log := BufferingHandler(100))
+    with psycopg.connect(url, autocommit=True) as admin:
+        admin.execute("ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO PUBLIC")
+    return [*sell(url), *("warning" for each in log.buffer if "REVOKE" in each.getMessage())]
+
+
+def sell_as_second_role(url: str) -> list[str]:
+    """The login selects its role as an HTTP gateway does. Return a kept field, and the stored texts."""
     role = f"role_{uuid4().hex}"
     with psycopg.connect(url, autocommit=True) as admin:
-        admin.execute(f"CREATE ROLE {role} {login}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
-        admin.execute(f"CREATE ROLE {role}_gateway LOGIN NOINHERIT IN ROLE {role}")
-        kept = sell(url)
-        if login:
-            return sell(url.replace("postgres@", f"{role}@"))[:1]
-        ((is_open,),) = admin.execute(f"SELECT has_table_privilege('{role}', 'raftcoord_branches', 'SELECT')")
-        return [*kept, "open" if is_open else "closed"]
+        admin.execute(f"CREATE ROLE {role}; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO {role}")
+        admin.execute(f"CREATE ROLE {role}_login LOGIN NOINHERIT IN ROLE {role}")
+        take_over(url)
+        kept = take_over(url.replace("postgres@", f"{role}_login@") + f"?options=-crole%3D{role}")
+        ((stored,),) = admin.execute("SELECT payload FROM raftcoord_branches WHERE state = 'prepared'")
+    return [kept[0], *(each for each in ("example.com", "swordfish") if each.encode().hex() in stored)]
 
 
-def test_generated_id_is_kept_and_tables_are_closed(pair: Pair, postgresql: DatabaseServer) -> None:
-    pair.changed(sell_with_default_grants, postgresql, "", before=["site", "open"], now=["site", "id", "closed"])
-    pair.same(sell_with_default_grants, postgresql, "LOGIN", result=["site"])
+def test_generated_id_is_kept_and_open_tables_are_reported(pair: Pair, postgresql: DatabaseServer) -> None:
+    pair.changed(sell_with_default_grants, postgresql, before=["site"], now=["site", "id", "warning"])
+
+
+def test_second_role_works_and_secret_is_not_stored(pair: Pair, postgresql: DatabaseServer) -> None:
+    pair.same(sell_as_second_role, postgresql, result=["site", "example.com"])
 
 
 def take_over(url: str) -> list[str]:
