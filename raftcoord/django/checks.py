@@ -98,15 +98,16 @@ def _check_directory(options: conf.AppSettings) -> Iterator[Any]:
 def check_servers(databases: Sequence[str] | None = None, **_: Any) -> list[Any]:
     """Warn about read-only databases, and about servers that cannot prepare transactions.
 
-    One database can work without prepared transactions, so its message must not fail ``--fail-level WARNING``.
+    One database can work without prepared transactions, so its message is below every ``--fail-level``.
     """
     try:
         aliases = conf.load().resources
     except RaftcoordError:  # check_settings reports it
         return []
-    message, code = (checks.Warning, "raftcoord.W001") if len(aliases) > 1 else (checks.Info, "raftcoord.I001")
+    level, code = (checks.WARNING, "raftcoord.W001") if len(aliases) > 1 else (checks.DEBUG - 1, "raftcoord.I001")
     return [
-        message(
+        checks.CheckMessage(
+            level,
             f"the server for database {alias!r} has max_prepared_transactions = 0, so a transaction that writes to "
             "it cannot include another database's writes, a participant, a joined service or locks",
             hint=MAX_PREPARED_ADVICE,

@@ -166,7 +166,7 @@ def test_django_check_reports_a_server_that_cannot_prepare(
     server = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": hosted.port, "USER": "postgres"}
     databases = {alias: server | {"NAME": rent(hosted).rpartition("/")[2]} for alias in aliases}
     Path("rented.py").write_text(f"INSTALLED_APPS = ['raftcoord.django']\nDATABASES = {databases}")
-    options = ["--settings=rented", "--database=default", "--fail-level=WARNING"]
+    options = ["--settings=rented", "--database=default", "--fail-level=DEBUG"]
     done = subprocess.run(
         [sys.executable, "-m", "django", "check", *options], capture_output=True, text=True, check=False
     )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -70,14 +71,38 @@ def buy(shop: str, reader: str, xa: str, shapes: list[str]) -> list[str]:
     return EVENTS
 
 
+def check_strictly(port: int) -> str:
+    import django
+    from django.conf import settings
+    from django.core.management import call_command
+
+    server = {"ENGINE": "django.db.backends.postgresql", "HOST": "127.0.0.1", "PORT": port, "USER": "postgres"}
+    settings.configure(INSTALLED_APPS=["raftcoord.django"], DATABASES={"default": server | {"NAME": "postgres"}})
+    django.setup()
+    call_command("check", "--database=default", "--fail-level=DEBUG")
+    return "passed"
+
+
+@pytest.fixture(scope="module")
+def server() -> Iterator[DatabaseServer]:
+    made = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
+    try:
+        made.start()
+        yield made
+    finally:
+        made.stop()
+
+
+@pytest.mark.nightly
+def test_django_check_passes_with_one_database(pair: Pair, server: DatabaseServer) -> None:
+    pair.same(check_strictly, server.port, result="passed")
+
+
 @pytest.mark.cluster
 @pytest.mark.nightly
-def test_step_is_refused_only_before_a_certain_prepare(pair: Pair, mariadb: DatabaseServer) -> None:
-    server = DatabaseServer("postgresql", settings={"max_prepared_transactions": "0"})
-    try:
-        server.start()
-        servers, late = (server, server, mariadb), ["charge", "refund", "refused"]
-        pair.changed(buy, *servers, ["call", "locks", "xa"], before=late * 3, now=["refused"] * 3)
-        pair.same(buy, *servers, ["alone", "reader", "savepoint"], result=["charge"] * 3 + ["refund"])
-    finally:
-        server.stop()
+def test_step_is_refused_only_before_a_certain_prepare(
+    pair: Pair, server: DatabaseServer, mariadb: DatabaseServer
+) -> None:
+    servers, late = (server, server, mariadb), ["charge", "refund", "refused"]
+    pair.changed(buy, *servers, ["call", "locks", "xa"], before=late * 3, now=["refused"] * 3)
+    pair.same(buy, *servers, ["alone", "reader", "savepoint"], result=["charge"] * 3 + ["refund"])
