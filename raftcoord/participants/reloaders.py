@@ -4,12 +4,16 @@ The server process may not start the participant: uvicorn's does not run the cod
 only offers it, by creating a temporary directory. A child that starts the same participant adds an entry there. The
 parent then stops its own, and removes the directory.
 
+An object with its own ``close`` method may hold a lock, and the child needs that lock before it can accept an offer.
+The parent therefore closes such an object as soon as the reloader starts.
+
 Other programs make no offer, because their children may end at any time.
 """
 
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import shutil
 import signal
@@ -20,6 +24,8 @@ from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
+
+_log: Final = logging.getLogger("raftcoord.participants")
 
 _RELOADERS: Final = {
     "django.utils.autoreload": "RUN_MAIN",
@@ -34,14 +40,24 @@ _STARTUP_S_MAX: Final = 60.0
 _RELEASE_TIMEOUT_S: Final = 10.0
 
 
-def follow_reloader(name: str, files: set[Path], stopping: threading.Event, give_up: Callable[[], None]) -> None:
+def follow_reloader(
+    name: str, files: set[Path], stopping: threading.Event, give_up: Callable[[], None], *, may_hold_lock: bool
+) -> None:
     """Take participant ``name`` over from a reloader's parent, or call ``give_up`` when a child takes it over.
 
     A child can also ask for one of the participant's locked ``files``. This blocks, at most until ``stopping`` is set.
     """
     for _ in range(round(_STARTUP_S_MAX / _POLL_INTERVAL_S)):  # ``app.run(debug=True)`` comes after the imports
         if _is_reloader_parent():
-            _offer(name, files, stopping, give_up)
+            if may_hold_lock:
+                _log.warning(
+                    "participant %s does not run in the reloader's parent process. If the server process does not "
+                    "call serve_in_thread too, pass a function that creates the participant",
+                    name,
+                )
+                give_up()
+            else:
+                _offer(name, files, stopping, give_up)
             return
         if _accept_offer(name) or stopping.wait(_POLL_INTERVAL_S):
             return

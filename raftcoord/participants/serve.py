@@ -145,7 +145,7 @@ def serve_in_thread(
 
     The call returns immediately. Every worker of a web server can make it, if the participant's instances share their
     store. A forked process does not inherit the thread. In the parent process of a development server's reloader, the
-    participant stops when the server process starts its own.
+    participant stops when the server process starts its own, or immediately if it is an object with a custom ``close``.
 
     Args:
         participant: A function that creates the participant. If the function or the participant fails, the error is
@@ -214,7 +214,10 @@ def serve_in_thread(
     versions.require_names("Python", threading, "_register_atexit")
     thread = threading.Thread(target=supervise, name=f"raftcoord participant {name}", daemon=True)
     thread.start()
-    follow = partial(follow_reloader, name, files, stopping, give_up)
+    has_own_close = isinstance(participant, Participant) and not str(
+        getattr(participant.close, "__module__", "")
+    ).startswith("raftcoord.")
+    follow = partial(follow_reloader, name, files, stopping, give_up, may_hold_lock=has_own_close)
     follower = threading.Thread(target=follow, name="raftcoord reloader check", daemon=True)
     follower.start()
     # The worker needs its executors to stop, and they shut down before atexit handlers run.
