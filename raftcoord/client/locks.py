@@ -247,10 +247,7 @@ class AsyncLock:
         self._number = self._token = 0
         if use.is_deferred:
             return True
-        for earlier in use.take_kept(kept._replaces):  # or a loop in the function would fill the lock's queue
-            if not earlier.lost:
-                use.tokens, earlier._use.tokens = use.tokens | earlier._use.tokens, set()
-            earlier._release_from_thread(waits=False)
+        is_protected = not self._wound
         if txid is not None:
             marking = self._lease.start_task(kept._mark(txid))
             try:
@@ -258,9 +255,23 @@ class AsyncLock:
             finally:
                 if not marking.done():  # the next request may have to wait for the mark, which is not a deadlock
                     kept._flow.reset()
+            is_protected |= marking.done()
         if self._wound and kept._why:
             raise self._make_lost_error(kept._why)
+        if is_protected and not kept.lost:
+            kept._release_covered()
         return True
+
+    def _release_covered(self) -> None:
+        """Release the function's earlier locks whose names are all kept by later ones.
+
+        Otherwise a loop in the function would fill a lock's queue, or reach the client's limit.
+        """
+        use = self._use
+        for earlier in use.take_kept(self._cover):
+            if not earlier.lost:
+                use.tokens, earlier._use.tokens = use.tokens | earlier._use.tokens, set()
+            earlier._release_from_thread(waits=False)
 
     def _send_deferred_mark(self) -> None:
         with contextlib.suppress(RuntimeError):  # the event loop is closed
@@ -275,17 +286,18 @@ class AsyncLock:
             if (txid := use.joined_txid) is not None:
                 self._lease.start_task(self._mark(txid))
 
-    def _replaces(self, earlier: AsyncLock) -> bool:
-        """Return whether this kept lock protects everything that ``earlier`` does, and for as long."""
-        return (
-            earlier is not self
+    def _cover(self, earlier: AsyncLock) -> bool:
+        """Record the names that this kept lock protects as well as ``earlier`` does. Return whether none is left."""
+        if (
+            earlier._token < self._token
             and earlier._use.is_marked
-            and earlier._use.names <= self._use.names
             and earlier._use.transactions == self._use.transactions
             and earlier._lease is self._lease
             and earlier._is_ticket_shared >= self._is_ticket_shared
             and earlier._wound >= self._wound
-        )
+        ):
+            earlier._use.covered |= earlier._use.names & self._use.names
+        return earlier._use.covered == earlier._use.names
 
     async def _mark(self, txid: str) -> None:
         """Mark this lock as kept for ``txid`` in the ledger. Retry for as long as the lock is held."""

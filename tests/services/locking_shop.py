@@ -10,10 +10,11 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, nullcontext, suppress
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import patch
 
 from sqlalchemy import NullPool, create_engine, text
 
-from raftcoord import Aborted, Client, NotLocked, RaftcoordError, testing
+from raftcoord import Aborted, Client, NotLocked, RaftcoordError, limits, testing
 from raftcoord.databases import drivers
 from raftcoord.databases.fences import ensure_table
 from raftcoord.integrations.sqlalchemy import JoinTicket, Session, attach
@@ -35,7 +36,7 @@ REPAIRED = {
 """The shapes that need cluster version 7, with their errors below it."""
 IMPOSSIBLE = {"around_both": "NotLocked", "opposite_order": "Deadlock"}
 UNCHANGED = ["only_in_caller", "same_options_again", "together"]
-AS_IN_0_6 = ["fence_twice", "batch_of_transfers", "background_task_waits"]
+AS_IN_0_6 = ["fence_twice", "transfers_with_tokens", "batch_of_transfers", "background_task_waits"]
 
 _REMEDIES = ("inside the function", "client.locks")
 
@@ -163,6 +164,19 @@ class Shop:
                     pass
 
         self.call(tx, "stock", view)
+
+    def transfers_with_tokens(self, tx: Any) -> None:
+        """There are more sets of names than a client can have tickets. All names stay locked."""
+        names = [f"customer:{number}" for number in range(8)]
+
+        def view(_: Session) -> None:
+            for pair in itertools.combinations(names, 2):
+                with self._client.locks(pair, wound=True) as lock:
+                    assert lock.token
+
+        with patch.object(limits, "LOCK_TICKETS_MAX", 20):
+            self.call(tx, "stock", view)
+        assert {name for row in self._client.admin.held_locks().rows for name in row.names} >= set(names)
 
     def batch_then_others(self, tx: Any) -> None:
         def work(session: Session) -> None:

@@ -69,6 +69,8 @@ class LockUse:
         self.waited_s = 0.0
         self.tokens: set[int] = set()
         """The fencing tokens of the kept ticket, and of the earlier ones that it has replaced."""
+        self.covered: frozenset[str] = frozenset()
+        """The names of the kept ticket that later tickets also keep."""
         self.is_marked = False
         """Whether the ledger may have the ticket as kept. No block may then run under that ticket again."""
         self.is_reused = False
