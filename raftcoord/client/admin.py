@@ -301,7 +301,8 @@ class AsyncAdmin:
 
         Raises:
             LocalProtocolError: The name is unknown, or the participant is still connected with its old storage.
-            Unavailable: The participant has not tried to connect with new storage, or the request timed out.
+            Unavailable: The participant has not tried to connect with new storage, or the change was not confirmed. An
+                unconfirmed change may still have been made.
         """
         return await self.ask(operations.REPLACE_PARTICIPANT, name, identity, who, why, timeout=timeout)
 

@@ -294,7 +294,8 @@ def lower_horizon(
         done: ApplyResult = yield Propose(command)
     except NotKnown:
         raise Unavailable(_HORIZON_UNCONFIRMED_MESSAGE) from None
-    if not done.changed:
+    # After a change of leader, the result may be that of a second copy of the command.
+    if not done.changed and applied.ledger.horizon_ms != horizon_ms:
         raise LocalProtocolError("the horizon has moved, or a decision was made beyond it; nothing was changed")
     return command
 

@@ -28,7 +28,7 @@ from raftcoord.api.fields import validate_identity
 from raftcoord.core.outcome_queries import Propose, Query
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
-from raftcoord.errors import LocalProtocolError, NotKnown, RaftcoordError, Unavailable
+from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
 from raftcoord.limits import NodeBounds
 from raftcoord.node.replication import ReplicatedLedger, try_propose
 from raftcoord.node.sessions import Sessions
@@ -161,7 +161,7 @@ class Admission:
         ``name``. The node must have refused exactly one such identity.
 
         Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if ``new_identity`` is None and
-        the node has refused no identity, or if no majority confirms the change in time.
+        the node has refused no identity, and NotKnown if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
         identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity
@@ -173,7 +173,7 @@ class Admission:
     def forget(self, name: str, who: str) -> Query[dict[str, Any]]:
         """Remove the binding of ``name``, so that it is bound to the next identity that connects.
 
-        Raises LocalProtocolError if the name is not bound or its participant is connected to this node, and Unavailable
+        Raises LocalProtocolError if the name is not bound or its participant is connected to this node, and NotKnown
         if no majority confirms the change in time.
         """
         binding = self._require_binding(name)
@@ -212,12 +212,7 @@ class Admission:
 
     def _rebind(self, command: Bind) -> Query[dict[str, Any]]:
         name = command.name
-        try:
-            yield Propose(command)
-        except NotKnown:
-            raise Unavailable(
-                f"no majority has confirmed the change of participant {name!r} in time; repeat it, that is safe"
-            ) from None
+        yield Propose(command)
         current = self._replica.ledger.participants.get(name)
         now = current or Binding(name, "", command.who, command.at_ms, command.before)
         if now.identity != command.identity:

@@ -207,6 +207,14 @@ async def test_concurrent_replace_reports_conflict() -> None:
         assert "ops" in str(second)
 
 
+async def test_unconfirmed_replace_returns_not_known() -> None:
+    async with serving_one(bounds=NodeBounds(ask_ms=100)) as served:
+        (await bank("a", ONE).join(served)).leave()
+        await async_until(lambda: not served.node.sessions.names())
+        client, served.consensus.held = await Caller.of(served), True
+        assert (await client.refused("replace_participant", "a", OTHER, "ops")).code == "not_known"
+
+
 async def test_participant_without_identity_is_refused_once_name_is_bound(caplog: pytest.LogCaptureFixture) -> None:
     async with serving_one() as served:
         old = await bank("a", "").join(served)

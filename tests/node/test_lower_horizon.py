@@ -13,6 +13,7 @@ from raftcoord.core.tables.horizon import HORIZON_PSEUDO_BRANCH, AdvanceHorizon,
 from raftcoord.types import NodeName, State, TxId, Verdict
 from tests.node.local_consensus import Log
 from tests.node.world import NOW_MS, Caller, Clock, Served, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 DAY_MS = 86_400_000
 MOVED_MS = NOW_MS + 2 * DAY_MS
@@ -121,6 +122,19 @@ async def test_second_lowering_requires_after_option(moves_again: bool) -> None:
         assert "was lowered before" in (await client.refused("lower_horizon", "anna", 0)).message
         assert await client.outcome(forgotten) is State.FORGOTTEN
         assert (await ask(served, client, forgotten.ms))["horizon_ms"] == forgotten.ms + 1
+
+
+async def test_second_copy_of_command_reports_success() -> None:
+    async with serving_one() as served:
+        client = await Caller.of(served)
+        served.consensus.log.append(AdvanceHorizon(MOVED_MS))
+        served.consensus.held = True
+        lowering = client.begin("lower_horizon", "anna", 0)
+        await async_until(lambda: served.proposed(LowerHorizon))
+        served.consensus.log.append(*served.proposed(LowerHorizon))
+        served.consensus.held = False
+        served.consensus.release()
+        assert (await lowering)["horizon_ms"] == NOW_MS + BEYOND_MS
 
 
 async def test_only_leader_lowers_horizon() -> None:

@@ -9,8 +9,8 @@ After these errors, the request had no effect:
 
 After a timeout, a lost connection, an in-doubt response or an internal error, the request may have taken effect. An
 idempotent request (status, resolve, decide) is then sent to another node. If it can decide a transaction, it now either
-succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt. A membership change
-either succeeds or raises an Unavailable error whose message states that the result is unknown.
+succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt. A change of members
+or participants either succeeds or raises an Unavailable error whose message states that the result is unknown.
 
 Retries continue until ``deadline``, or for ``grace`` seconds longer if the transaction is in doubt.
 """
@@ -24,7 +24,7 @@ from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.fields import to_milliseconds
-from raftcoord.api.operations import CHANGE_MEMBERS, DECIDE, A, Operation, R
+from raftcoord.api.operations import CHANGE_MEMBERS, DECIDE, FORGET_PARTICIPANT, REPLACE_PARTICIPANT, A, Operation, R
 from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
@@ -46,6 +46,13 @@ RESPONSE_MARGIN_S: Final = limits.CLIENT_DEADLINE_SLACK_MS / 1000
 _SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_SUBMIT_FAILOVER_MS / 1000
 _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
 """The longest timeout that a node accepts (s). A timeout plus its grace period may exceed it."""
+
+_CHANGES: Final[dict[Operation[Any, Any], tuple[str, str]]] = {
+    CHANGE_MEMBERS: ("the members", "status"),
+    REPLACE_PARTICIPANT: ("the participants", "participant ls"),
+    FORGET_PARTICIPANT: ("the participants", "participant ls"),
+}
+"""Operations whose retry can be refused after a success, with their subject and the command that lists it."""
 
 
 class Call(Generic[A]):
@@ -251,7 +258,7 @@ class Failover:
             raise RequestInDoubt(link, failure)
         if codes.is_decision_lost(failure):  # no other node has more information
             raise codes.to_error(failure)
-        if self._call.txid is not None or self._call.operation is CHANGE_MEMBERS:
+        if self._call.txid is not None or self._call.operation in _CHANGES:
             self.mark_in_doubt(link, extract_reason(failure))
 
     async def _back_off(self) -> None:
@@ -274,9 +281,10 @@ class Failover:
             hint = "" if is_closed else f"; {self._nodes.advice() or '`raftcoord status` shows which nodes are down'}"
             return InDoubt(self._call.txid, f"{ended} ({_format_reasons(self._doubts)}){hint}")
         if self.fate_unknown:
+            what, command = _CHANGES[self._call.operation]
             return Unavailable(
-                f"the members may have changed, but no node confirmed it ({refusal or _format_reasons(self._doubts)}). "
-                "Check `raftcoord status`; it is safe to repeat the request"
+                f"{what} may have changed, but no node confirmed it ({refusal or _format_reasons(self._doubts)}). "
+                f"Check `raftcoord {command}`; it is safe to repeat the request"
             )
         # An operator request, or an earlier request with this txid, may have taken effect.
         sure = "" if self._call.txid is None else ", and nothing was changed by this request"

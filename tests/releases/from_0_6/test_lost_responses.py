@@ -1,4 +1,4 @@
-"""A lost response neither hides a membership change nor closes the connections of ``client.run``."""
+"""A lost response neither hides an operator's change nor closes the connections of ``client.run``."""
 
 from __future__ import annotations
 
@@ -46,6 +46,24 @@ async def replace_node(is_started: bool) -> str:
 def test_replacement_is_reported_after_lost_response(pair: Pair) -> None:
     pair.changed(replace_node, True, before="raises NotYet", now="replaced")
     pair.same(replace_node, False, result="raises NotYet")
+
+
+async def change_participant(is_lost: bool) -> list[str]:
+    """The node refuses each request, except one whose response is lost."""
+    refusal, errors = to_rpc(raftcoord.LocalProtocolError("the name is unknown")), []
+    async with scripted_node.cluster(1) as nodes, scripted_node.client_of(nodes) as client:
+        for method in ("replace_participant", "forget_participant"):
+            nodes[0].answers[method] = scripted_node.in_turn(scripted_node.HANG_UP if is_lost else refusal, refusal)
+            try:
+                await getattr(client, method)("bank", "ann", timeout=60)
+            except raftcoord.RaftcoordError as error:
+                errors.append("unknown" if "may have changed" in str(error) else type(error).__name__)
+    return errors
+
+
+def test_participant_change_is_unknown_after_lost_response(pair: Pair) -> None:
+    pair.changed(change_participant, True, before=["LocalProtocolError"] * 2, now=["unknown"] * 2)
+    pair.same(change_participant, False, result=["LocalProtocolError"] * 2)
 
 
 def count_orders(reconnects: bool) -> Any:
