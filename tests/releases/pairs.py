@@ -58,6 +58,10 @@ class Pair:
         """Check that both releases give ``result``, and so does the release ``as_in``."""
         self._check(program, arguments, dict.fromkeys((self._release, "", as_in), result))
 
+    def run(self, program: Callable[..., Any], *arguments: Any, is_earlier: bool) -> Any:
+        """Return the result on one release, for programs that pass data to the other."""
+        return self._run(self._release if is_earlier else "", program, arguments)
+
     def _check(self, program: Callable[..., Any], arguments: tuple[Any, ...], expected: dict[str, Any]) -> None:
         for release, result in sorted(expected.items()):  # this release first, because a missing commit skips the rest
             found = self._run(release, program, arguments)

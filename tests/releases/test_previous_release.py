@@ -15,6 +15,7 @@ from raftcoord.config import Config
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from tests.databases.banks import Bank, SqliteBank
 from tests.databases.conftest import pg
+from tests.participants.mongodb import support as mongodb
 from tests.participants.redis.support import running
 from tests.releases.node_of_a_release import FIRST, MODULE
 from tests.releases.sources import LATEST, ROOT, python_of, unpack
@@ -75,6 +76,17 @@ def test_redis_branches_are_finished_once(releases: tuple[Path, Path], tmp_path:
         for source, role in zip(releases, ("reserve", "settle"), strict=True):
             run(source, WORK, role, server.url, cwd=tmp_path)
         assert [call.decode() for call in server.db.lrange("calls", 0, -1)] == CALLS
+
+
+@pytest.mark.slow("it starts mongod")
+def test_mongodb_branches_are_finished_once(tmp_path: Path, tmp_path_factory: pytest.TempPathFactory) -> None:
+    previous = unpack(LATEST, tmp_path_factory.mktemp("previous-release"))
+    with mongodb.running(tmp_path / "server") as server:
+        for writer, reader in ((previous, ROOT), (ROOT, previous)):
+            run(writer, WORK, "reserve", server.url, cwd=tmp_path)
+            run(reader, WORK, "settle", server.url, cwd=tmp_path)
+            assert [call["line"] for call in server.db.calls.find()] == CALLS
+            server.db.command("dropDatabase")
 
 
 def test_database_participant_branches_are_finished_once(releases: tuple[Path, Path], tmp_path: Path) -> None:

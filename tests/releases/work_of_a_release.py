@@ -42,16 +42,23 @@ class Ticket:
 
 
 def open_participant(url: str) -> Any:
-    """Return a participant that appends its calls to the list or table ``calls``."""
-    if is_redis := url.startswith("redis:"):
+    """Return a participant that appends its calls to the list, collection or table ``calls``."""
+    if url.startswith("redis:"):
         from raftcoord.participants.redis import RedisParticipant as Base
+    elif url.startswith("mongodb:"):
+        from raftcoord.participants.mongodb import MongoParticipant as Base
     else:
         from raftcoord.participants.database import DatabaseParticipant as Base
 
     def book(store: Any, call: str, order: Order, ticket: Ticket) -> Ticket:
         assert (order.price, ticket) == (Decimal("9.50"), Ticket(order.id))
         line = f"{call} {order.name}"
-        store.rpush("calls", line) if is_redis else store.execute(f"INSERT INTO calls VALUES ('{line}')")
+        if url.startswith("redis:"):
+            store.rpush("calls", line)
+        elif url.startswith("mongodb:"):
+            store.calls.insert_one({"line": line})
+        else:
+            store.execute(f"INSERT INTO calls VALUES ('{line}')")
         return ticket
 
     class Seats(Base):

@@ -31,6 +31,8 @@ def end_in_each_way(session: Any, orders: Engine, stock: Engine, names: list[str
     for target in seen:
         for name in names:
             event.listen(target, name, partial(record, target, name))
+    if "commit" in names:
+        event.listen(session, "after_commit", lambda _: [each.append("after_commit") for each in seen.values()])
     found = []
     for end in (session.commit, session.commit, session.rollback, session.close, session.invalidate):
         session.execute(text("INSERT INTO seats VALUES (1)"))
@@ -63,4 +65,5 @@ def test_registered_listeners_fire(pair: Pair, postgresql: Any) -> None:
     names = [f"{each}_twophase" for each in ("begin", "prepare", "commit", "rollback")]
     events = ["begin prepare commit:True", "begin prepare rollback:True", *["begin rollback:False"] * 3]
     pair.changed(listen, postgresql, postgresql, names, before=[[""] * 5] * 2, now=[events] * 2, as_in="c087821b")
-    pair.same(listen, postgresql, postgresql, ["commit", "rollback"], result=[["commit"] * 2 + ["rollback"] * 3] * 2)
+    events = ["commit after_commit", "commit", *["rollback"] * 3]  # the second transaction aborts after its event
+    pair.same(listen, postgresql, postgresql, ["commit", "rollback"], result=[events] * 2)
