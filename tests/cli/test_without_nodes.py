@@ -83,7 +83,7 @@ def order(how):
     url = os.environ["RAFTCOORD_RESOURCES"].partition("=")[2]
     db = sqlite3.connect("shop.db") if url.startswith("sqlite") else __import__("psycopg").connect(url)
     with raftcoord.Client.from_env() as client:
-        client.run(buy, key=None if how in ("again", "keyless") else how)
+        client.run(buy, key=None if how in ("again", "keyless") else how, timeout=60 if how == "many" else 5)
     db.close()
 
 if __name__ == "__main__":

@@ -152,6 +152,8 @@ def test_redis_follows_sentinel_failover(start: Start) -> None:
 def test_redis_cluster_is_detected_and_followed(start: Start) -> None:
     buses = find_free_ports(3)
     entry, owner, replica = nodes = [start(Redis, "--cluster-enabled", "yes", "--cluster-port", bus) for bus in buses]
+    for epoch, node in enumerate(nodes, 1):  # with equal epochs, the dead owner's claim can outrank the takeover
+        command(node, "CLUSTER", "SET-CONFIG-EPOCH", epoch)
     command(entry, "CLUSTER", "ADDSLOTS", 0)
     command(owner, "CLUSTER", "ADDSLOTSRANGE", 1, 16383)
     for node in (owner, replica):
@@ -163,4 +165,5 @@ def test_redis_cluster_is_detected_and_followed(start: Start) -> None:
         assert deliver(adapter) in ids(owner)
         owner.kill()
         command(replica, "CLUSTER", "FAILOVER", "TAKEOVER")
+        until(lambda: replica.port in (slots[2][1] for slots in command(entry, "CLUSTER", "SLOTS")), "the takeover")
         assert deliver(adapter) in ids(replica)
