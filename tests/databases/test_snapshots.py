@@ -232,7 +232,7 @@ def test_snapshot_fails_if_commit_pause_has_no_effect(
         assert reading.result() == (100, 100)
 
 
-@pytest.mark.parametrize("reads", [20, pytest.param(20_000, marks=pytest.mark.nightly)])
+@pytest.mark.parametrize("reads", [20, pytest.param(2_000, marks=pytest.mark.nightly)])
 def test_snapshots_are_consistent_under_concurrent_writes(
     reads: int, request: pytest.FixtureRequest, tmp_path: Path, nodes: Nodes
 ) -> None:

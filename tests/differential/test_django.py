@@ -25,6 +25,8 @@ SETUPS: Final[dict[str, tuple[str, str, dict[str, Any]]]] = {
     "sqlite": ("sqlite3", "sqlite", {}),
 }
 """The driver, the database and Django's OPTIONS."""
+COMPLETE: Final = ("psycopg", "mariadb", "sqlite")
+"""One setup for each of Django's backends, in which the nightly test runs each program with each extra."""
 
 LISTED: dict[str, str] = {
     "set_rollback": "Django: a rollback without an exception",
@@ -118,9 +120,9 @@ def observe(
     ("setup", "is_complete", "has_nodes"),
     [
         *((setup, False, True) for setup in ("psycopg", "sqlite")),
-        *(pytest.param(setup, True, True, marks=pytest.mark.nightly) for setup in SETUPS),
+        *(pytest.param(setup, setup in COMPLETE, True, marks=pytest.mark.nightly) for setup in SETUPS),
         *(
-            pytest.param(setup, True, False, marks=pytest.mark.nightly, id=f"{setup}-no-nodes")
+            pytest.param(setup, setup == "psycopg", False, marks=pytest.mark.nightly, id=f"{setup}-no-nodes")
             for setup, (_, kind, _) in SETUPS.items()
             if kind in ("postgresql", "sqlite")
         ),

@@ -17,32 +17,33 @@ LISTED = {name: title for module in MODULES for name, title in module.LISTED.ite
 DRIVERS = [*(Driver(name, False) for name in SYNC), *(Driver(name, True) for name in ASYNC)]
 DEFAULT_DRIVERS = ("psycopg", "asyncpg", "pymysql", "sqlite3")
 DEFAULT_COMBINATIONS = (("key", "step", "task", "message", "savepoint"), ("task", "second"))
-ALL_COMBINATIONS = ((), *((each,) for each in EXTRAS), EXTRAS)
-COMBINATIONS_WITHOUT_NODES = ((), *((each,) for each in EXTRAS_WITHOUT_NODES), EXTRAS_WITHOUT_NODES)
 NO_NODES = "-no-nodes"
 """Ends the name of a server that is used with the cluster URL "none"."""
 
 
+def deal(extras: tuple[str, ...], turn: int, count: int) -> list[tuple[str, ...]]:
+    """Return all extras together, and one of ``count`` shares of the single ones."""
+    return [*[(), *((each,) for each in extras)][turn % count :: count], extras]
+
+
 def cases() -> Iterator[Any]:
+    """Nightly, a program runs on every driver and server, and its drivers take turns with the single extras."""
     for module in MODULES:
         for number, program in enumerate(module.programs):
-            for driver in filter(program.runs_on, DRIVERS):
-                for server in ("mariadb", "mysql") if driver.kind == "mariadb" else (driver.kind,):
-                    name = f"{server}-{driver}-{program.name}"
-                    is_default = str(driver) in DEFAULT_DRIVERS or program.name in module.ON_EVERY_DRIVER
+            drivers = list(filter(program.runs_on, DRIVERS))
+            for turn, driver in enumerate(drivers, number):
+                for server in (driver.kind, "mysql" if driver.kind == "mariadb" else driver.kind + NO_NODES):
+                    name, values = f"{server}-{driver}-{program.name}", (module, program, driver, server)
+                    if server.endswith(NO_NODES):
+                        extras, default = EXTRAS_WITHOUT_NODES, (EXTRAS_WITHOUT_NODES,)
+                        is_default = str(driver) in ("psycopg", "sqlite3") and number % 5 == 0
+                    else:
+                        extras, default = EXTRAS, DEFAULT_COMBINATIONS
+                        is_default = str(driver) in DEFAULT_DRIVERS or program.name in module.ON_EVERY_DRIVER
                     if is_default and server != "mysql":
-                        yield pytest.param(module, program, driver, server, False, id=name)
-                    yield pytest.param(
-                        module, program, driver, server, True, id=f"{name}-all", marks=pytest.mark.nightly
-                    )
-                if driver.kind != "mariadb":
-                    server = driver.kind + NO_NODES
-                    name = f"{server}-{driver}-{program.name}"
-                    if str(driver) in ("psycopg", "sqlite3") and number % 5 == 0:
-                        yield pytest.param(module, program, driver, server, False, id=name)
-                    yield pytest.param(
-                        module, program, driver, server, True, id=f"{name}-all", marks=pytest.mark.nightly
-                    )
+                        yield pytest.param(*values, default, 1, id=name)
+                    combinations = deal(extras, turn + (server != driver.kind), len(drivers))
+                    yield pytest.param(*values, combinations, 2, id=f"{name}-all", marks=pytest.mark.nightly)
 
 
 @pytest.fixture(scope="module")
@@ -65,20 +66,17 @@ def world(request: pytest.FixtureRequest, worlds: dict[str, World], server: str,
 
 
 @pytest.mark.parametrize(
-    ("module", "program", "driver", "server", "is_full"), sorted(cases(), key=lambda case: case.values[3])
+    ("module", "program", "driver", "server", "combinations", "runs"), sorted(cases(), key=lambda case: case.values[3])
 )
-def test_program_observes_the_same(module: Any, program: Program, driver: Driver, world: World, is_full: bool) -> None:
-    """The full test also runs each program a second time, on the same connection.
+def test_program_observes_the_same(
+    module: Any, program: Program, driver: Driver, world: World, combinations: Any, runs: int
+) -> None:
+    """The ``runs`` of a program use the same connection.
 
     For a program in its module's LISTED, ``check_listed`` returns whether a difference is expected, and asserts it.
     """
-    runs = 2 if is_full else 1
     plain = world.observe(program, driver, None, runs)
     assert isinstance(plain[0].result, Exception) == program.name.endswith("_error"), plain[0].result
-    if world.has_nodes:
-        combinations = ALL_COMBINATIONS if is_full else DEFAULT_COMBINATIONS
-    else:
-        combinations = COMBINATIONS_WITHOUT_NODES if is_full else (EXTRAS_WITHOUT_NODES,)
     for extras in combinations:
         for theirs, ours in zip(plain, world.observe(program, driver, extras, runs), strict=True):
             if not (program.name in module.LISTED and module.check_listed(program.name, driver, extras, theirs, ours)):

@@ -420,13 +420,14 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
             id=f"{driver}-{extra}{'' if has_nodes else '-no-nodes'}",
             marks=() if (driver, extra, has_nodes) in DEFAULT else pytest.mark.nightly,
         )
-        for driver, (scheme, _) in DRIVERS.items()
-        for extra in EXTRAS
+        for first, (driver, (scheme, _)) in enumerate(DRIVERS.items())
+        for turn, extra in enumerate(EXTRAS, first)
         for has_nodes in (True, False)
-        if has_nodes or (scheme.startswith(("postgresql", "sqlite")) and extra not in NEEDING_NODES)
+        if has_nodes or (scheme.startswith(("postgresql", "sqlite")) and extra not in NEEDING_NODES and turn % 2)
     ],
 )
 def test_programs_observe_the_same(world: World, driver: str, extra: str) -> None:
+    """Without nodes, the drivers of a database take turns with the extras."""
     observed = observe_all(world, driver, extra)
     compare({name: (expect(name, driver, extra, plain), ours) for name, (plain, ours) in observed.items()})
 

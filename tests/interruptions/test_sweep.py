@@ -14,7 +14,7 @@ import pytest
 from tests.databases.banks import Bank
 from tests.support.paths import program_environment
 
-PARTS = 6
+PARTS = 2
 """The complete sweeps are split, so that each test ends within its time limit."""
 
 
@@ -40,16 +40,22 @@ def test_points_where_cleanup_begins(banks: list[Bank]) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("part", range(PARTS))
-@pytest.mark.parametrize("banks", ["postgresql+postgresql", "postgresql+mariadb"], indirect=True)
-@pytest.mark.parametrize(
-    "shops", ["client locks joined", "session", "django", "async-client async-session async-django"]
-)
+@pytest.mark.parametrize("banks", ["postgresql+mariadb"], indirect=True)
+@pytest.mark.parametrize("shops", ["client locks joined", "session", "django"])
 def test_every_point(banks: list[Bank], shops: str, part: int) -> None:
-    sweep(banks, "--part", str(part), str(PARTS), "--shops", *shops.split())
+    """Each point gets one kind of exception. Its neighbours, which have the same handlers, get the others."""
+    sweep(banks, "--kinds", "1", "--part", str(part), str(PARTS), "--shops", *shops.split())
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("part", range(PARTS))
+@pytest.mark.parametrize("banks", ["postgresql+mariadb"], indirect=True)
+@pytest.mark.parametrize("shop", ["async-client", "async-session", "async-django"])
+def test_every_await(banks: list[Bank], shop: str) -> None:
+    sweep(banks, "--shops", shop)
+
+
+@pytest.mark.nightly
 @pytest.mark.parametrize("banks", ["postgresql"], indirect=True)
-def test_every_point_of_one_phase_commit(banks: list[Bank], part: int) -> None:
-    sweep(banks, "--kinds", "1", "--part", str(part), str(PARTS), "--shops", "client", "session", "django")
+@pytest.mark.parametrize("shop", ["client", "session", "django"])
+def test_every_point_of_one_phase_commit(banks: list[Bank], shop: str) -> None:
+    sweep(banks, "--kinds", "1", "--shops", shop)

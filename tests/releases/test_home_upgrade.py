@@ -8,6 +8,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -62,22 +63,19 @@ class Deployment:
         until(lambda: all(len(self.booked("response", role)) >= goals[role] for role in roles), "orders", 30 + count)
 
 
-@pytest.mark.parametrize(
-    ("release", "tables_version"),
-    [
-        (BEFORE, 1),
-        *(pytest.param(each, 2, marks=pytest.mark.nightly) for each in ("0701c22b", "c087821b")),
-        (LATEST, 2),
-    ],
-)
-@pytest.mark.parametrize("count", [8, pytest.param(300, marks=pytest.mark.nightly)])
-@pytest.mark.parametrize(
-    "driver",
-    ["psycopg", "pymysql", "sqlite3", pytest.param("pymysql-on-mysql", marks=pytest.mark.nightly)],
-    indirect=True,
-)
+def upgrades() -> Iterator[Any]:
+    """Each release meets each database, and one of them under a longer load."""
+    names = ("psycopg", "pymysql", "sqlite3", "pymysql-on-mysql")
+    for release, loaded in zip((LATEST, "0701c22b", BEFORE, "c087821b"), names, strict=True):
+        for name in names:
+            is_default = release in (BEFORE, LATEST) and name != "pymysql-on-mysql"
+            yield pytest.param(name, 8, release, marks=() if is_default else pytest.mark.nightly)
+        yield pytest.param(loaded, 300, release, marks=pytest.mark.nightly)
+
+
+@pytest.mark.parametrize(("driver", "count", "release"), list(upgrades()), indirect=["driver"])
 def test_upgrade_under_load_keeps_orders_and_payments_consistent(
-    config: Config, driver: object, bank: Bank, tmp_path: Path, count: int, release: str, tables_version: int
+    config: Config, driver: object, bank: Bank, tmp_path: Path, count: int, release: str
 ) -> None:
     (tmp_path / "release").mkdir()
     before = unpack(release, tmp_path / "release")
@@ -91,7 +89,7 @@ def test_upgrade_under_load_keeps_orders_and_payments_consistent(
         )
 
     shop.run(before, "seed")
-    assert version() == tables_version
+    assert version() == (1 if release == BEFORE else 2)
     assert (len(shop.booked("charge")), shop.payments("refund"), shop.payments("mail")) == (3, [], [])
     with shop.serving(before, "old"):
         shop.wait_for_orders(3, "old")

@@ -220,6 +220,7 @@ with raftcoord.Client.from_config("cluster.yaml") as client:
         )
         for release in (*EARLIER, LATEST)
         for old in ("node", "service", "program", "node service", "node program", "service program")
+        if release == LATEST or " " not in old  # one old part already gives every pair of an old and a new part
     ],
 )
 def test_mixed_releases_interoperate(

@@ -31,7 +31,12 @@ __all__ = ["shop"]
 pytestmark = pytest.mark.slow("each crash test has many runs")
 every_database = pytest.mark.parametrize("shop", ["postgresql", *nightly("sqlite", "mariadb", "mysql")], indirect=True)
 SOME_RUNS = ["death after step pay; retry", "death after commit orders; retry"]
-some_runs = pytest.mark.parametrize("runs", [SOME_RUNS, *nightly([None])], ids=["some", "all"])
+
+
+def nightly_case(*values: str, is_complete: bool) -> Any:
+    """A complete case has every crash. The others have SOME_RUNS."""
+    runs, name = ([None], "all") if is_complete else (SOME_RUNS, "some")
+    return pytest.param(*values, runs, id="-".join([*values, name]), marks=pytest.mark.nightly)
 
 
 @every_database
@@ -136,15 +141,13 @@ def test_crash_releases_participants_and_locks(tmp_path: Path) -> None:
         assert "death after call bank; retry" in cluster.crash_test(action, check)
 
 
-@some_runs
 @pytest.mark.parametrize(
-    ("shop", "driver"),
+    ("shop", "driver", "runs"),
     [
-        ("postgresql", "asyncpg"),
+        ("postgresql", "asyncpg", SOME_RUNS),
         *(
-            pytest.param(kind, name, marks=pytest.mark.nightly)
+            nightly_case(kind, name, is_complete=name in ("asyncpg", "asyncmy", "aiosqlite"))
             for name, (kind, _) in ASYNC.items()
-            if name != "asyncpg"
         ),
     ],
     indirect=["shop"],
@@ -193,10 +196,19 @@ def test_simulated_crash_stops_all_concurrent_steps(shop: Shop, only: str | None
     shop.cluster.crash_test(action, check, setup=shop.reset, only=only)
 
 
-@some_runs
-@every_database
 @pytest.mark.filterwarnings("ignore:Using `httpx`")
-@pytest.mark.parametrize("path", ["/plain", "/async"])
+@pytest.mark.parametrize(
+    ("path", "shop", "runs"),
+    [
+        *((path, "postgresql", SOME_RUNS) for path in ("/plain", "/async")),
+        *(
+            nightly_case(path, kind, is_complete=turn % 2 == 0)
+            for first, path in enumerate(["/plain", "/async"])
+            for turn, kind in enumerate(["postgresql", "sqlite", "mysql", "mariadb"], first)
+        ),
+    ],
+    indirect=["shop"],
+)
 def test_fastapi_test_client_survives_crashes(shop: Shop, path: str, runs: Any) -> None:
     from fastapi.testclient import TestClient
 
