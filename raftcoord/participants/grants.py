@@ -1,7 +1,8 @@
-"""Reports the roles that received a participant's PostgreSQL tables through default privileges.
+"""Closes or reports the grants that a participant's PostgreSQL tables receive through default privileges.
 
 The tables stay in the default schema, where every release looks for them. Some providers serve that schema over HTTP.
-Nothing is revoked, because the catalog cannot distinguish a gateway's role from that of another instance or a backup.
+The roles of its visitors lose their privileges on new tables. Any other role only causes a warning, because the catalog
+cannot distinguish a gateway's role from that of another instance or a backup.
 """
 
 from __future__ import annotations
@@ -20,6 +21,10 @@ _HAS_NO_LOGIN: Final = """a.grantee <> 0 AND NOT EXISTS (SELECT FROM pg_roles r 
     AND pg_has_role(r.oid, a.grantee, 'USAGE') AND NOT pg_has_role(r.oid, relowner, 'USAGE'))"""
 _REVOKE: Final = """'REVOKE ALL ON ' || string_agg(DISTINCT relnamespace::regnamespace::text || '.' || relname, ', ')
     || ' FROM ' || string_agg(DISTINCT CASE a.grantee WHEN 0 THEN 'PUBLIC' ELSE a.grantee::regrole::text END, ', ')"""
+
+CLOSE_NEW_TABLES: Final = f"""DO $$ BEGIN EXECUTE (SELECT coalesce({_REVOKE}, 'SELECT') {_GRANTS} AND {_HAS_NO_LOGIN}
+    AND a.grantee::regrole::text IN ('anon', 'authenticated', 'web_anon')); END $$"""
+"""Supabase and PostgREST use these names for the roles of a site's visitors."""
 
 _FIND_OPEN_TABLES: Final = f"""SELECT {_REVOKE} {_GRANTS} AND NOT relrowsecurity
     AND (a.grantee = 0 OR pg_has_role(relowner, 'USAGE') OR NOT pg_has_role(a.grantee, 'USAGE'))

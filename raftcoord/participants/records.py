@@ -66,6 +66,7 @@ primary after a failover.
 """
 
 _PERMISSION_DENIED: Final = "42501"
+_UNDEFINED_TABLE: Final = "42P01"
 _NOT_IN_TRANSACTION: Final = ("25001", "2D000")
 """PostgreSQL's errors for statements that cannot run in a transaction, such as CREATE INDEX CONCURRENTLY."""
 
@@ -240,7 +241,7 @@ class Records:
             known = None
             tables = [sql.format(text=session.database.statements.own.text) for sql in _TABLES]
             try:
-                write(session, *tables)
+                write(session, *tables, *([grants.CLOSE_NEW_TABLES] if error.code == _UNDEFINED_TABLE else []))
                 self.read_state(session)
             except SqlError:
                 if error.code == _PERMISSION_DENIED:

@@ -35,6 +35,14 @@ def bank(postgresql: DatabaseServer) -> Iterator[PostgreSqlBank]:
         yield made
 
 
+def test_new_tables_are_closed_to_anonymous_visitors(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
+    bank.sql("CREATE ROLE web_anon; ALTER DEFAULT PRIVILEGES GRANT ALL ON TABLES TO web_anon")
+    with closing(Seats("seats", bank.url)) as seats:
+        assert seats.prepare(TxId.new(), {})
+    assert not bank.sql("SELECT 1 FROM information_schema.table_privileges WHERE grantee = 'web_anon'")
+    assert not caplog.messages
+
+
 def test_advice_closes_open_tables(bank: PostgreSqlBank, caplog: pytest.LogCaptureFixture) -> None:
     owner, web, gateway = (f"{name}_{uuid4().hex}" for name in ("owner", "Web", "gateway"))
     bank.sql(
