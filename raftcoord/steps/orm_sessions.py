@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache
+from functools import cache, partial
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -70,8 +70,32 @@ def _record_begin(session: Any, transaction: Any) -> None:
         if session not in _latest:
             listen = sys.modules["sqlalchemy.event"].listen
             listen(session, "before_attach", _record_use)
-            listen(session, "do_orm_execute", lambda state: _record_use(state.session, is_read=state.is_select))
+            listen(session, "after_transaction_end", _stop_recording)
+        session.get_bind = _StatementRecorder(session, vars(session).get("get_bind"))
         own[session] = _latest[session] = _Transaction()
+
+
+@dataclass
+class _StatementRecorder:
+    """Replaces a session's ``get_bind`` during a transaction.
+
+    In older releases of SQLAlchemy, a listener for ``do_orm_execute`` would break ``yield_per`` with ``selectinload``.
+    """
+
+    session: Any
+    replaced: Callable[..., Any] | None
+
+    def __call__(self, *arguments: Any, **options: Any) -> Any:
+        if (statement := options.get("clause")) is not None:
+            _record_use(self.session, is_read=getattr(statement, "is_select", False))
+        return (self.replaced or partial(type(self.session).get_bind, self.session))(*arguments, **options)
+
+
+def _stop_recording(session: Any, transaction: Any) -> None:
+    if transaction.parent is None and isinstance(recorder := session.get_bind, _StatementRecorder):
+        del session.get_bind
+        if recorder.replaced:
+            session.get_bind = recorder.replaced
 
 
 def _record_use(session: Any, *_: object, is_read: bool = False) -> None:

@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import MetaData, Table, create_engine, orm, text
+from sqlalchemy import MetaData, Table, create_engine, orm, select, text
 
 import raftcoord
 
@@ -153,6 +153,29 @@ def read_object_that_a_job_has_cached(url: str) -> list[int]:
 
 def test_job_that_only_reads_keeps_its_objects(pair: Pair, postgresql: Any) -> None:
     pair.same(read_object_that_a_job_has_cached, postgresql, result=[100])
+
+
+def export_in_batches(url: str) -> Any:
+    """In older releases of SQLAlchemy, such as 2.0.44, any listener for ``do_orm_execute`` makes this query fail."""
+
+    class Account:
+        peers: Any
+
+    def export() -> list[Any]:
+        query = select(Account).filter_by(amount=100).options(orm.selectinload(Account.peers))
+        with orm.Session(shop.engine) as session:
+            first, *_ = session.scalars(query.execution_options(yield_per=10))
+        return [first in first.peers, len(session.dispatch.do_orm_execute), "get_bind" not in vars(session)]
+
+    shop = Shop(url)
+    table = Table("accounts", MetaData(), autoload_with=shop.engine)
+    peers = orm.relationship(Account, primaryjoin=table.c.amount == orm.remote(orm.foreign(table.c.amount)))
+    orm.registry().map_imperatively(Account, table, properties={"peers": peers})
+    return shop.ask_worker(export)
+
+
+def test_job_streams_objects_with_their_relationships(pair: Pair, postgresql: Any) -> None:
+    pair.same(export_in_batches, postgresql, result=[True, 0, True])
 
 
 def set_up_django() -> None:
