@@ -73,7 +73,9 @@ def reuse_kept(lock: _Lock) -> None:
             return False
         if not each._use.is_deferred:
             return True
-        if each._lease is not lock._lease or each._is_ticket_shared > lock._is_ticket_shared:
+        # A ticket on which an enclosing block relies cannot be marked until this block has ended.
+        can_mark = not any(other.owner is use.owner and not other.is_over for other in each._use.borrowers)
+        if can_mark and (each._lease is not lock._lease or each._is_ticket_shared > lock._is_ticket_shared):
             each._mark_if_unused()
             return False
         return use.names.isdisjoint(each._use.borrowed_names)
@@ -104,6 +106,11 @@ def reuse_kept(lock: _Lock) -> None:
     for each in found:
         each._use.borrowers = [use, *(other for other in each._use.borrowers if not other.is_over)]
         each._use.finish(each, False, waits=False)  # the transaction keeps it again
+    if is_refused and any(each._use.is_deferred for each in found):
+        raise LocalProtocolError(
+            f"this joined function keeps its earlier lock on {names} together with that of an enclosing block, so it "
+            "cannot acquire it exclusively after shared, or with another ttl. Use the same options both times"
+        )
     if is_refused:
         raise LocalProtocolError(
             f"this joined function keeps its earlier lock on {names} until its caller's commit. Below "

@@ -6,8 +6,17 @@ from typing import Any
 
 import pytest
 
+from raftcoord import testing
 from tests.releases.pairs import Pair
-from tests.services.locking_shop import AS_IN_0_6, IMPOSSIBLE, REPAIRED, UNCHANGED, place_orders
+from tests.services.locking_shop import (
+    AS_IN_0_6,
+    IMPOSSIBLE,
+    REPAIRED,
+    UNCHANGED,
+    Shop,
+    place_orders,
+    wait_for_resolver,
+)
 
 pytestmark = pytest.mark.slow("each program runs on several releases")
 
@@ -22,3 +31,28 @@ def test_impossible_shapes_name_their_remedy_and_repeated_fence_commits(pair: Pa
     before = dict.fromkeys(AS_IN_0_6, "committed") | IMPOSSIBLE
     now = before | {"around_both": "NotLocked, inside the function", "opposite_order": "Deadlock, client.locks"}
     pair.changed(place_orders, postgresql, postgresql, list(before), before=before, now=now)
+
+
+def nest_another_ttl_after_batch(stock: str, points: str) -> list[list[str]]:
+    """Return the errors of an inner block with a new name, and of one without."""
+
+    def order(*inner: str) -> list[str]:
+        def view(_: object) -> None:
+            for _ in range(35):
+                with client.locks(["a", "b"], timeout=60):
+                    pass
+            with client.locks(["a", "c"], timeout=60), client.locks(inner, ttl=60):
+                pass
+
+        shop = Shop(client, urls, "nested")
+        shop.order(lambda tx: shop.call(tx, "stock", view))
+        return [type(each).__name__ for each in shop.errors[:1]]
+
+    urls = {"stock": stock, "points": points}
+    with testing.cluster(urls) as cluster, cluster.client() as client:
+        wait_for_resolver(client, urls)
+        return [order("b", "d"), order("b")]
+
+
+def test_inner_block_does_not_wait_for_ticket_of_enclosing_block(pair: Pair, postgresql: Any) -> None:
+    pair.same(nest_another_ttl_after_batch, postgresql, postgresql, result=[[], ["LocalProtocolError"]])
