@@ -107,6 +107,7 @@ class DecideHandler:
                     self._on_recorded(result.decision)
                 else:
                     answer(request[1], self._build_response(command.txid, command.verdict, command.branches, result))
+                    self._deliver(result.decision)
             for state, ids in ids_by_state.items():
                 if ids:
                     reply(
@@ -166,6 +167,8 @@ class DecideHandler:
             if type(result) is DecideResult:
                 if result.first:
                     self._on_recorded(result.decision)
+                elif decision is None:  # this may be the result of a resent copy of the proposal
+                    self._deliver(result.decision)
                 if self._events.decisions_wanted:
                     self._events.emit(Decided(txid, result.state, result.first))
                 if self._events.transactions_wanted and (abort := make_abort_event(result)):
@@ -203,10 +206,7 @@ class DecideHandler:
         return outcome_queries.status_of_decision(decision)
 
     def _on_recorded(self, decision: Decision | None) -> None:
-        """Record the duration of a newly decided transaction, and deliver its outcome to participants connected here.
-
-        The leader delivers it to the other participants.
-        """
+        """Record the duration of a newly decided transaction, and deliver its outcome."""
         if decision is None or not (decision.branches or decision.cause):
             return
         # The txid contains the transaction's start time, taken from the client's clock.
@@ -214,6 +214,12 @@ class DecideHandler:
         self._durations.add(took_s)
         if self._events.transactions_wanted:
             self._events.emit(BlockDecided(decision.txid, decision.state, took_s))
+        self._deliver(decision)
+
+    def _deliver(self, decision: Decision | None) -> None:
+        """Deliver an outcome to the participants connected here. The leader delivers it to the others."""
+        if decision is None:
+            return
         for branch in decision.outstanding:
             if self._sessions.is_connected(branch):
                 self._delivery.deliver(decision.txid, decision.verdict, branch)

@@ -39,3 +39,8 @@ FOUND = {
 def test_regression_seed_passes(seed: int) -> None:
     report = Simulation(seed, Settings(nodes=3)).run()
     assert report.held, report.violation
+
+
+def test_outcome_is_delivered_if_a_ledger_copy_replaces_its_proposal() -> None:
+    report = Simulation(9, Settings(), plan=()).run()
+    assert report.held, report.violation
