@@ -102,8 +102,11 @@ class Probe(ExitStack):
         except LocalProtocolError:
             self.see("refused")
         except Exception as error:
-            classes = [kind for kind in type(error).__mro__ if "raftcoord" not in kind.__module__]
-            self.see(sorted({kind.__name__ for kind in classes}), type(getattr(error, "orig", None)).__name__)
+            self.see(list_classes(type(error)), type(getattr(error, "orig", None)).__name__)
+
+
+def list_classes(error: type[Exception]) -> list[str]:
+    return sorted({kind.__name__ for kind in error.__mro__ if "raftcoord" not in kind.__module__})
 
 
 Run = Iterator[Exception | None]

@@ -30,7 +30,7 @@ from raftcoord.flask import Raftcoord, runtime
 from raftcoord.integrations.sqlalchemy import AsyncSession, JoinTicket, Session, after_commit, attach
 from raftcoord.steps import context
 from tests.databases.banks import Bank, MariaDbBank, PostgreSqlBank, SqliteBank
-from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe
+from tests.differential.sqlalchemy_programs import PROGRAMS, Base, Probe, list_classes
 
 STREAMS = ("yield_per", "stream_results", "asynchronous_stream")
 FAILED_COMMITS = (
@@ -47,7 +47,8 @@ LISTED: dict[str, str] = {
     "statement_events": "SQLAlchemy: a task on a plain session",
     "two_phase_events": "SQLAlchemy: two-phase events",
     "listeners_of_pending_object": "A step or a service call flushes the session",
-    **dict.fromkeys(STREAMS, "Unfinished result"),
+    "driver_cursor": "The last statement",
+    **dict.fromkeys((*STREAMS, "stream_open_at_rollback"), "Unfinished result"),
     **dict.fromkeys(FAILED_COMMITS, "pg8000's class for a failed commit"),
 }
 
@@ -67,7 +68,9 @@ DRIVERS = {
     "aiosqlite": ("sqlite+aiosqlite", "aiosqlite"),
 }
 """The URL scheme and the module of each driver."""
-REFUSING_IN_STREAMS = ("asyncmy", "mysqldb", "mariadbconnector")
+OUT_OF_SYNC = {"mysqldb": sa.exc.ProgrammingError, "mariadbconnector": sa.exc.InterfaceError}
+"""The errors of the drivers that accept no statement, not even a rollback, before the end of a result."""
+REFUSING_IN_STREAMS = ("asyncmy", *OUT_OF_SYNC)
 EXTRAS = ("nothing", "key", "step", "task", "message", "savepoint", "second database", "joined service")
 NEEDING_NODES = ("second database", "joined service")
 DEFAULT = {
@@ -399,7 +402,15 @@ def expect(name: str, driver: str, extra: str, plain: list[Any]) -> list[Any]:
             expected = ["begin_twophase", "prepare_twophase", "commit_twophase", *plain]
         case _, "step" | "task" | "message" | "savepoint" if name in STREAMS and driver in REFUSING_IN_STREAMS:
             authors, *others = plain[-1]
-            expected = [plain[0], "refused", *plain[2:-1], [authors[:-1], *others]]
+            error = OUT_OF_SYNC.get(driver)
+            refusal = [list_classes(error), error.__name__] if error else ["refused"]
+            expected = [plain[0], *refusal, *plain[2:-1], [authors[:-1], *others]]
+        case "stream_open_at_rollback", _ if driver in OUT_OF_SYNC:  # the failed rollback does not hide the cause
+            expected = [plain[0], list_classes(ZeroDivisionError), "NoneType", *plain[3:]]
+        case "driver_cursor", "step" | "task" | "message" | "savepoint" | "joined service" if (
+            driver == "mariadbconnector"
+        ):
+            expected = [-1, *plain[1:]]
         case _ if name in FAILED_COMMITS and driver == "pg8000" and extra != "nothing":
             at = plain.index("DatabaseError") - 1
             expected = [*plain[:at], sorted([*plain[at], "ProgrammingError"]), "ProgrammingError", *plain[at + 2 :]]
