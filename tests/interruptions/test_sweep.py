@@ -14,8 +14,11 @@ import pytest
 from tests.databases.banks import Bank
 from tests.support.paths import program_environment
 
-PARTS = 2
+PARTS = 4
 """The complete sweeps are split, so that each test ends within its time limit."""
+each_part = pytest.mark.parametrize(
+    "part", [pytest.param(each, marks=pytest.mark.xdist_group(f"sweep {each}")) for each in range(PARTS)]
+)
 
 
 def sweep(banks: list[Bank], *options: str) -> None:
@@ -39,7 +42,7 @@ def test_points_where_cleanup_begins(banks: list[Bank]) -> None:
 
 
 @pytest.mark.nightly
-@pytest.mark.parametrize("part", range(PARTS))
+@each_part
 @pytest.mark.parametrize("banks", ["postgresql+mariadb"], indirect=True)
 @pytest.mark.parametrize("shops", ["client locks joined", "session", "django"])
 def test_every_point(banks: list[Bank], shops: str, part: int) -> None:
@@ -56,6 +59,6 @@ def test_every_await(banks: list[Bank], shop: str) -> None:
 
 @pytest.mark.nightly
 @pytest.mark.parametrize("banks", ["postgresql"], indirect=True)
-@pytest.mark.parametrize("shop", ["client", "session", "django"])
-def test_every_point_of_one_phase_commit(banks: list[Bank], shop: str) -> None:
-    sweep(banks, "--kinds", "1", "--shops", shop)
+@each_part
+def test_every_point_of_one_phase_commit(banks: list[Bank], part: int) -> None:
+    sweep(banks, "--kinds", "1", "--part", str(part), str(PARTS), "--shops", "client", "session", "django")
