@@ -12,6 +12,7 @@ from __future__ import annotations
 import argparse
 import gc
 import json
+import random
 import re
 import signal
 import statistics
@@ -27,9 +28,10 @@ from pathlib import Path
 from typing import Any, Final, NamedTuple
 
 from raftcoord.tools.sim.fault import Fault
+from raftcoord.tools.sim.faults import draw_cluster_faults
 from raftcoord.tools.sim.simulation import Settings, Simulation
 from tests.tools.sim import resolver_bugs
-from tests.tools.sim.injected_bugs import NODES, PLANTS, Plant
+from tests.tools.sim.injected_bugs import FAULTS, NODES, PLANTS, Plant
 
 START_GAP: Final = 1_000_003
 """Distance between two starting seeds, far more than one search covers."""
@@ -91,19 +93,29 @@ def run(plant: Plant, seed: int, settings: Settings, plan: Sequence[Fault] | Non
     return violation.invariant, violation.what
 
 
+def has_every_fault(seed: int, settings: Settings) -> bool:
+    """Return whether the seed draws each of the allowed kinds. This is much quicker than its simulation."""
+    nodes = [f"n{number}" for number in range(1, settings.nodes + 1)]
+    rng = random.Random(f"{seed}/plan")
+    plan = draw_cluster_faults(rng, nodes, settings.machines, settings.duration_s, settings.kinds)
+    return {fault.kind for fault in plan} == set(settings.kinds)
+
+
 def hunt(name: str, start: int, limit: int, nodes: int | None = None, end: float = float("inf")) -> Found:
     """Try seeds from ``start`` until one fails with the injected bug and passes without it.
 
     No seed begins after ``end`` (Unix, s).
     """
     began = time.perf_counter()
-    settings = Settings(nodes=nodes or NODES.get(name, 3))
+    settings = Settings(nodes=nodes or NODES.get(name, 3), kinds=FAULTS.get(name, Settings.kinds))
     if name in resolver_bugs.RESOLVING:
         settings = replace(settings, databases=1.0)
     alarms: list[int] = []
     for seed in range(start, start + limit):
         if time.time() > end:
             break
+        if name in FAULTS and not has_every_fault(seed, settings):
+            continue
         invariant, what = run(PLANTS[name], seed, settings)
         if invariant and run(nullcontext, seed, settings)[0]:
             alarms.append(seed)

@@ -106,3 +106,10 @@ NODES: Final = {
     "the leader counts what it has not synced": 1,
 }
 """The cluster size that each bug needs, if not 3."""
+
+FAULTS: Final = {
+    "a copy replaces an acknowledged tail": ("late-copy",),
+    "damage is taken for a torn end": ("flip-bit",),
+    "learners count for a majority": ("node-remove", "lagging-voter"),
+}
+"""The kinds of fault that expose the rarest bugs. Among all kinds, their search takes hundreds of seeds."""

@@ -13,7 +13,7 @@ from raftcoord.tools.sim import Settings
 from tests.consensus.injected_bugs import replacing
 from tests.support.markers import end_of_tests, skip_after_the_end
 from tests.tools.sim.bug_table import hunt, run
-from tests.tools.sim.injected_bugs import NODES, PLANTS
+from tests.tools.sim.injected_bugs import FAULTS, NODES, PLANTS
 
 PATIENCE = 25
 SEEDS_MAX = 300
@@ -21,45 +21,56 @@ SEEDS_MAX = 300
 
 FIRST_SEEDS = {
     "H4 commit up to the last index": 22,
-    "H5 an unreadable copy is ignored": 9,
-    "H7 compaction empties and adds again": 10,
+    "H5 an unreadable copy is ignored": 40,
+    "H7 compaction empties and adds again": 39,
     "H7 no checksum": 13,
     "H8 pickle on the wire": 82,
     "H8 whatever comes over the wire": 372,
     "H9 whatever a leader sends": 14,
-    "H9 whatever a peer proposes": 172,
+    "H9 whatever a peer proposes": 221,
     "H10 every vote counts": 35,
     "H11 reconnecting waits 5 s": 49,
+    "H14 a proposal may wait for ever": 6,
     "H15 admin commands are wired": 33,
     "H15 admin messages pass": 33,
-    "together: all are told their proposal": 8,
+    "H16 every node takes part": 4,
+    "together: all are told their proposal": 16,
     "together: not known is taken for a commit": 6,
-    "together: results in reverse": 8,
-    "together: not known is told as unavailable": 30,
-    "not known is told as unavailable": 8,
+    "together: results in reverse": 16,
+    "together: not known is told as unavailable": 75,
+    "commit on a timed-out vote": 24,
+    "the proposal is delivered, not what stands": 7,
+    "not known is taken for an abort": 6,
+    "not known is told as unavailable": 10,
     "a commit is told to a branch that it does not name": 36,
+    "a forgotten txid is decided anew": 12,
     "a second state of a participant is admitted": 9,
-    "tombstone missing": 16,
-    "a finished txid runs again": 16,
-    "a copy replaces an acknowledged tail": 77,
+    "tombstone missing": 25,
+    "a finished txid runs again": 17,
+    "a copy replaces an acknowledged tail": 27,
+    "a sync that is left out after one that was not needed": 27,
     "a peer's term is believed, however far ahead": 43,
     "what a leader sends is appended unread": 14,
     "what a dead process has left in memory is taken to be on disk": 38,
-    "damage is taken for a torn end": 391,
+    "damage is taken for a torn end": 44,
     "the whole log is acknowledged, an unverified tail included": 22,
-    "learners count for a majority": 157,
+    "nothing is proposed again after a copy": 5,
+    "an entry is applied as it was heard, whatever the log holds now": 5,
+    "learners count for a majority": 256,
+    "the commit of another transaction is told": 4,
+    "a branch of the commit that stands is told to abort": 5,
     "an overdue delivery keeps its place": 9,
-    "the resolver takes absence for an abort": 13,
-    "the resolver rolls back by age, unasked": 13,
+    "the resolver takes absence for an abort": 14,
+    "the resolver rolls back by age, unasked": 17,
     "the resolver rolls back what is old by its clock": 154,
     "the resolver asks for the transaction, not for the branch": 202,
-    "1397 is taken for success": 95,
-    "the resolver ends a branch whose session exists": 72,
+    "1397 is taken for success": 124,
+    "the resolver ends a branch whose session exists": 85,
     "nobody reads the open decisions": 31,
-    "MariaDB commits a single branch in one phase": 59,
+    "MariaDB commits a single branch in one phase": 73,
     "a program rolls back what is in doubt": 44,
     "a program commits what is in doubt": 44,
-    "a participant that voted no is named in the decision": 16,
+    "a participant that voted no is named in the decision": 23,
 }
 """Seeds that have shown the rarer bugs. The search for any other bug starts at 1."""
 
@@ -97,7 +108,7 @@ def test_injected_bugs_cover_all_hazards_and_protocol() -> None:
     hazards = {name.split()[0] for name in PLANTS if name[0] == "H" and name[1].isdigit()}
     assert hazards == {f"H{number}" for number in range(1, 17)}
     assert sum(name.split()[0] not in hazards for name in PLANTS) >= 10
-    assert PLANTS.keys() >= NODES.keys() | FIRST_SEEDS.keys()
+    assert PLANTS.keys() >= NODES.keys() | FAULTS.keys() | FIRST_SEEDS.keys()
 
 
 def test_broken_injection_does_not_count_as_found() -> None:
