@@ -193,12 +193,11 @@ class LocalProcess:
                 if (pid := self._find_live_process(file)[0]) is not None:
                     raise ConfigError(f"{self.what} is already running (pid {pid}); nothing was started")
                 self.starting = StartupLog(self.what, self.log_path)
-                self._child = subprocess.Popen(
+                self._child = _spawn_in_new_session(
                     self.command,
                     stdin=subprocess.DEVNULL,
                     stdout=log,
                     stderr=log,
-                    start_new_session=True,
                     umask=permissions.UMASK,
                     env=self._environment(),
                     pass_fds=[daemon.parent_pipe()] if self._throwaway else (),
@@ -355,6 +354,15 @@ def _read_pid_file(file: IO[str]) -> dict[str, Any]:
 
 def _is_stopped(file: IO[str]) -> bool:
     return _read_pid_file(file).get("stopped") is True
+
+
+def _spawn_in_new_session(command: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
+    """Start a process. Ctrl-C kills one that has not yet left the terminal's session, so that start is repeated."""
+    child = subprocess.Popen(command, start_new_session=True, **options)
+    with suppress(OSError, subprocess.TimeoutExpired):
+        if os.getsid(child.pid) != child.pid and child.wait(1) == -signal.SIGINT:
+            child = subprocess.Popen(command, start_new_session=True, **options)
+    return child
 
 
 def _write_pid_file(file: IO[str], record: dict[str, Any]) -> None:

@@ -461,3 +461,21 @@ def test_nodes_run_until_the_resolver_has_stopped(room: Room, tmp_path: Path) ->
         started.wait_ready()
     assert cluster.stop_all() == ["resolver", "node n1"]
     assert (tmp_path / "stopped").read_text() == "resolver\nnode\n"
+
+
+def test_ctrl_c_before_the_new_session_does_not_prevent_the_start(room: Room, monkeypatch: pytest.MonkeyPatch) -> None:
+    popen = subprocess.Popen
+
+    def interrupt() -> None:
+        signal.signal(signal.SIGINT, signal.SIG_DFL)
+        signal.raise_signal(signal.SIGINT)
+
+    def start_interrupted(command: list[str], **options: Any) -> Any:
+        monkeypatch.setattr(subprocess, "Popen", popen)
+        return popen(command, **options | {"start_new_session": False, "preexec_fn": interrupt})
+
+    process = room.process(READY)
+    monkeypatch.setattr(subprocess, "Popen", start_interrupted)
+    process.start()
+    process.wait_ready()
+    assert process.poll_exit() == (False, None)
