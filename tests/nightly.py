@@ -249,13 +249,31 @@ KAFKA: Final = """<project xmlns="http://maven.apache.org/POM/4.0.0">
 </dependencies></project>"""
 
 
-def brokers(night: Night) -> None:
-    """Every message gets from the outbox to Kafka, RabbitMQ, NATS and Redis, in order, while all of them are killed."""
+def fetch_kafka(night: Night) -> Path:
     jars = night.scratch / "kafka"
     (night.scratch / "pom.xml").write_text(KAFKA)
     if shutil.which("mvn"):
         copy = ("mvn", "-q", "-B", "-f", str(night.scratch / "pom.xml"), "dependency:copy-dependencies")
         night.call(*copy, f"-DoutputDirectory={jars}", "-DincludeScope=runtime")
+    return jars
+
+
+def install_drivers(night: Night) -> str:
+    """Install the drivers that the default environment lacks, for PYTHONPATH."""
+    compiled = ("mysqlclient", "mariadb") if shutil.which("mariadb_config") else ()
+    # The C extension of its later releases needs a newer OpenSSL than Debian 12 has.
+    return night.with_packages("mysql-connector-python==9.2.0", *compiled)
+
+
+def cases(night: Night) -> None:
+    """Every test marked nightly passes. A repeated run omits the tests that have passed. It runs only if named."""
+    environment = {"PYTHONPATH": install_drivers(night), "RAFTCOORD_KAFKA_LIBS": str(fetch_kafka(night))}
+    night.tests("tests", "-m", "nightly", f"--resume={Path(sys.prefix, 'outcomes.tsv')}", **environment)
+
+
+def brokers(night: Night) -> None:
+    """Every message gets from the outbox to Kafka, RabbitMQ, NATS and Redis, in order, while all of them are killed."""
+    jars = fetch_kafka(night)
     files = (f"tests/outbox/test_{name}.py" for name in ("brokers", "broker_failovers", "broker_options"))
     night.tests("tests", "-m", "", *files, RAFTCOORD_KAFKA_LIBS=str(jars))
     night.check("kills of brokers", sys.executable, "-m", "tests.outbox.broker_kills", RAFTCOORD_KAFKA_LIBS=str(jars))
@@ -265,7 +283,8 @@ def brokers(night: Night) -> None:
 
 def databases(night: Night) -> None:
     """Transactions over databases hold at every point, with every driver; SQLAlchemy's own tests pass."""
-    night.tests("tests", "-m", "nightly", "-k", f"not ({INJECTED})", "--ignore-glob=*/test_broker_*", *DATABASES)
+    chosen = ("-k", f"not ({INJECTED})", "--ignore-glob=*/test_broker_*", *DATABASES)
+    night.tests("tests", "-m", "nightly", *chosen, PYTHONPATH=install_drivers(night))
     night.drill("databases-transfers", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-shop", "--duration", f"{night.drill_s or night.left_s / 8:.0f}")
     night.drill("databases-crash-matrix")
@@ -322,8 +341,10 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "previous": (previous, 10),
     "lowest": (lowest, 12),
     "newest": (newest, 12),
+    "cases": (cases, 120),
 }
 """Each with its usual time on two cores (min)."""
+DEFAULT_PARTS: Final = [name for name in PARTS if name != "cases"]  # the other parts include its tests
 
 
 def run(names: list[str], minutes: float, drill_s: float | None, scratch: Path) -> int:
@@ -344,7 +365,7 @@ def run(names: list[str], minutes: float, drill_s: float | None, scratch: Path) 
         print(f"{name:10} tested: {tested}; failed: {len(night.failed)}{left_out}")
     for line in sorted({line for night in ended.values() for line in night.not_tested}):
         print(line)
-    if others := [name for name in PARTS if name not in ended]:
+    if others := [name for name in DEFAULT_PARTS if name not in ended]:
         print(f"NOT TESTED: scripts/nightly {' '.join(others)}")
     failed = [command for night in ended.values() for command in night.failed]
     for command in failed:
@@ -380,7 +401,7 @@ def main() -> int:
     if unknown := [name for name in given.parts if name not in PARTS]:
         parser.error(f"there is no part {unknown[0]!r}; the parts are {', '.join(PARTS)}")
     with tempfile.TemporaryDirectory() as scratch:
-        return run(given.parts or list(PARTS), given.minutes, drill_s, Path(scratch))
+        return run(given.parts or DEFAULT_PARTS, given.minutes, drill_s, Path(scratch))
 
 
 if __name__ == "__main__":

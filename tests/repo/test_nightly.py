@@ -36,6 +36,7 @@ def run(monkeypatch: pytest.MonkeyPatch, scratch: Path, *parts: str, minutes: fl
         night.call(sys.executable, "-c", INTERRUPTS)
 
     monkeypatch.setattr(nightly, "PARTS", {"drills": (drills, 1), "kills": (kills, 1), "tests": (kills, 1)})
+    monkeypatch.setattr(nightly, "DEFAULT_PARTS", list(nightly.PARTS))
     return nightly.run(list(parts), minutes, None, scratch)
 
 
@@ -97,5 +98,5 @@ def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
 def test_workflow_schedules_every_part_and_tests_oldest_and_newest_python() -> None:
     jobs = yaml.safe_load((ROOT / ".github/workflows/tests.yml").read_text())["jobs"]
     supported = re.findall(r"Programming Language :: Python :: (3\.\d+)", (ROOT / "pyproject.toml").read_text())
-    assert jobs["nightly"]["strategy"]["matrix"]["part"] == list(nightly.PARTS)
+    assert jobs["nightly"]["strategy"]["matrix"]["part"] == nightly.DEFAULT_PARTS
     assert jobs["default"]["strategy"]["matrix"]["python"] == [supported[0], supported[-1]]
