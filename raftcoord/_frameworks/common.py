@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
-from contextlib import AbstractContextManager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
 from typing import Final, TypeVar
 
 from raftcoord._frameworks.http import after_commit
@@ -55,6 +55,19 @@ def roll_back(tx: Transaction, error: BaseException | None) -> None:
     if error is not None and transient_cause(error):
         error = unwrap_error(error)
     tx.__exit__(Exception, error)
+
+
+@contextmanager
+def roll_back_if_interrupted(tx: Transaction | None) -> Iterator[None]:
+    """Guard the code that ends ``tx``. Otherwise a signal handler's exception could leave it open, with its locks."""
+    try:
+        yield
+    except GeneratorExit:
+        raise
+    except BaseException as error:
+        if tx is not None and not tx.is_over:
+            roll_back(tx, error)
+        raise
 
 
 def require_sync_client(client: object, function: str) -> Client:

@@ -146,6 +146,11 @@ class JoiningShop(ClientShop):
         def view(session: Session) -> None:
             with self.client.lock(f"order-{order.number}"):
                 session.execute(sa.text(order.sql))
+            refuse_early()
+
+        def refuse_early() -> None:
+            if self.is_block:  # so that the service's rollback is interrupted too
+                order.in_savepoint()
 
         def serve(headers: dict[str, str]) -> Any:
             ticket, status = JoinTicket(headers), 500
@@ -154,7 +159,11 @@ class JoiningShop(ClientShop):
                 status = 200
             return SimpleNamespace(status_code=status, headers=ticket.receipt(status))
 
-        tx.http(self._service, lambda headers: contextvars.Context().run(serve, headers))
+        try:
+            tx.http(self._service, lambda headers: contextvars.Context().run(serve, headers))
+        except raftcoord.Aborted:
+            refuse_early()
+            raise
 
 
 class AsyncClientShop(Shop):

@@ -41,6 +41,12 @@ def test_points_where_cleanup_begins(banks: list[Bank]) -> None:
     sweep(banks, "--kinds", "1", "--match", pattern, "--shops", "locks", "django", "async-django")
 
 
+@pytest.mark.slow("it waits for the undos of interrupted orders")
+@pytest.mark.parametrize("banks", ["postgresql+postgresql"], indirect=True)
+def test_points_where_a_session_ends_its_transaction(banks: list[Bank]) -> None:
+    sweep(banks, "--kinds", "1", "--match", r"Atomic\.(finish|forget|roll_back)", "--shops", "joined")
+
+
 @pytest.mark.nightly
 @each_part
 @pytest.mark.parametrize("banks", ["postgresql+mariadb"], indirect=True)
