@@ -22,6 +22,7 @@ from tests.steps.engines import Account, async_sessions_of, engine_of, sessions_
 from tests.steps.provider import Provider, charge, confirm
 from tests.steps.shop import Shop
 from tests.support.pages import program
+from tests.support.until import async_until
 
 KEY = "Idempotency-Key"
 on_postgresql = pytest.mark.parametrize("driver", ["asyncpg"], indirect=True)
@@ -467,8 +468,8 @@ async def test_discarded_second_session_changes_log_error(
         other.get_one(Account, "me").amount += 1
 
     assert (await site.post(), site.amount()) == (200, 0)
-    if end == "drop":
-        gc.collect()
+    if end == "drop":  # a pool thread keeps the endpoint's arguments for a moment after it has sent its result
+        await async_until(lambda: gc.collect() >= 0 and "are lost" in caplog.text, "the session is finalized")
     assert [each.levelname for each in caplog.records if "are lost" in each.message] == ["ERROR"]
 
 
