@@ -91,6 +91,8 @@ def test_writing_through_foreign_table_counts_as_writing(
 
     Even reading a foreign table may write: a view there may call a function.
     """
+    if not pg.sql("SELECT 1 FROM pg_available_extensions WHERE name = 'postgres_fdw'"):
+        pytest.skip("NOT TESTED: foreign tables, because this PostgreSQL lacks postgres_fdw")
     for sql in (
         "CREATE EXTENSION postgres_fdw",
         f"CREATE SERVER far FOREIGN DATA WRAPPER postgres_fdw OPTIONS (host '127.0.0.1', port '{pg.server.port}', "

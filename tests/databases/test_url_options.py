@@ -100,6 +100,8 @@ def tls_mariadb(mariadb: DatabaseServer, files: Path) -> Iterator[DatabaseServer
 
 @pytest.fixture(scope="module")
 def tls_postgresql(postgresql: DatabaseServer, files: Path) -> Iterator[DatabaseServer]:
+    if query_row(postgresql.url(), "SHOW ssl_library") == ("",):
+        pytest.skip("NOT TESTED: TLS to PostgreSQL, because this server was built without it")
     settings = {"ssl_ca_file": "ca.pem", "ssl_cert_file": "localhost.pem", "ssl_key_file": "postgresql.key"}
     yield from with_tls("postgresql", files, {"ssl": "on", **settings})
 
