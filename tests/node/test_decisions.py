@@ -19,6 +19,7 @@ from raftcoord.telemetry.events import Decided
 from raftcoord.types import State, TxId
 from tests.node.local_consensus import Log
 from tests.node.world import NOW_MS, Bank, Caller, new_txid, serving, serving_one
+from tests.support.until import async_until
 
 Request = list[Any]
 
@@ -159,3 +160,20 @@ async def test_abort_reaches_branches_named_only_in_lock_request() -> None:
         sent = [caller.begin("decide", each, 0, [], "", 5000) for each in (new_txid(), txid)]
         await asyncio.gather(*sent)
         await bank.hears("abort", txid)
+
+
+@pytest.mark.parametrize("count", [1, 5])
+async def test_outcome_is_delivered_if_only_its_resent_proposal_is_answered(count: int) -> None:
+    """This happens if a ledger copy replaces the first entry. A follower has no sweep that would deliver it later."""
+    log, txids = Log("n1", "n2"), [new_txid() for _ in range(count)]
+    async with serving(log) as (_, follower):
+        caller, bank = await Caller.of(follower), await Bank("bank").join(follower)
+        follower.consensus.held = True
+        sent = [caller.begin("decide", each, 1, ["bank"], "", 60_000) for each in txids]
+        await async_until(lambda: len(follower.consensus.waiting) == count)
+        for command, _ in follower.consensus.waiting:
+            log.append(command)
+        follower.consensus.release()
+        assert [answer[0] for answer in await asyncio.gather(*sent)] == [State.COMMITTED] * count
+        for txid in txids:
+            await bank.hears("commit", txid)
