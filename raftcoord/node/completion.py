@@ -68,6 +68,12 @@ class AckBatcher:
         elif self._timer is None or becomes_urgent:
             self._schedule_proposal(self._batch_delay_ms)
 
+    def flush(self) -> bool:
+        """Propose a batch without its delay. Return whether the ledger already has every acknowledgement."""
+        if not self._proposing:
+            self._propose_batch()
+        return not (self._proposing or self._gathered)
+
     @property
     def _batch_delay_ms(self) -> int:
         return min(_URGENT_DELAY_MS, self._bounds.acks_gather_ms) if self._is_urgent else self._bounds.acks_gather_ms

@@ -92,6 +92,7 @@ class OneNodeCluster:
     """
 
     config: Config
+    _node: Node
 
     def __init__(self, directory: Path, resources: Mapping[str, str]) -> None:
         """Create a cluster in the empty ``directory``. See ``cluster`` for ``resources``."""
@@ -135,7 +136,8 @@ class OneNodeCluster:
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
         """Connect a participant to the cluster as ``name``, and wait until it is ready.
 
-        Any participant with the same name is replaced, so each test can start with fresh state.
+        Any participant with the same name is replaced, so each test can start with fresh state. It first applies the
+        outcomes that were sent to it. The new participant receives those that fail.
 
         Args:
             participant: A Participant, a factory that returns one, or the URL of a local HTTP service. A participant
@@ -408,8 +410,8 @@ class OneNodeCluster:
             self._ready.set_exception(error)
 
     async def _serve(self) -> None:
-        async with self._run_node() as node:
-            relay = FaultProxy(node.client_port)
+        async with self._run_node() as self._node:
+            relay = FaultProxy(self._node.client_port)
             self._ready.set_result((asyncio.get_running_loop(), relay, await relay.start()))
             await self._stop.wait()
             await relay.close()  # first, because responses of a halted node may be wrong
@@ -464,8 +466,15 @@ class OneNodeCluster:
         self._served[name] = worker, running
 
     async def _remove_participant(self, name: str) -> None:
-        """Stop the participant that is served as ``name``, and remove its state from the ledger."""
+        """Stop the participant that is served as ``name``, and remove its state from the ledger.
+
+        The participant first applies its pending outcomes, and the ledger records that. Otherwise the node would send
+        them to the next participant, which has not prepared them.
+        """
         worker, running = self._served.pop(name)
+        delivery = self._node.delivery
+        sent = delivery.find_unanswered(name)
+        await loops.wait_until(lambda: running.done() or not sent & delivery.find_unanswered(name), _SETTLE_TIMEOUT_S)
         worker.stop()
         await asyncio.wait([running])
         async with AsyncClient.from_addresses([f"{_ANY_PORT.host}:{self._relay.upstream}"]) as client:
@@ -474,6 +483,7 @@ class OneNodeCluster:
                     await asyncio.sleep(0.001)
                 else:
                     await client.forget_participant(name, "the test")
+        await loops.wait_until(self._node.completion.flush, _SETTLE_TIMEOUT_S)
 
 
 class ClusterWithoutNodes(OneNodeCluster):
