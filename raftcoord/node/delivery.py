@@ -114,11 +114,6 @@ class Delivery:
         route = self._routes.get(branch)
         return 0 if route is None else len(route.pending)
 
-    def find_unanswered(self, branch: str) -> set[TxId]:
-        """Return the transactions whose first delivery to ``branch`` has neither succeeded nor failed."""
-        route = self._routes.get(branch)
-        return set() if route is None else {txid for txid, each in route.pending.items() if not each.failures}
-
     @property
     def largest_backlog(self) -> int:
         """The highest number of unacknowledged outcomes of any branch."""

@@ -136,8 +136,8 @@ class OneNodeCluster:
     def serve(self, participant: Participant | Callable[[], Participant] | str, name: str) -> None:
         """Connect a participant to the cluster as ``name``, and wait until it is ready.
 
-        Any participant with the same name is replaced, so each test can start with fresh state. It first applies the
-        outcomes that were sent to it. The new participant receives those that fail.
+        Any participant with the same name is replaced, so each test can start with fresh state. The new one receives
+        the outcomes that the old one has not applied. To leave none, call ``settle`` before you close or replace it.
 
         Args:
             participant: A Participant, a factory that returns one, or the URL of a local HTTP service. A participant
@@ -466,15 +466,8 @@ class OneNodeCluster:
         self._served[name] = worker, running
 
     async def _remove_participant(self, name: str) -> None:
-        """Stop the participant that is served as ``name``, and remove its state from the ledger.
-
-        The participant first applies its pending outcomes, and the ledger records that. Otherwise the node would send
-        them to the next participant, which has not prepared them.
-        """
+        """Stop the participant that is served as ``name``, and remove its state from the ledger."""
         worker, running = self._served.pop(name)
-        delivery = self._node.delivery
-        sent = delivery.find_unanswered(name)
-        await loops.wait_until(lambda: running.done() or not sent & delivery.find_unanswered(name), _SETTLE_TIMEOUT_S)
         worker.stop()
         await asyncio.wait([running])
         async with AsyncClient.from_addresses([f"{_ANY_PORT.host}:{self._relay.upstream}"]) as client:
@@ -483,6 +476,7 @@ class OneNodeCluster:
                     await asyncio.sleep(0.001)
                 else:
                     await client.forget_participant(name, "the test")
+        # Otherwise the node would send the outcomes that this participant has just applied to its successor too.
         await loops.wait_until(self._node.completion.flush, _SETTLE_TIMEOUT_S)
 
 
