@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
-from functools import cache, partial
+from functools import cache
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
@@ -70,32 +70,24 @@ def _record_begin(session: Any, transaction: Any) -> None:
         if session not in _latest:
             listen = sys.modules["sqlalchemy.event"].listen
             listen(session, "before_attach", _record_use)
-            listen(session, "after_transaction_end", _stop_recording)
-        session.get_bind = _StatementRecorder(session, vars(session).get("get_bind"))
+            listen(session, "do_orm_execute", _record_statement)
         own[session] = _latest[session] = _Transaction()
 
 
-@dataclass
-class _StatementRecorder:
-    """Replaces a session's ``get_bind`` during a transaction.
+def _record_statement(state: Any) -> None:
+    _record_use(state.session, is_read=state.is_select)
+    drop_inherited_yield_per(state)
 
-    In older releases of SQLAlchemy, a listener for ``do_orm_execute`` would break ``yield_per`` with ``selectinload``.
+
+def drop_inherited_yield_per(state: Any) -> None:
+    """Keep ``yield_per`` working with ``selectinload``. Each of our listeners for ``do_orm_execute`` must call this.
+
+    If a session has such a listener, older releases of SQLAlchemy, such as 2.0.44, pass a query's ``yield_per`` on to
+    its eager loads, which then fail.
     """
-
-    session: Any
-    replaced: Callable[..., Any] | None
-
-    def __call__(self, *arguments: Any, **options: Any) -> Any:
-        if (statement := options.get("clause")) is not None:
-            _record_use(self.session, is_read=getattr(statement, "is_select", False))
-        return (self.replaced or partial(type(self.session).get_bind, self.session))(*arguments, **options)
-
-
-def _stop_recording(session: Any, transaction: Any) -> None:
-    if transaction.parent is None and isinstance(recorder := session.get_bind, _StatementRecorder):
-        del session.get_bind
-        if recorder.replaced:
-            session.get_bind = recorder.replaced
+    options = state.local_execution_options
+    if options.get("yield_per") and "sa_top_level_orm_context" in options:
+        state.update_execution_options(yield_per=None)
 
 
 def _record_use(session: Any, *_: object, is_read: bool = False) -> None:

@@ -495,3 +495,24 @@ async def test_key_tables_are_created_only_for_keyed_requests(
     assert (await site.post(), site.amount()) == (200, 100)
     site.sessions.configure(client=site.shop.new_client())
     assert (await site.post("after a restart"), site.amount()) == (200, 200)
+
+
+@on_postgresql
+async def test_second_session_streams_objects_with_their_relationships(site: Site) -> None:
+    """In older releases of SQLAlchemy, such as 2.0.44, a listener for ``do_orm_execute`` can make this query fail."""
+
+    class Holder:
+        peers: Any
+
+    table, seen = Account.__table__, list[bool]()
+    peers = orm.relationship(Holder, primaryjoin=table.c.amount == orm.remote(orm.foreign(table.c.amount)))
+    orm.registry().map_imperatively(Holder, table, properties={"peers": peers})
+    site.open = orm.sessionmaker(site.sessions.kw["bind"])
+
+    @site.app.post("/")
+    @atomic(site.sessions)
+    def export(*, session: Session, reader: orm.Session = site.session) -> None:
+        query = select(Holder).filter_by(name="me").options(orm.selectinload(Holder.peers))
+        seen.extend(each in each.peers for each in reader.scalars(query.execution_options(yield_per=10)))
+
+    assert (await site.post(), seen) == (200, [True])

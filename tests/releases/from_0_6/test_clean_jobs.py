@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import MetaData, Table, create_engine, orm, select, text
+from sqlalchemy import MetaData, Table, create_engine, event, orm, select, text
 
 import raftcoord
 
@@ -156,16 +156,16 @@ def test_job_that_only_reads_keeps_its_objects(pair: Pair, postgresql: Any) -> N
 
 
 def export_in_batches(url: str) -> Any:
-    """In older releases of SQLAlchemy, such as 2.0.44, any listener for ``do_orm_execute`` makes this query fail."""
+    """In older releases of SQLAlchemy, such as 2.0.44, a listener for ``do_orm_execute`` can make this query fail."""
 
     class Account:
         peers: Any
 
-    def export() -> list[Any]:
+    def export() -> bool:
         query = select(Account).filter_by(amount=100).options(orm.selectinload(Account.peers))
         with orm.Session(shop.engine) as session:
             first, *_ = session.scalars(query.execution_options(yield_per=10))
-        return [first in first.peers, len(session.dispatch.do_orm_execute), "get_bind" not in vars(session)]
+        return first in first.peers
 
     shop = Shop(url)
     table = Table("accounts", MetaData(), autoload_with=shop.engine)
@@ -175,7 +175,46 @@ def export_in_batches(url: str) -> Any:
 
 
 def test_job_streams_objects_with_their_relationships(pair: Pair, postgresql: Any) -> None:
-    pair.same(export_in_batches, postgresql, result=[True, 0, True])
+    pair.same(export_in_batches, postgresql, result=True)
+
+
+def move_note_with_routing_session(url: str) -> list[list[str]]:
+    """Return the notes in the shop and in its archive."""
+
+    class RoutingSession(orm.Session):
+        def using_bind(self, bind: Any) -> orm.Session:
+            copy = RoutingSession()
+            vars(copy).update(vars(self), bind=bind)
+            return copy
+
+    def move() -> None:
+        with RoutingSession(shop.engine) as session, session.begin():
+            shop.write("old", session.using_bind(archive))
+            session.execute(text("DELETE FROM notes"))
+
+    shop, archive = Shop(url), create_engine("sqlite:///archive.db")
+    with archive.begin() as connection:
+        connection.execute(text("CREATE TABLE notes (note text)"))
+    shop.ask_worker(move)
+    with archive.connect() as connection:
+        return [shop.notes(), list(connection.scalars(text("SELECT note FROM notes")))]
+
+
+def test_job_keeps_the_routing_of_a_copied_session(pair: Pair, postgresql: Any) -> None:
+    pair.same(move_note_with_routing_session, postgresql, result=[[], ["old"]])
+
+
+def commit_session_that_restarts_itself(url: str) -> list[str]:
+    shop = Shop(url)
+    session = orm.Session(shop.engine)
+    event.listen(session, "after_transaction_end", lambda *_: session.begin())
+    shop.write("restarted", session)
+    shop.ask_worker(session.commit)
+    return shop.notes()
+
+
+def test_listener_can_begin_a_transaction_in_a_job(pair: Pair, postgresql: Any) -> None:
+    pair.same(commit_session_that_restarts_itself, postgresql, result=["restarted"])
 
 
 def set_up_django() -> None:
