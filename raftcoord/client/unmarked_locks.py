@@ -73,9 +73,12 @@ def reuse_kept(lock: _Lock) -> None:
             return False
         if not each._use.is_deferred:
             return True
-        # A ticket on which an enclosing block relies cannot be marked until this block has ended.
-        can_mark = not any(other.owner is use.owner and not other.is_over for other in each._use.borrowers)
-        if can_mark and (each._lease is not lock._lease or each._is_ticket_shared > lock._is_ticket_shared):
+        # A ticket cannot be marked while a block relies on it, and even another thread's block may be waiting for this
+        # one. So wait for the mark only if reusing the ticket would be refused.
+        owners = [other.owner for other in each._use.borrowers if not other.is_over]
+        is_upgrade = each._is_ticket_shared > lock._is_ticket_shared
+        can_mark = not owners or (use.owner not in owners and (is_upgrade or use.names <= each._use.names))
+        if can_mark and (each._lease is not lock._lease or is_upgrade):
             each._mark_if_unused()
             return False
         return use.names.isdisjoint(each._use.borrowed_names)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 from typing import Any
 
 import pytest
@@ -34,15 +36,22 @@ def test_impossible_shapes_name_their_remedy_and_repeated_fence_commits(pair: Pa
 
 
 def nest_another_ttl_after_batch(stock: str, points: str) -> list[list[str]]:
-    """Return the errors of an inner block with a new name, and of one without."""
+    """Return the errors of an inner block with a new name, of the same in a thread, and of one without a new name."""
 
-    def order(*inner: str) -> list[str]:
+    def order(*inner: str, in_thread: bool = False) -> list[str]:
+        def lock_inner() -> None:
+            with client.locks(inner, ttl=60):
+                pass
+
         def view(_: object) -> None:
             for _ in range(35):
                 with client.locks(["a", "b"], timeout=60):
                     pass
-            with client.locks(["a", "c"], timeout=60), client.locks(inner, ttl=60):
-                pass
+            with client.locks(["a", "c"], timeout=60), ThreadPoolExecutor(1) as pool:
+                if in_thread:
+                    pool.submit(copy_context().run, lock_inner).result()
+                else:
+                    lock_inner()
 
         shop = Shop(client, urls, "nested")
         shop.order(lambda tx: shop.call(tx, "stock", view))
@@ -51,8 +60,8 @@ def nest_another_ttl_after_batch(stock: str, points: str) -> list[list[str]]:
     urls = {"stock": stock, "points": points}
     with testing.cluster(urls) as cluster, cluster.client() as client:
         wait_for_resolver(client, urls)
-        return [order("b", "d"), order("b")]
+        return [order("b", "d"), order("b", "d", in_thread=True), order("b")]
 
 
 def test_inner_block_does_not_wait_for_ticket_of_enclosing_block(pair: Pair, postgresql: Any) -> None:
-    pair.same(nest_another_ttl_after_batch, postgresql, postgresql, result=[[], ["LocalProtocolError"]])
+    pair.same(nest_another_ttl_after_batch, postgresql, postgresql, result=[[], [], ["LocalProtocolError"]])
