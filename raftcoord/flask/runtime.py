@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib.metadata import entry_points
 from typing import Any, Final
+from urllib.parse import quote
 
 import click
 from flask import Flask, current_app, has_app_context
@@ -100,7 +101,7 @@ class AppState:
         except LocalProtocolError as error:
             raise ConfigError(f"{error}. Check RAFTCOORD_BINDS and RAFTCOORD_OPTIONS") from None
         self.home_name: str = names[None]
-        self.engine_urls = {name: each.url.render_as_string(hide_password=False) for name, each in self.engines.items()}
+        self.engine_urls = {name: _format_url(each) for name, each in self.engines.items()}
         self.urls: dict[str, str] = {**self.engine_urls, **self.options.pop("resources", {})}
         self.test_client: Client | None = None
         self._processes: dict[int, _ProcessState] = {}
@@ -201,6 +202,12 @@ def register(app: Flask, engines: Mapping[str | None, Engine]) -> None:
         for name in list(context.HOOKS):
             if name != _JOB_CONTEXT:
                 context.HOOKS[name] = context.HOOKS.pop(name)
+
+
+def _format_url(engine: Engine) -> str:
+    """Return the engine's URL. SQLAlchemy does not encode a password's spaces, or, before 2.0.24, "?", "#" and "%"."""
+    password = quote(str(engine.url.password), safe="")
+    return engine.url.render_as_string(hide_password=True).replace(":***@", f":{password}@", 1)
 
 
 def get_state(app: Flask | None = None) -> AppState:

@@ -13,6 +13,8 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any, Final
 
+from packaging.version import Version
+
 import raftcoord
 from tests.logins.accounts import Account, open_account
 from tests.support.until import until
@@ -101,9 +103,12 @@ def open_django(account: Account, stack: ExitStack) -> Post:
 
 
 def declare_login(account: Account, engine: Any) -> None:
-    from sqlalchemy import event
+    from sqlalchemy import __version__, event
 
     event.listen(engine, "do_connect", lambda _dialect, _record, _args, given: given.update(password=account.password))
+    if Version(__version__) < Version("2.0.24"):  # it does not encode "?" and "#"
+        raftcoord.connect_with(account.url, account.current_url)
+        return
     raftcoord.connect_with(
         account.url, lambda: engine.url.set(password=account.password).render_as_string(hide_password=False)
     )

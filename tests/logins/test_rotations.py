@@ -148,3 +148,22 @@ def test_unusable_declaration_is_refused() -> None:
         raftcoord.connect_with("postgresql://127.0.0.1/shop", fetch)
     with pytest.raises(raftcoord.ConfigError, match="no login"):
         raftcoord.connect_with("sqlite:///shop.db", str)
+
+
+def test_flask_logs_in_with_special_characters_in_the_engine_password(
+    account: Account, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from flask import Flask
+    from flask_sqlalchemy import SQLAlchemy
+
+    from raftcoord.flask import Raftcoord, runtime
+
+    monkeypatch.setattr(runtime, "_states", {})
+    monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
+    app = Flask(__name__)
+    app.config.update(SQLALCHEMY_DATABASE_URI=account.current_url().replace("://", "+psycopg://"), RAFTCOORD_URL="none")
+    Raftcoord(SQLAlchemy(app)).init_app(app)
+    with app.app_context():
+        resource = ResourceConfig.from_url("default", runtime.get_state().urls["default"])
+    with closing(drivers.connect(resource.url())) as session:
+        assert session.execute(Statement("SELECT current_user", reads=True)).rows[0][0] == account.user
