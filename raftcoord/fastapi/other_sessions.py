@@ -27,7 +27,6 @@ from raftcoord.errors import LocalProtocolError, Unavailable
 from raftcoord.fastapi.internals import dependencies_of, middleware_of
 from raftcoord.fastapi.sessions import get_sync_session
 from raftcoord.integrations.sqlalchemy import internals
-from raftcoord.steps.orm_sessions import drop_inherited_yield_per
 
 _log: Final = logging.getLogger("raftcoord.http")
 
@@ -72,7 +71,7 @@ class OtherSessionWatcher(ExitStack):
     def _on_execute(self, state: orm.ORMExecuteState) -> None:
         if state.statement.is_dml or _WRITE_PATTERN.match(getattr(state.statement, "text", "")):
             self._written.add(state.session)
-        drop_inherited_yield_per(state)
+        internals.drop_inherited_load_options(state)
 
     def _on_flush(self, session: orm.Session, *_: object) -> None:
         if self._has_changes(session):

@@ -19,7 +19,7 @@ from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import cache
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, ref
 
 from raftcoord._internal import user_code
 
@@ -47,6 +47,8 @@ _of_job: Final[ContextVar[WeakKeyDictionary[Any, _Transaction] | None]] = Contex
 """The transactions of the running job, keyed by session."""
 _latest: Final[WeakKeyDictionary[Any, _Transaction]] = WeakKeyDictionary()
 """The last transaction that any job began in each session."""
+_session_of: Final[WeakKeyDictionary[Any, ref[Any]]] = WeakKeyDictionary()
+"""The last session in which a job used each connection."""
 
 
 def watch() -> None:
@@ -70,24 +72,26 @@ def _record_begin(session: Any, transaction: Any) -> None:
         if session not in _latest:
             listen = sys.modules["sqlalchemy.event"].listen
             listen(session, "before_attach", _record_use)
-            listen(session, "do_orm_execute", _record_statement)
+            listen(session, "after_begin", _watch_connection)
         own[session] = _latest[session] = _Transaction()
 
 
-def _record_statement(state: Any) -> None:
-    _record_use(state.session, is_read=state.is_select)
-    drop_inherited_yield_per(state)
+def _watch_connection(session: Any, _transaction: object, connection: Any) -> None:
+    """Observe the session's statements on its connection.
 
-
-def drop_inherited_yield_per(state: Any) -> None:
-    """Keep ``yield_per`` working with ``selectinload``. Each of our listeners for ``do_orm_execute`` must call this.
-
-    If a session has such a listener, older releases of SQLAlchemy, such as 2.0.44, pass a query's ``yield_per`` on to
-    its eager loads, which then fail.
+    ``do_orm_execute`` is unsuitable: it precedes the transaction that its statement begins, and in older releases of
+    SQLAlchemy any listener for it changes eager loads.
     """
-    options = state.local_execution_options
-    if options.get("yield_per") and "sa_top_level_orm_context" in options:
-        state.update_execution_options(yield_per=None)
+    if (begun := _latest.get(session)) is None or begun.is_shared:
+        return
+    if connection not in _session_of:
+        sys.modules["sqlalchemy.event"].listen(connection, "before_execute", _record_statement)
+    _session_of[connection] = ref(session)
+
+
+def _record_statement(connection: Any, statement: Any, _rows: object, _values: object, _options: object) -> None:
+    if (reference := _session_of.get(connection)) and (session := reference()) is not None:
+        _record_use(session, is_read=getattr(statement, "is_select", False))
 
 
 def _record_use(session: Any, *_: object, is_read: bool = False) -> None:

@@ -514,5 +514,7 @@ async def test_second_session_streams_objects_with_their_relationships(site: Sit
     def export(*, session: Session, reader: orm.Session = site.session) -> None:
         query = select(Holder).filter_by(name="me").options(orm.selectinload(Holder.peers))
         seen.extend(each in each.peers for each in reader.scalars(query.execution_options(yield_per=10)))
+        tagged = reader.scalars(query.execution_options(identity_token="tag")).one()
+        seen.append(reader.get(Holder, "me") in tagged.peers)  # otherwise one row has two objects
 
-    assert (await site.post(), seen) == (200, [True])
+    assert (await site.post(), seen) == (200, [True, True])

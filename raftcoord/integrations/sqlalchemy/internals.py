@@ -119,6 +119,17 @@ def get_listeners(session: Any, name: str) -> list[Callable[..., object]]:
     return list(getattr(session.dispatch, name))
 
 
+def drop_inherited_load_options(state: Any) -> None:
+    """Undo the side effect of being the session's only listener for ``do_orm_execute``.
+
+    With any such listener, older releases of SQLAlchemy, such as 2.0.44, apply a query's options to its eager loads.
+    """
+    options = state.local_execution_options
+    if "sa_top_level_orm_context" in options and len(get_listeners(state.session, "do_orm_execute")) == 1:
+        inherited = ("autoflush", "identity_token", "populate_existing", "yield_per")
+        state.local_execution_options = type(options)({key: options[key] for key in options if key not in inherited})
+
+
 class _Listeners(list[Callable[..., object]]):
     def __call__(self, *arguments: Any) -> None:
         for listener in self:

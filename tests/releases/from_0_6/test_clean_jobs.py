@@ -13,7 +13,7 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, Any
 
 import pytest
-from sqlalchemy import MetaData, Table, create_engine, event, orm, select, text
+from sqlalchemy import MetaData, Table, create_engine, event, orm, select, text, update
 
 import raftcoord
 
@@ -204,17 +204,48 @@ def test_job_keeps_the_routing_of_a_copied_session(pair: Pair, postgresql: Any) 
     pair.same(move_note_with_routing_session, postgresql, result=[[], ["old"]])
 
 
-def commit_session_that_restarts_itself(url: str) -> list[str]:
+def repeat_update_of_cached_object(url: str) -> int:
+    """The update is the first statement of its transaction. Return the stored amount."""
+
+    class Account:
+        amount: Any
+
+    def empty(fails: bool) -> None:
+        if cached.amount:
+            session.execute(update(Account).values(amount=0))
+        if fails:
+            raise ConnectionError
+        session.commit()
+
+    shop = Shop(url)
+    orm.registry().map_imperatively(Account, Table("accounts", MetaData(), autoload_with=shop.engine))
+    session = orm.Session(shop.engine, expire_on_commit=False)
+    cached = session.get(Account, "alice")
+    session.commit()
+    shop.undo(lambda: empty(fails=True))
+    empty(fails=False)
+    return shop.db.get(Account, "alice").amount
+
+
+def test_object_does_not_keep_the_value_of_a_rolled_back_update(pair: Pair, postgresql: Any) -> None:
+    pair.same(repeat_update_of_cached_object, postgresql, result=0)
+
+
+def begin_in_listeners(url: str) -> list[str]:
     shop = Shop(url)
     session = orm.Session(shop.engine)
     event.listen(session, "after_transaction_end", lambda *_: session.begin())
     shop.write("restarted", session)
     shop.ask_worker(session.commit)
+
+    tenant = orm.Session(shop.engine)
+    event.listen(tenant, "do_orm_execute", lambda _: shop.write("listener", tenant.connection()))
+    shop.undo(lambda: (shop.write("tenant", tenant), tenant.commit()))
     return shop.notes()
 
 
 def test_listener_can_begin_a_transaction_in_a_job(pair: Pair, postgresql: Any) -> None:
-    pair.same(commit_session_that_restarts_itself, postgresql, result=["restarted"])
+    pair.same(begin_in_listeners, postgresql, result=["listener", "restarted", "tenant"])
 
 
 def set_up_django() -> None:
