@@ -19,12 +19,12 @@ from dataclasses import dataclass, field
 from functools import cached_property, partial
 from importlib.metadata import entry_points
 from typing import Any, Final
-from urllib.parse import quote
+from urllib.parse import quote, urlencode
 
 import click
 from flask import Flask, current_app, has_app_context
 from flask.cli import with_appcontext
-from sqlalchemy import Engine
+from sqlalchemy import URL, Engine
 
 from raftcoord._frameworks.tasks import get_home
 from raftcoord._internal import no_nodes
@@ -101,7 +101,7 @@ class AppState:
         except LocalProtocolError as error:
             raise ConfigError(f"{error}. Check RAFTCOORD_BINDS and RAFTCOORD_OPTIONS") from None
         self.home_name: str = names[None]
-        self.engine_urls = {name: _format_url(each) for name, each in self.engines.items()}
+        self.engine_urls = {name: _format_url(each.url) for name, each in self.engines.items()}
         self.urls: dict[str, str] = {**self.engine_urls, **self.options.pop("resources", {})}
         self.test_client: Client | None = None
         self._processes: dict[int, _ProcessState] = {}
@@ -204,10 +204,13 @@ def register(app: Flask, engines: Mapping[str | None, Engine]) -> None:
                 context.HOOKS[name] = context.HOOKS.pop(name)
 
 
-def _format_url(engine: Engine) -> str:
-    """Return the engine's URL. SQLAlchemy does not encode a password's spaces, or, before 2.0.24, "?", "#" and "%"."""
-    password = quote(str(engine.url.password), safe="")
-    return engine.url.render_as_string(hide_password=True).replace(":***@", f":{password}@", 1)
+def _format_url(url: URL) -> str:
+    """Return ``url`` with all parts percent-encoded. SQLAlchemy leaves spaces, or writes them as "+" in a query."""
+    login = quote(url.username or "", safe="") + (f":{quote(str(url.password), safe='')}" if url.password else "")
+    server = str(URL.create(url.drivername, host=url.host, port=url.port))
+    path = "" if url.database is None else f"/{quote(url.database, safe='/:')}"
+    query = urlencode(sorted(url.query.items()), doseq=True, quote_via=quote)
+    return server.replace("://", f"://{login}@" if login else "://", 1) + path + (query and f"?{query}")
 
 
 def get_state(app: Flask | None = None) -> AppState:

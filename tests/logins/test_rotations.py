@@ -150,8 +150,8 @@ def test_unusable_declaration_is_refused() -> None:
         raftcoord.connect_with("sqlite:///shop.db", str)
 
 
-def test_flask_logs_in_with_special_characters_in_the_engine_password(
-    account: Account, monkeypatch: pytest.MonkeyPatch
+def test_flask_logs_in_with_special_characters_in_the_engine_url(
+    account: Account, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     from flask import Flask
     from flask_sqlalchemy import SQLAlchemy
@@ -161,9 +161,15 @@ def test_flask_logs_in_with_special_characters_in_the_engine_password(
     monkeypatch.setattr(runtime, "_states", {})
     monkeypatch.setattr("raftcoord.steps.context.HOOKS", {})
     app = Flask(__name__)
-    app.config.update(SQLALCHEMY_DATABASE_URI=account.current_url().replace("://", "+psycopg://"), RAFTCOORD_URL="none")
+    url = account.current_url().replace("://", "+psycopg://") + "?options=-c%20work_mem%3D5MB"
+    app.config.update(SQLALCHEMY_DATABASE_URI=url, RAFTCOORD_URL="none")
     Raftcoord(SQLAlchemy(app)).init_app(app)
     with app.app_context():
         resource = ResourceConfig.from_url("default", runtime.get_state().urls["default"])
     with closing(drivers.connect(resource.url())) as session:
-        assert session.execute(Statement("SELECT current_user", reads=True)).rows[0][0] == account.user
+        assert session.execute(Statement("SHOW work_mem", reads=True)).rows[0][0] == "5MB"
+
+    app = Flask(__name__, instance_path=str(tmp_path / "My Shop%2F"))
+    app.config.update(SQLALCHEMY_DATABASE_URI="sqlite:///shop.db", RAFTCOORD_URL="none")
+    Raftcoord(SQLAlchemy(app)).init_app(app)
+    assert runtime.get_state(app).home.url().endswith("/My%20Shop%252F/shop.db")
