@@ -19,6 +19,7 @@ from tests.services.locking_shop import (
     place_orders,
     wait_for_resolver,
 )
+from tests.support.until import until
 
 pytestmark = pytest.mark.slow("each program runs on several releases")
 
@@ -65,3 +66,31 @@ def nest_another_ttl_after_batch(stock: str, points: str) -> list[list[str]]:
 
 def test_inner_block_does_not_wait_for_ticket_of_enclosing_block(pair: Pair, postgresql: Any) -> None:
     pair.same(nest_another_ttl_after_batch, postgresql, postgresql, result=[[], [], ["LocalProtocolError"]])
+
+
+def wait_for_borrowed_ticket(stock: str, points: str) -> list[str]:
+    """A thread requests one name of a batch's ticket while another block relies on its second name."""
+
+    def lock_with_another_ttl() -> None:
+        with client.lock("b", ttl=60, timeout=20):
+            pass
+
+    def view(_: object) -> None:
+        for _ in range(35):
+            with client.locks(["a", "b"], timeout=60):
+                pass
+        with ThreadPoolExecutor(1) as pool, client.locks(["a", "c"], timeout=60):
+            other = pool.submit(copy_context().run, lock_with_another_ttl)
+            until(lambda: other.done() or any(list(row.names) == ["b"] for row in client.admin.held_locks().rows))
+        other.result()
+
+    urls = {"stock": stock, "points": points}
+    with testing.cluster(urls) as cluster, cluster.client() as client:
+        wait_for_resolver(client, urls)
+        shop = Shop(client, urls, "borrowed")
+        shop.order(lambda tx: shop.call(tx, "stock", view))
+        return [type(each).__name__ for each in shop.errors[:1]]
+
+
+def test_end_of_block_frees_all_names_of_its_borrowed_ticket(pair: Pair, postgresql: Any) -> None:
+    pair.changed(wait_for_borrowed_ticket, postgresql, postgresql, before=["LocalProtocolError"], now=[])

@@ -161,8 +161,9 @@ class JoinedLocks:
                 use.transactions.append(self)
 
     def count_block(self, use: LockUse) -> bool:
+        freed = use.names.union(use.wanted, *(kept.names for kept, _ in tuple(self._kept) if use in kept.borrowers))
+        is_awaited = any(each.names & freed for each in self.list_waiting())
         # A program that reads a token may need a higher one in its next block.
-        is_awaited = any(each.names & (use.names | use.wanted) for each in self.list_waiting())
         self._blocks = 0 if use.is_token_read or is_awaited or not self._is_running else self._blocks + 1
         if self._blocks <= _BLOCKS_BEFORE_BATCH:
             self._send_deferred_marks()
