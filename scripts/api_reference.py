@@ -278,6 +278,8 @@ def _include_inherited(shown: doc.Class, documented: set[tuple[str, str]]) -> No
     for member in members:
         if member.name == "__init__" and (not shown.obj.__init__.__doc__ or issubclass(shown.obj, tuple)):
             member.docstring = ""  # pdoc uses the docstring of a base class, or Python's text for every NamedTuple
+        elif member.docstring == type(None).__doc__:
+            member.docstring = ""  # with newer Pythons, pdoc gives this text to a property that has no docstring
     first = _SUBJECTS["first"].get(shown.name.removeprefix("Async"), [])
     members.sort(key=lambda member: first.index(member.name) if member.name in first else len(first))
     shown.own_members = [member for member in members if _is_shown(shown, member)]
