@@ -226,6 +226,12 @@ def _normalize_host(host: str) -> str:
     return "127.0.0.1" if name == "localhost" else name
 
 
+def format_login(user: str | None, password: str | None) -> str:
+    """Return the percent-encoded "USER:PASSWORD@" of a URL, or "" if both are empty."""
+    login = quote(user or "", safe="") + (f":{quote(password, safe='')}" if password else "")
+    return login and f"{login}@"
+
+
 def _canonical_url(scheme: str, read: Url) -> str:
     """Rebuild the URL with ``scheme``, and with its user and password percent-encoded.
 

@@ -37,6 +37,7 @@ from raftcoord.client.synchronous import Client
 from raftcoord.client.txn.integration import services_of
 from raftcoord.config import parse_url
 from raftcoord.databases.resource_config import ResourceConfig
+from raftcoord.databases.urls import format_login
 from raftcoord.errors import ConfigError, LocalProtocolError, Unavailable, did_you_mean
 from raftcoord.integrations.sqlalchemy import attach
 from raftcoord.steps import context
@@ -206,11 +207,11 @@ def register(app: Flask, engines: Mapping[str | None, Engine]) -> None:
 
 def _format_url(url: URL) -> str:
     """Return ``url`` with all parts percent-encoded. SQLAlchemy leaves spaces, or writes them as "+" in a query."""
-    login = quote(url.username or "", safe="") + (f":{quote(str(url.password), safe='')}" if url.password else "")
+    login = format_login(url.username, str(url.password or ""))
     server = str(URL.create(url.drivername, host=url.host, port=url.port))
     path = "" if url.database is None else f"/{quote(url.database, safe='/:')}"
     query = urlencode(sorted(url.query.items()), doseq=True, quote_via=quote)
-    return server.replace("://", f"://{login}@" if login else "://", 1) + path + (query and f"?{query}")
+    return server.replace("://", f"://{login}", 1) + path + (query and f"?{query}")
 
 
 def get_state(app: Flask | None = None) -> AppState:
