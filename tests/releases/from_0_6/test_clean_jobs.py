@@ -161,11 +161,11 @@ def export_in_batches(url: str) -> Any:
     class Account:
         peers: Any
 
-    def export() -> bool:
+    def export() -> list[Any]:
         query = select(Account).filter_by(amount=100).options(orm.selectinload(Account.peers))
         with orm.Session(shop.engine) as session:
             first, *_ = session.scalars(query.execution_options(yield_per=10))
-        return first in first.peers
+        return [first in first.peers, len(session.dispatch.do_orm_execute), "get_bind" not in vars(session)]
 
     shop = Shop(url)
     table = Table("accounts", MetaData(), autoload_with=shop.engine)
@@ -175,7 +175,7 @@ def export_in_batches(url: str) -> Any:
 
 
 def test_job_streams_objects_with_their_relationships(pair: Pair, postgresql: Any) -> None:
-    pair.same(export_in_batches, postgresql, result=True)
+    pair.same(export_in_batches, postgresql, result=[True, 0, True])
 
 
 def move_note_with_routing_session(url: str) -> list[list[str]]:
