@@ -247,7 +247,7 @@ class _ShopTrial:
         await self._wait_for_jobs()
         calls = await asyncio.to_thread(self._provider.read_calls)
         rows = await asyncio.to_thread(self._home.fetch_rows, "SELECT txid, charge, order_id, cents FROM sales")
-        self._trial.emit_event("audit", f"{len(calls)} calls in the provider's books, {len(rows)} orders")
+        self._trial.emit_event("audit", f"comparing {len(rows)} orders with {len(calls)} calls to the provider")
         found = audit_provider(calls, [Sale(TxId.parse(txid), *rest) for txid, *rest in rows])
         self._trial.broken += found.violations
         return {**found.figures, "held_jobs_released": self._released, "declined_given_up": self._given_up}

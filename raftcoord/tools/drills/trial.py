@@ -259,7 +259,7 @@ class Trial:
     async def _wait_until_settled(self) -> None:
         began_s = self._loop.time()
         self.emit_event(
-            "settle", f"no more orders; {len(self.history.in_doubt_txids())} outcomes in doubt are asked for"
+            "settle", f"load stopped; in-doubt transactions to resolve: {len(self.history.in_doubt_txids())}"
         )
         await self.load.resolve_in_doubt(began_s + self.settle_timeout_s)
         if left := await self.cluster.wait_until_settled(began_s + self.settle_timeout_s - self._loop.time()):
@@ -268,7 +268,7 @@ class Trial:
 
     async def _audit(self) -> dict[str, int | float]:
         attempts = self.history.attempts
-        self.emit_event("audit", f"{len(attempts)} transactions: answers to clients, every node, every bank")
+        self.emit_event("audit", f"checking that clients, nodes and banks agree on {len(attempts)} transactions")
         try:
             ledgers = await self.cluster.fetch_ledgers(attempts)
         except Unavailable as error:

@@ -113,6 +113,7 @@ def test_clean_trial_passes_and_keeps_no_files(world: FakeCluster) -> None:
     kinds, _, events = run_fake_trial(world, pay_and_audit)
     assert kinds == []
     assert [event.kind for event in events] == ["settle", "audit"]
+    assert events[-1].text == f"checking that clients, nodes and banks agree on {len(ORDERS)} transactions"
     assert not (world.directory / "history.jsonl").exists()
 
 

@@ -131,7 +131,7 @@ async def _is_settled(site: Site) -> bool:
 
 async def _audit(trial: Trial, site: Site, checkouts: Sequence[Checkout]) -> list[int]:
     """Record the violations in the books, and return the numbers of the committed orders."""
-    trial.emit_event("audit", f"{len(checkouts)} orders: the responses and all four databases")
+    trial.emit_event("audit", f"checking that the responses and all four databases agree on {len(checkouts)} orders")
     if not await wait_until(partial(_is_settled, site), SETTLE_TIMEOUT_S):
         trial.add_violation("unsettled", f"a branch is still prepared {SETTLE_TIMEOUT_S:g} s after the last order")
     books = {name: await site.fetch_values(name, "SELECT order_id FROM entries") for name in site.instances}
