@@ -15,7 +15,7 @@ from typing import Any, Final, NamedTuple
 
 from raftcoord._internal.abort_reasons import LOST_CODE
 from raftcoord.api.answers import DamageRow, Row
-from raftcoord.api.problems import Problem, ProblemKind
+from raftcoord.api.problems import START_RESOLVER_ADVICE, Problem, ProblemKind
 from raftcoord.api.times import format_duration, format_timestamp
 from raftcoord.api.tracing import NO_VOTE, BranchVote, StepKind, Trace, TraceStep, collect_votes
 from raftcoord.errors import AbortCause, RaftcoordError
@@ -197,7 +197,12 @@ class _ExplanationBuilder:
                     "received it yet. Check the nodes first: raftcoord status."
                 )
             but = " that answers" if self._silent else ""
-            return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
+            if self._find_coordinator() or name in self._find_called_participants():
+                return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
+            return (
+                f"{late}: it is not connected to any node{but}, and no resolver has reported on it. If it is a "
+                f"participant, start it. If it is a database, {START_RESOLVER_ADVICE}."
+            )
         return f"{late}: {self._explain_late_ack(name, where)}"
 
     def _explain_late_ack(self, name: str, where: list[str]) -> str:

@@ -25,6 +25,9 @@ DATABASE_TAG: Final = "da7aba5e"
 STOPPING_MS: Final = 1
 """The ``trouble_ms`` of a resolver that has no trouble, but is stopping. Nodes of every release pass it on."""
 
+START_RESOLVER_ADVICE: Final = "start a resolver: list it under 'resources:' in cluster.yaml, and run raftcoord up -d"
+"""The advice for a database that is unknown to the nodes."""
+
 _LISTED_NAMES_MAX: Final = 5
 
 _NO_RESOLVER_WARNING: Final = (

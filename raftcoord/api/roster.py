@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 ROSTER: Final = "roster"
 """The notification name, which is also the corresponding key in both hello messages."""
 
+SERVED_DATABASES_KEY: Final = "served"
+"""The key in a node's hello response for the databases on which a resolver has recently reported."""
+
 RESOLVER_DATABASES_KEY: Final = "resolves"
 """The key under which a resolver's hello lists its databases.
 

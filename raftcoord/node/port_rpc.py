@@ -16,7 +16,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.api.operations import ALIVE, DECIDE, TICKET_KEY, Operation
-from raftcoord.api.roster import RESOLVER_DATABASES_KEY
+from raftcoord.api.roster import RESOLVER_DATABASES_KEY, SERVED_DATABASES_KEY
 from raftcoord.core.participant import STOPPING
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
 from raftcoord.errors import (
@@ -290,7 +290,11 @@ class ClientPort:
             "horizon_ms": ledger.horizon_ms,
             "lost_until_ms": ledger.lost_until_ms,
             "newest_version": NEWEST,
-            **({STOPPING: True} if role == "participant" else {}),
+            **(
+                {STOPPING: True}
+                if role == "participant"
+                else {SERVED_DATABASES_KEY: self._handlers.reports.list_served()}
+            ),
             LEADER_HINT_KEY: self._leader_hints.on_connected(conn, details),
             **({} if other else self._rosters.on_connected(conn, details)),
         }

@@ -127,5 +127,11 @@ class Reports:
                 participants += [row for row in rows if row["trouble"] or row["overdue"]]
         return [*databases, *participants[:PARTICIPANT_REPORTS_MAX]]
 
+    def list_served(self) -> list[str]:
+        """Return the databases on which a resolver has recently reported."""
+        silent_at = self._time() - limits.REPORT_SILENT_MS / 1000
+        databases = filter(self._sessions.is_resource, self._by_branch)
+        return [name for name in databases if any(at > silent_at for at, _ in self._by_branch[name].values())]
+
     def _is_tracked(self, name: str) -> bool:
         return self._sessions.is_resource(name) or self._sessions.is_connected(name)

@@ -10,7 +10,8 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Any, Final, NamedTuple
 
 from raftcoord.admin.doctor.findings import CLUSTER, DAMAGE, Row, Severity
-from raftcoord.api.answers import DamagePage
+from raftcoord.api.answers import DamagePage, NodeStatus
+from raftcoord.api.problems import START_RESOLVER_ADVICE
 from raftcoord.api.times import format_duration
 from raftcoord.databases.gid import Gid
 from raftcoord.databases.programs import PreparedBranchInfo
@@ -172,12 +173,15 @@ def _check_other_cluster(subject: str, cluster: str, number: int, found: Prepare
 
 
 def check_unfinished(
-    unfinished: Iterable[Mapping[str, Any]] | RaftcoordError, damaged: Collection[tuple[TxId, str]], now_ms: int
+    unfinished: Iterable[Mapping[str, Any]] | RaftcoordError,
+    damaged: Collection[tuple[TxId, str]],
+    now_ms: int,
+    statuses: Collection[NodeStatus] = (),
 ) -> Iterator[Row]:
-    """Yield a warning row for each participant that is late in applying decisions.
+    """Yield a warning row for each participant or database that is late in applying decisions.
 
     ``unfinished`` lists the open decisions, newest first. Branches in ``damaged`` are skipped, because the damage check
-    already reports them.
+    already reports them. The nodes' ``statuses`` show which kind a branch is.
     """
     if isinstance(unfinished, RaftcoordError):
         what = f"cannot check whether a decision waits for a participant: {unfinished}"
@@ -194,15 +198,21 @@ def check_unfinished(
         for branch in decision["outstanding"]:
             if (decision["txid"], branch) not in damaged:
                 waiting.setdefault(str(branch), []).append(decision)
-    for participant, decisions in sorted(waiting.items()):
+    for name, decisions in sorted(waiting.items()):
+        if any(name in (*each["participants"], *each.get("absent", ())) for each in statuses):
+            kind, fix = "participant", f"start {name} and its database"
+        elif any(name in each.get("resources", ()) for each in statuses):
+            kind, fix = "resource", f"check that {name} and its resolver are running"
+        else:
+            kind, fix = "branch", f"if {name} is a participant, start it. If it is a database, {START_RESOLVER_ADVICE}"
         oldest = decisions[-1]
         number = f"{len(decisions)} transactions wait" if len(decisions) > 1 else "1 transaction waits"
         what = (
-            f"{number} for this participant to apply the decision; the oldest is {oldest['txid']}, {oldest['state']} "
+            f"{number} for this {kind} to apply the decision; the oldest is {oldest['txid']}, {oldest['state']} "
             f"{format_duration(now_ms - oldest['at_ms'])} ago"
         )
-        fix = f"start {participant} and its database; for details, run: raftcoord txn why {oldest['txid']}"
-        yield Row(f"participant {participant}", UNFINISHED, Severity.WARNING, what, fix)
+        fix += f"; for details, run: raftcoord txn why {oldest['txid']}"
+        yield Row(f"{kind} {name}", UNFINISHED, Severity.WARNING, what, fix)
 
 
 def check_damages(found: DamagePage | RaftcoordError) -> list[Row]:

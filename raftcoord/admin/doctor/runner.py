@@ -18,7 +18,7 @@ from raftcoord._internal.env import Env
 from raftcoord.admin.doctor import branches, clocks, connections, databases, disks, nodes
 from raftcoord.admin.doctor.databases import DatabaseReport
 from raftcoord.admin.doctor.findings import CLUSTER, DoctorReport, Row, Severity
-from raftcoord.api.answers import DamagePage
+from raftcoord.api.answers import DamagePage, NodeStatus
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.members import save_latest_members
 from raftcoord.config import Config, NodeConfig
@@ -130,7 +130,7 @@ class _CheckRunner:
             rows += await nodes.check_revocations(client, self._config.tls) if answering else []
             rows += clocks.check_horizon(answering, times, self._now_ms(), self._config.retention_ms)
             found = await self._fetch_damages(client) if ids else found
-            rows += await self._check_unfinished(client, found) if ids else []
+            rows += await self._check_unfinished(client, found, list(answering.values())) if ids else []
             reports = await asyncio.gather(*database_tasks)
             states = await self._fetch_states(client, reports, cluster) if ids else states
         named = frozenset(resource.name for resource in self._config.resources)
@@ -146,7 +146,9 @@ class _CheckRunner:
         except RaftcoordError as error:
             return error
 
-    async def _check_unfinished(self, client: AsyncClient, found: DamagePage | RaftcoordError) -> list[Row]:
+    async def _check_unfinished(
+        self, client: AsyncClient, found: DamagePage | RaftcoordError, statuses: list[NodeStatus]
+    ) -> list[Row]:
         """Check for decisions that participants have not applied, skipping the damaged branches in ``found``."""
         now_ms = self._now_ms()
         late = TxId.new(now_ms - int(branches.ACK_OVERDUE_S * 1000))
@@ -157,7 +159,7 @@ class _CheckRunner:
         except RaftcoordError as error:
             return list(branches.check_unfinished(error, (), now_ms))
         damaged = {(each.txid, each.branch) for each in found.shown} if isinstance(found, DamagePage) else ()
-        return list(branches.check_unfinished(answers, damaged, now_ms))
+        return list(branches.check_unfinished(answers, damaged, now_ms, statuses))
 
     async def _fetch_states(
         self, client: AsyncClient, reports: list[DatabaseReport], cluster: str

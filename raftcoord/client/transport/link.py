@@ -14,7 +14,7 @@ from raftcoord import limits
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import leader
 from raftcoord.api.operations import NODE
-from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER
+from raftcoord.api.roster import RESOLVER_DATABASES_KEY, ROSTER, SERVED_DATABASES_KEY
 from raftcoord.client.transport.settings import ClientSettings, NodeAddress
 from raftcoord.core.tables.version import NEWEST, OLDEST
 from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError
@@ -81,6 +81,8 @@ class Link(ABC):
         """The recovery cutoff (admin/backup/), or 0 if the cluster was never recovered. Older txids are rejected."""
         self.version = OLDEST
         """The newest cluster version that the node supports."""
+        self.served: list[str] | None = None
+        """The databases that had a resolver at the handshake, or None if the node is too old to list them."""
         self._clock: tuple[float, int, int] | None = None  # local time (s), node clock (ms), horizon (ms)
         self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
         self._cluster = settings.cluster
@@ -155,6 +157,7 @@ class Link(ABC):
         self.update_clock(hello, now)
         newest = hello.get("newest_version")
         self.version = newest if type(newest) is int else OLDEST
+        self.served = served if isinstance(served := hello.get(SERVED_DATABASES_KEY), list) else None
         self._update_recovery_cutoff(hello)
         if hello["cluster"]:
             self._settings.learned.update(hello.get(ROSTER), self.endpoint.host)

@@ -6,7 +6,7 @@ in the ledger, and an exception says whether anything may have happened (errors.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import replace
 from typing import Any, Final
 
@@ -15,6 +15,7 @@ from raftcoord._internal.abort_reasons import LOST_CODE, infer_cause
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
+from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.client.transport import preflight
 from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
@@ -166,6 +167,17 @@ class RequestExecutor:
         except (Unavailable, ForgottenTxid) as error:
             error.txid = txid
             raise
+
+    async def find_unserved(self, databases: Collection[str], seconds: float) -> list[str]:
+        """Return those of ``databases`` that have no resolver, according to the node in use."""
+        link = self._nodes.in_use
+        if link.ready is None or link.served is None or all(name in link.served for name in databases):
+            return []
+        # A resolver may have started since the handshake.
+        status = await self.ask_node(link, self._nodes.runtime.time() + seconds, operations.NODE)
+        problems = [each for each in find_problems({link.node: status}) if each.kind is ProblemKind.NO_RESOLVER]
+        served = set(status["resources"]).difference(*(each.branches for each in problems))
+        return sorted(set(databases) - served)
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
         """Ask every reachable node to pause commits, so that a reader can take consistent database snapshots.

@@ -63,6 +63,7 @@ from raftcoord.client.txn.calls import BACKGROUND_TIMEOUT_S
 from raftcoord.client.txn.coordinator import ClientCoordinator
 from raftcoord.client.txn.io import BRANCH_ERRORS
 from raftcoord.client.txn.locks import TransactionLocks
+from raftcoord.client.txn.missing_resolver import warn_of_missing_resolver
 from raftcoord.client.txn.rollback_only import Failure
 from raftcoord.client.txn.stages import Stage
 from raftcoord.databases.programs import (
@@ -262,9 +263,16 @@ class CommitProtocol:
         return answers.true
 
     async def _prepare_all(self) -> None:
-        self._tx.services.side_channel.start_heartbeats(self._txid, self._tx.remaining_s())
-        if refused := (await prepare_branches(self._tx, self._writers)).refused:
+        tx = self._tx
+        if not tx.services.settings.has_checked_resolver and self._writers and len(self._list_branches()) > 1:
+            await warn_of_missing_resolver(tx, [each.gid.branch for each in self._writers])
+        tx.services.side_channel.start_heartbeats(self._txid, tx.remaining_s())
+        if refused := (await prepare_branches(tx, self._writers)).refused:
             await self._abort_and_raise(*refused)
+
+    def _list_branches(self) -> tuple[str, ...]:
+        tx = self._tx
+        return (*[each.gid.branch for each in self._writers], *tx.calls.names, *tx.service_calls.prepared_branches)
 
     async def _decide(self) -> Outcome:
         """Propose COMMIT, and return the recorded outcome.
@@ -273,7 +281,7 @@ class CommitProtocol:
         the branches prepared.
         """
         tx = self._tx
-        names = (*[each.gid.branch for each in self._writers], *tx.calls.names, *tx.service_calls.prepared_branches)
+        names = self._list_branches()
         if self._events.transactions_wanted:
             self._events.emit(Deciding(self._txid, Verdict.COMMIT, names))
         try:

@@ -121,10 +121,18 @@ def test_unapplied_decision_is_warning(cluster: LocalCluster, monkeypatch: pytes
     with Client.from_config(cluster.config) as client:
         txid = client.decide(TxId.new(), Verdict.COMMIT, ["bank-b"], timeout=30).txid
         until(lambda: branches.UNFINISHED in checks(cluster.config), "the node that is asked has applied it")
-        row = having(runner.run_checks(cluster.config).rows, "participant bank-b", f"{txid}, COMMITTED")
+        row = having(runner.run_checks(cluster.config).rows, "branch bank-b", f"{txid}, COMMITTED")
+        assert all("start a resolver" in each for each in (row.fix, client.why(txid).about("bank-b")))
         assert (row.verdict, f"raftcoord txn why {txid}" in row.fix) == (Severity.WARNING, True)
         client.complete(txid, timeout=30)
         until(lambda: branches.UNFINISHED not in checks(cluster.config), "it is finished everywhere")
+
+
+def test_unapplied_decision_names_the_kind_of_branch() -> None:
+    decision = {"txid": TxId.new(), "state": "COMMITTED", "at_ms": 0, "outstanding": ["orders", "seats"]}
+    status = {"participants": [], "absent": ["seats"], "resources": ["orders"]}
+    rows = branches.check_unfinished([decision], (), 60_000, [status])
+    assert {row.subject: "resolver" in row.fix for row in rows} == {"resource orders": True, "participant seats": False}
 
 
 def checks(config: Config) -> set[str]:
