@@ -147,17 +147,6 @@ def test_quick_start_runs_as_written(tmp_path: Path) -> None:
         LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()
 
 
-@pytest.mark.slow("it starts a node and a resolver, as a new user does")
-def test_readme_examples_commit_and_charge_once(tmp_path: Path) -> None:
-    report = 'print(len(provider.charges), *bank.execute("SELECT cents FROM account").fetchone())'
-    (tmp_path / "shop.py").write_text(block("python readme") + block("python readme_step") + report)
-    try:
-        for printed in "order 1\norder 2\n1 400\n", "order 1\norder 2\n0 400\n":
-            assert subprocess.check_output([sys.executable, "shop.py"], cwd=tmp_path, text=True) == printed
-    finally:
-        LocalCluster(Config.load(tmp_path / "raftcoord-data")).stop_all()
-
-
 @pytest.mark.skipif(os.getuid() == 0, reason="root may write everywhere")
 def test_error_names_unwritable_directory(tmp_path: Path) -> None:
     tmp_path.chmod(0o500)

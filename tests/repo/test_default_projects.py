@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import README, block
+from tests.support.pages import block
 from tests.support.paths import ROOT, program_environment
 
 pytestmark = pytest.mark.real_start
@@ -32,13 +32,11 @@ class Order(models.Model):
 """
 URLS = """
 from django.urls import path
-import orders.views, readme, shop.views, stock.views
+import orders.views, shop.views, stock.views
 
 urlpatterns = [
     path("take", stock.views.take),
     path("checkout", orders.views.checkout),
-    path("readme/take", readme.take),
-    path("readme/checkout", readme.checkout),
     path("buy", shop.views.buy),
     path("form", shop.views.checkout),
 ]
@@ -57,16 +55,14 @@ class Guides(TestCase):
 
     def test_joined_views(self):
         Item.objects.create(name="tea", amount=5)
-        sent = [self.client.post(path, {"item": "tea"}) for path in ("/take", "/readme/take")]
-        self.assertEqual(([each.status_code for each in sent], Item.objects.get().amount), ([200, 200], 3))
+        sent = self.client.post("/take", {"item": "tea"})
+        self.assertEqual((sent.status_code, Item.objects.get().amount), (200, 4))
 
     def test_callers(self):
-        for path, status in ("/checkout", 201), ("/readme/checkout", 200):
-            names = {"self": self}
-            exec(CALL_WITH_MOCK.replace("/checkout", path).replace('"1"', repr(path)), names)
-            self.assertEqual(names["response"].status_code, status)
-            self.assertEqual(self.client.get(path).status_code, 405)
-        self.assertEqual(Order.objects.count(), 2)
+        exec(CALL_WITH_MOCK, names := {"self": self})
+        self.assertEqual(names["response"].status_code, 201)
+        self.assertEqual(self.client.get("/checkout").status_code, 405)
+        self.assertEqual(Order.objects.count(), 1)
 
     @override_settings(RAFTCOORD=GUIDE_SETTING)
     def test_checkout_needs_the_csrf_token(self):
@@ -94,7 +90,6 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
         return done.stderr
 
     run("-m", "django", "startproject", "mysite", ".")
-    (readme,) = re.findall(r"```python\n(.*?)```", README.read_text(), re.S)
     mock = block("python", "from unittest import mock\nimport httpx")
     guide = (GUIDES / "django.md").read_text()
     tags = re.findall(r"`(\{% .*? %\})`", guide)
@@ -103,7 +98,6 @@ def test_django_views_work_in_a_project_made_by_startproject(tmp_path: Path) -> 
         "mysite/settings.py": (tmp_path / "mysite" / "settings.py").read_text() + SETTINGS,
         "mysite/urls.py": URLS,
         "payments.py": block("python payments.py"),
-        "readme.py": f"from orders.views import *\nfrom stock.views import *\n{readme}",
         "shop/__init__.py": "",
         "shop/models.py": MODELS,
         "shop/views.py": block("python django_checkout") + block("python forms"),

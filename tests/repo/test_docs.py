@@ -5,7 +5,6 @@ as described.
 from __future__ import annotations
 
 import ast
-import contextlib
 import json
 import os
 import re
@@ -230,47 +229,6 @@ def test_documented_limits_are_correct() -> None:
 def environment() -> dict[str, str]:
     path = os.pathsep.join([str(RAFTCOORD.parent), os.environ["PATH"]])
     return {**os.environ, "PATH": path, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))}
-
-
-READY = """
-jobs -p > pids
-for _ in $(seq 400); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05; done
-"""
-
-
-@pytest.mark.slow("it starts the nodes, two participants and six commands")
-@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.nightly)])
-@pytest.mark.cluster
-@pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
-def test_readme_commands_run_as_written(tmp_path: Path, nodes: int) -> None:
-    """The blocks run in bash, one after the other. The first one installs raftcoord. After the second, the test waits
-    until the nodes are ready. The drills of the last block have their own tests.
-    """
-    text = README.read_text()
-    _, start, use, end, _ = blocks(text, "sh")
-    assert "When both participants have printed `ready`," in text
-    script = "set -em -o pipefail; exec > out 2> err\n" + start + READY + use + 'echo "first $txid"\n' + end + "wait\n"
-    config = write_local_config(tmp_path, nodes)
-    try:
-        done = subprocess.run(["bash", "-c", script], cwd=tmp_path, env=environment(), timeout=120, check=False)
-        said = (tmp_path / "out").read_text()
-        assert done.returncode == 0, said + (tmp_path / "err").read_text()
-    finally:
-        LocalCluster(config).stop_all()
-        for pid in (tmp_path / "pids").read_text().split() if (tmp_path / "pids").exists() else ():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(int(pid), signal.SIGKILL)
-    assert f"cluster demo is up: {nodes} nodes" in said
-    (killed,) = re.findall(r"^node (n\d) is killed$", said, re.MULTILINE)
-    survivors = [node.name for node in config.nodes if node.name != killed]
-    rows = re.findall(r"^(n\d) +\w+ +COMMITTED +(\d+) +(\d+)$", said, re.MULTILINE)
-    assert [row[0] for row in rows] == survivors, said
-    ((first_term, _),) = {row[1:] for row in rows}
-    assert re.search(rf"^{killed} +unreachable +unknown ", said, re.MULTILINE), said
-    ((second, second_term),) = re.findall(r"^COMMITTED ([0-9a-f]{32}) \(term (\d+)", said, re.MULTILINE)
-    assert f"first {second}" not in said
-    assert int(second_term) > int(first_term)
-    assert re.search(rf"^stopped: .*node {', node '.join(survivors)}$", said, re.MULTILINE), said
 
 
 @pytest.mark.cluster

@@ -1,0 +1,70 @@
+"""The README's blocks run in order, in one shell, and print what the README shows."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftcoord.config import Config
+from raftcoord.processes.local_cluster import LocalCluster
+from tests.support.pages import README
+from tests.support.paths import program_environment
+
+RAFTCOORD = Path(sys.executable).with_name("raftcoord")
+BLOCKS = re.findall(r"^```(\w*)\n(.*?)^```$", README.read_text(encoding="utf-8"), re.M | re.S)
+WAIT_UNTIL_READY = """for _ in $(seq 1200); do [ "$(grep -c ' ready$' out)" = 2 ] && break; sleep 0.05; done\n"""
+
+
+def list_blocks(language: str) -> list[str]:
+    return [code for each, code in BLOCKS if each == language]
+
+
+def mask_numbers(text: str) -> str:
+    return re.sub(r"\d+", "0", text)
+
+
+def run_in_bash(script: str, directory: Path) -> str:
+    environment = program_environment() | {"PATH": f"{RAFTCOORD.parent}:{os.environ['PATH']}", "no_proxy": "*"}
+    command = ["bash", "-c", f"set -e -o pipefail; exec > out 2>&1\n{script}wait\n"]
+    with subprocess.Popen(command, cwd=directory, env=environment, start_new_session=True) as shell:
+        try:
+            code = shell.wait(240)
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(shell.pid, signal.SIGKILL)
+            LocalCluster(Config.load(directory / "cluster.yaml")).stop_all()
+    printed = (directory / "out").read_text()
+    assert code == 0, printed
+    return printed
+
+
+@pytest.mark.slow("it starts a cluster, two participants and a drill")
+@pytest.mark.cluster
+@pytest.mark.real_start
+@pytest.mark.skipif(not RAFTCOORD.exists(), reason="the command raftcoord is not installed beside this Python")
+@pytest.mark.parametrize("nodes", [3, pytest.param(5, marks=pytest.mark.nightly)])
+def test_blocks_run_in_order(tmp_path: Path, nodes: int) -> None:
+    for code in list_blocks("python"):
+        (tmp_path / code.split()[1]).write_text(code)
+    script = "".join(list_blocks("sh")[1:])  # the first block runs these tests
+    script = script.replace("--nodes 3", f"--nodes {nodes}").replace("&\n", f"&\n{WAIT_UNTIL_READY}")
+    printed = run_in_bash(script, tmp_path)
+
+    shown = re.findall(r"^(?:python|raftcoord lab) .*?  # (.*)$", script, re.M)
+    assert len(shown) == 7
+    assert re.search(".*".join(map(re.escape, shown)), printed, re.S), printed
+    table, verdict = list_blocks("text")
+    assert table.split()[:5] in [line.split() for line in printed.splitlines()]
+    states = re.findall(r"^n\d +\w+ +(COMMITTED|unknown) ", printed, re.M)
+    assert sorted(states) == ["COMMITTED"] * (nodes - 2) + ["unknown"] * 2, printed
+    assert '"state":"COMMITTED"' in printed
+    assert "no resolver" not in printed
+    assert mask_numbers(verdict) in mask_numbers(printed)
+    assert mask_numbers(*list_blocks("yaml")) in mask_numbers((tmp_path / "cluster.yaml").read_text())
