@@ -29,12 +29,14 @@ def add(connection: Any, name: str, amount: int) -> None:
 
 
 def test_run_retries_after_deadlock(client: Client, bank_of_a_server: Bank) -> None:
-    both_hold_one = threading.Barrier(2)
+    both_hold_one, one_committed = threading.Barrier(2), threading.Event()
     attempts = []
 
     def pay(payer: str, receiver: str) -> None:
         def work(tx: Any) -> None:
             attempts.append(payer)
+            if attempts.count(payer) > 1:  # otherwise the retry may lock its row first, and cause a second deadlock
+                assert one_committed.wait(30)
             connection = tx.borrow(closing(bank_of_a_server.connect()), "bank")
             add(connection, payer, -10)
             if attempts.count(payer) == 1:
@@ -42,6 +44,7 @@ def test_run_retries_after_deadlock(client: Client, bank_of_a_server: Bank) -> N
             add(connection, receiver, 10)
 
         client.run(work)
+        one_committed.set()
 
     with ThreadPoolExecutor() as pool:
         for paid in [pool.submit(pay, "alice", "bob"), pool.submit(pay, "bob", "alice")]:

@@ -122,17 +122,17 @@ def test_reading_cluster_id_creates_no_files(clusters: tuple[LocalCluster, Local
 @pytest.mark.slow("it starts three nodes")
 @pytest.mark.parametrize("is_async", [False, True])
 def test_client_rejects_ambiguous_cluster_addresses(
-    clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path, is_async: bool
+    clusters: tuple[LocalCluster, LocalCluster], tmp_path: Path, is_async: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def ask(addresses: list[str]) -> str:
+    async def ask(addresses: list[str], timeout: float) -> str:
         async with AsyncClient.from_addresses(addresses) as client:
-            return await client.cluster_id(timeout=2)
+            return await client.cluster_id(timeout=timeout)
 
-    def chosen(*addresses: str) -> str:
+    def chosen(*addresses: str, timeout: float = 2) -> str:
         if is_async:
-            return asyncio.run(ask(list(addresses)))
+            return asyncio.run(ask(list(addresses), timeout))
         with Client.from_addresses(addresses) as client:
-            return client.cluster_id(timeout=2)
+            return client.cluster_id(timeout=timeout)
 
     stray = str(clusters[1].config.nodes[0].client)
     cluster = LocalCluster(write_local_config(tmp_path))
@@ -140,9 +140,13 @@ def test_client_rejects_ambiguous_cluster_addresses(
     try:
         one, two, _ = (str(node.client) for node in cluster.config.nodes)
         [ours] = {until(partial(chosen, each)) for each in (one, two)}
-        assert {chosen(stray, one, two) for _ in range(20)} == {ours}
-        with pytest.raises(Unavailable, match=f"different clusters.*{ours}"):
-            chosen(stray, one)
+        with monkeypatch.context() as patch:
+            # The client ignores an address that responds after this time, as a node on a busy machine may.
+            for module in ("nodes", "async_link", "blocking_link"):
+                patch.setattr(f"raftcoord.client.transport.{module}.CONNECT_S_MAX", 30)
+            assert {chosen(stray, one, two, timeout=60) for _ in range(20)} == {ours}
+            with pytest.raises(Unavailable, match=f"different clusters.*{ours}"):
+                chosen(stray, one, timeout=10)  # it waits for the nodes for half of this time
         cluster.pause("n1")
         cluster.pause("n2")
         with pytest.raises(Unavailable):

@@ -6,6 +6,7 @@ import asyncio
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
 from typing import Any
 
 import pytest
@@ -29,6 +30,7 @@ from raftcoord.client.transport.failover import Call
 from raftcoord.node.http.as_json import build_request
 from raftcoord.participants.interface import Commit
 from raftcoord.testing import OneNodeCluster
+from raftcoord.types import AbortCause
 from tests.client.gated_bank import GatedBank
 from tests.support.until import until
 
@@ -113,27 +115,37 @@ def test_self_deadlock_is_detected_immediately(client: Client, shared: bool) -> 
             pass
 
 
-def test_deadlock_between_lock_and_submit_is_detected(client: Client) -> None:
-    """One thread holds a and submits with lock b. The other holds b and waits for a."""
-    both = threading.Barrier(2)
+@pytest.mark.parametrize("victim", ["submit", "lock"])
+def test_deadlock_between_lock_and_submit_is_detected(client: Client, victim: str) -> None:
+    """One thread holds a and submits with lock b. The other holds b and waits for a. The later one is the victim."""
+    first_holds, both = threading.Event(), threading.Barrier(2, timeout=60)
 
-    def submits() -> str:
-        with client.lock("a"):
+    @contextmanager
+    def holding(name: str, *, is_victim: bool) -> Iterator[None]:
+        if is_victim:
+            assert first_holds.wait(60)
+        with client.lock(name):
+            first_holds.set()
             both.wait()
-            return client.submit({"bank": ADD}, locks=["b"], timeout=60).reason
+            yield
 
-    def locks() -> str:
-        with client.lock("b"):
-            both.wait()
-            try:
-                with client.lock("a", timeout=60):
-                    return ""
-            except Deadlock as error:
-                return str(error)
+    def submits() -> Outcome:
+        with holding("a", is_victim=victim == "submit"):
+            return client.submit({"bank": ADD}, locks=["b"], timeout=60)
+
+    def locks() -> None:
+        with holding("b", is_victim=victim == "lock"), client.lock("a", timeout=60):
+            pass
 
     with ThreadPoolExecutor(2) as pool:
-        told = [pool.submit(work) for work in (submits, locks)]
-        assert sorted("deadlock detected" in each.result() for each in told) == [False, True]
+        submitted, locked = pool.submit(submits), pool.submit(locks)
+    if victim == "submit":
+        assert submitted.result().cause is AbortCause.DEADLOCK
+        locked.result()
+    else:
+        assert submitted.result().committed
+        with pytest.raises(Deadlock, match="deadlock detected"):
+            locked.result()
 
 
 def test_absent_participant_does_not_retain_lock(client: Client) -> None:
