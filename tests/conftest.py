@@ -1,7 +1,7 @@
 """Settings and fixtures for the tests in every directory.
 
 A test that needs a missing database server is skipped. One line at the end of the run names each kind of test that
-did not run.
+did not run. The default run of the quick part names only a missing PostgreSQL.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.releases import sources
 from tests.support.paths import ROOT
 from tests.support.servers import SharedServers, initialized_once
 
-pytest_plugins = [f"tests.support.{name}" for name in ("effort", "fork_server", "markers", "resume", "shards")]
+pytest_plugins = [f"tests.support.{name}" for name in ("parts", "effort", "fork_server", "markers", "resume", "shards")]
 
 NOT_TESTED = "NOT TESTED: "
 LEFT_OUT = pytest.StashKey[set[str]]()
@@ -145,12 +145,17 @@ def pytest_testnodedown(node: Any) -> None:
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """Print one line before the summary for each kind of test that did not run."""
     config = terminalreporter.config
-    if (left_out := len(config.stash.get(LEFT_OUT, ()))) and not config.option.keyword:
+    parts = config.pluginmanager.get_plugin("tests.support.parts")  # pytest must be the first to import a plugin
+    is_quick, is_brief = parts.get_part(config) == "quick", parts.is_brief(config)
+    if (left_out := len(config.stash.get(LEFT_OUT, ()))) and not config.option.keyword and not is_quick:
         terminalreporter.write_line(f"{NOT_TESTED}nightly tests ({left_out}). scripts/nightly runs them", yellow=True)
     reasons = [str(report.longrepr[2]) for report in terminalreporter.stats.get("skipped", ())]
     found = [reason.removeprefix("Skipped: ") for reason in reasons]
-    for line in sorted({line for line in found if line.startswith(NOT_TESTED)}):
+    prefix = f"{NOT_TESTED}PostgreSQL:" if is_brief else NOT_TESTED
+    for line in sorted({line for line in found if line.startswith(prefix)}):
         terminalreporter.write_line(line, yellow=True)
+    if is_quick:
+        terminalreporter.write_line("These were the quick tests. scripts/test --all also runs the rest, as CI does.")
 
 
 @pytest.fixture(autouse=True)

@@ -169,11 +169,11 @@ class Night:
         self.check("drills", RAFTCOORD, "drill", "run", name, *options, "--seed", str(seed))
 
     def tests_with(self, versions: str, *options: str) -> None:
-        """Run the default tests in the environment that ``scripts/versions`` makes for ``versions``."""
+        """Run both parts of the tests in the environment that ``scripts/versions`` makes for ``versions``."""
         command = ("scripts/versions", versions)
         code = self.call(*command, RAFTCOORD_VENV=sys.prefix).code
         if code == 0:
-            self.tests("tests", *options, python=str(Path(sys.prefix, versions, "bin", "python")))
+            self.tests("tests", "-m", "not nightly", *options, python=str(Path(sys.prefix, versions, "bin", "python")))
         elif code != 3:  # 3: there is no such Python, and the script has printed NOT TESTED
             self.failed.append(shown(command))
 
@@ -339,8 +339,8 @@ PARTS: Final[dict[str, tuple[Callable[[Night], None], int]]] = {
     "fuzzing": (fuzzing, 45),
     "tests": (tests, 45),
     "previous": (previous, 10),
-    "lowest": (lowest, 12),
-    "newest": (newest, 12),
+    "lowest": (lowest, 20),
+    "newest": (newest, 20),
     "cases": (cases, 120),
 }
 """Each with its usual time on two cores (min)."""

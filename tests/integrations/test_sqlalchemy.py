@@ -181,6 +181,7 @@ def test_native_two_phase_transactions_still_work(shop: Shop, engines: Any) -> N
     assert shop.rows() == (1, 1)
 
 
+@pytest.mark.part("rest")  # needs MariaDB
 def test_first_docs_example_runs(
     request: pytest.FixtureRequest, config: Config, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -21,6 +21,7 @@ HOSTILE = "<img src=x onerror=document.title='taken'><b id=taken>the account is 
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="the dashboard is tested in Chromium, and there is none here")
+@pytest.mark.part("rest")  # needs Chromium
 async def test_dashboard_shows_problems_and_escapes_text() -> None:
     async with served_over_http() as world:
         txid = str(new_txid())

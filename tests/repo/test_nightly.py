@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import sys
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import yaml
@@ -93,6 +94,13 @@ def test_each_failed_test_prints_rerun_command(tmp_path: Path) -> None:
     (again,) = night.failed
     assert " -m pytest -m '' '" in again
     assert again.endswith("/test_it.py::test_it[a b]'")
+
+
+@pytest.mark.parametrize("versions", ["lowest", "newest"])
+def test_other_versions_run_both_parts(monkeypatch: pytest.MonkeyPatch, tmp_path: Path, versions: str) -> None:
+    monkeypatch.setattr(Night, "call", call := Mock(return_value=Mock(code=0, lines=[])))
+    nightly.PARTS[versions][0](Night(1.0, None, tmp_path))
+    assert "-m not nightly" in " ".join(call.call_args.args)
 
 
 def test_workflow_schedules_every_part_and_tests_oldest_and_newest_python() -> None:

@@ -79,7 +79,7 @@ def test_forked_child_releases_parent_sockets(shop: Shop) -> None:
 
 
 @pytest.fixture(scope="module")
-def second_server() -> Iterator[DatabaseServer]:
+def second_mariadb() -> Iterator[DatabaseServer]:
     server = DatabaseServer("mariadb", settings=BINLOG_SETTINGS)
     try:
         server.start()
@@ -89,8 +89,8 @@ def second_server() -> Iterator[DatabaseServer]:
 
 
 @pytest.fixture
-def old(second_server: DatabaseServer) -> Iterator[MariaDbBank]:
-    with closing(MariaDbBank(second_server)) as bank:
+def old(second_mariadb: DatabaseServer) -> Iterator[MariaDbBank]:
+    with closing(MariaDbBank(second_mariadb)) as bank:
         yield bank
         bank.sql("SET GLOBAL read_only = 0, binlog_format = 'MIXED'")
 

@@ -19,6 +19,7 @@ from typing import Any, Final
 
 import pytest
 
+from tests.support.parts import is_brief
 from tests.support.until import Stopwatch, stalled_s
 
 NIGHTLY: Final = {"RAFTCOORD_TESTS_END", "RAFTCOORD_FUZZ"}
@@ -83,6 +84,8 @@ def pytest_runtest_call(item: pytest.Item) -> Iterator[Any]:
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
     """List the slow tests that have no marker."""
+    if is_brief(terminalreporter.config):
+        return
     passed = terminalreporter.stats.get("passed", ())
     slow = [(value, report.nodeid) for report in passed for key, value in report.user_properties if key == "slow_s"]
     for took_s, name in sorted(slow, reverse=True):

@@ -2,7 +2,8 @@
 
 Otherwise every worker imports all test modules before it runs a part of them. The files are divided so that the workers
 end at about the same time, by the durations in tests/durations.txt. A file that is not listed counts as one second.
-``RAFTCOORD_WRITE_DURATIONS=1 scripts/test`` rewrites that list.
+The list has one column for the quick part and one for the rest. With ``RAFTCOORD_WRITE_DURATIONS=1``, a run of a part
+rewrites its column.
 
 The real durations depend on which servers are installed. Some files are therefore spare: all workers collect them, and
 each is run by the first worker that reaches it after its own files.
@@ -19,6 +20,7 @@ from typing import Any, Final
 
 import pytest
 
+from tests.support.parts import PARTS, get_part
 from tests.support.paths import ROOT
 
 DURATIONS: Final = ROOT / "tests" / "durations.txt"
@@ -29,6 +31,12 @@ _GROUP: Final = re.compile(r'mark\.(cluster\b|xdist_group\("\w+"\))')
 _OTHERS_KEY: Final = pytest.StashKey[frozenset[Path]]()
 _SPARE_KEY: Final = pytest.StashKey[list[Path]]()
 _CLAIMED_KEY: Final = pytest.StashKey[dict[Path, bool]]()
+
+
+def read_durations(part: str | None) -> dict[str, float]:
+    """Return the seconds that each listed file takes in one part, or in both."""
+    rows = map(str.split, DURATIONS.read_text().splitlines())
+    return {name: float(values[PARTS.index(part)]) if part else sum(map(float, values)) for name, *values in rows}
 
 
 def find_spare(texts: Mapping[str, str], seconds: Mapping[str, float]) -> list[str]:
@@ -61,7 +69,7 @@ def pytest_configure(config: pytest.Config) -> None:
     worker = getattr(config, "workerinput", {})
     if worker.get("is_shard"):
         texts = {str(path.relative_to(ROOT)): path.read_text("utf-8") for path in (ROOT / "tests").rglob("test_*.py")}
-        seconds = {name: float(value) for name, value in map(str.split, DURATIONS.read_text().splitlines())}
+        seconds = read_durations(get_part(config))
         spare = find_spare(texts, seconds)
         config.stash[_SPARE_KEY], config.stash[_CLAIMED_KEY] = [ROOT / name for name in spare], {}
         texts = {name: text for name, text in texts.items() if name not in spare}
@@ -123,10 +131,12 @@ def pytest_sessionstart(session: pytest.Session) -> None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    if os.environ.get("RAFTCOORD_WRITE_DURATIONS") == "1" and not hasattr(terminalreporter.config, "workerinput"):
+    config = terminalreporter.config
+    if os.environ.get("RAFTCOORD_WRITE_DURATIONS") == "1" and get_part(config) and not hasattr(config, "workerinput"):
         seconds: Counter[str] = Counter()
         for report in (*terminalreporter.stats.get("passed", ()), *terminalreporter.stats.get("", ())):
             if report.when != "teardown":  # a worker's last one waits for the other workers
                 seconds[report.fspath] += report.duration
-        listed = sorted(name for name, value in seconds.items() if value >= LISTED_S_MIN)
-        DURATIONS.write_text("".join(f"{name} {seconds[name]:.0f}\n" for name in listed))
+        quick, rest = (seconds if part == get_part(config) else Counter(read_durations(part)) for part in PARTS)
+        listed = sorted(name for name in quick | rest if quick[name] + rest[name] >= LISTED_S_MIN)
+        DURATIONS.write_text("".join(f"{name} {quick[name]:.0f} {rest[name]:.0f}\n" for name in listed))

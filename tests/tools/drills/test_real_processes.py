@@ -42,6 +42,7 @@ def running(directory_pids: list[int]) -> list[int]:
 
 @pytest.mark.cluster
 @pytest.mark.slow("a leader is elected, killed under load and replaced")
+@pytest.mark.part("quick")  # every run tests one real failover
 def test_kill_leader_drill_passes_and_cleans_up(temp: Path) -> None:
     started: list[int] = []
     events: list[Event] = []

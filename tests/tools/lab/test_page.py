@@ -15,6 +15,7 @@ from tests.support.browser import CHROMIUM, browser  # tests/support/browser.py
 
 
 @pytest.mark.skipif(CHROMIUM is None, reason="Chromium is not installed")
+@pytest.mark.part("rest")  # needs Chromium
 def test_report_tables_are_not_clipped(tmp_path: Path) -> None:
     held_up_s = [2.5] * 1_000 + [math.inf] * 50
     records = {name: ProtocolStats(name, held_up_s=held_up_s) for name in PROTOCOLS}

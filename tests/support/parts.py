@@ -1,0 +1,123 @@
+"""``--part quick`` and ``--part rest`` divide the default tests in two.
+
+The quick part tests each package by itself, on SQLite and PostgreSQL. The rest is every test for which ``is_quick``
+returns False, so each test is in exactly one part. The division does not depend on which servers are installed.
+
+A run that selects no tests runs the quick part. A path or an option such as ``-k`` selects from both parts.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+from typing import Any, Final
+
+import pytest
+
+from tests.support.paths import ROOT
+
+PARTS: Final = ("quick", "rest")
+_PACKAGE_ALIASES: Final = ("cli", "internal", "no_nodes", "services")
+"""Folders that test a package of another name."""
+_COSTLY_MARKERS: Final = ("slow", "cluster", "real_start")
+_OPTIONAL_SERVER: Final = re.compile("maria|mysql|asyncmy|redis|valkey|mongo|nats|kafka|rabbit|pooler", re.IGNORECASE)
+"""Matches the id of a test that needs an optional server, or the name of one of its fixtures."""
+_SELECTING_OPTIONS: Final = ("keyword", "ignore", "ignore_glob", "deselect", "lf")
+
+
+def is_quick(item: pytest.Item) -> bool:
+    """Return whether a test belongs to the quick part."""
+    if not _is_package_folder(item.path.parent, item.config):
+        return False
+    if marker := item.get_closest_marker("part"):
+        if len(marker.args) != 1 or marker.args[0] not in PARTS:
+            raise pytest.UsageError(f"{item.nodeid}: part must be 'quick' or 'rest', got {marker.args}")
+        return marker.args == ("quick",)
+    names = (item.nodeid, *getattr(item, "fixturenames", ()))
+    return not any(map(item.get_closest_marker, _COSTLY_MARKERS)) and not _OPTIONAL_SERVER.search(" ".join(names))
+
+
+def _is_package_folder(folder: Path, config: pytest.Config) -> bool:
+    """Return whether a folder tests one package. ``tests`` itself has the tests of the root package."""
+    tests = config.rootpath / "tests"
+    if tests not in folder.parents:
+        return True
+    name = folder.relative_to(tests).parts[0]
+    return name in _PACKAGE_ALIASES or (ROOT / "raftcoord" / name / "__init__.py").exists()
+
+
+def get_part(config: pytest.Config) -> str | None:
+    """Return the part that this run is limited to, if any."""
+    return getattr(config.option, "part", None)
+
+
+def is_brief(config: pytest.Config) -> bool:
+    """Return whether the summary omits slow tests and missing optional programs, which do not concern a first run."""
+    is_default = get_part(config) == "quick" and not _has_option(config, "--part")
+    return is_default and os.environ.get("RAFTCOORD_INSTALL_SERVERS") != "1"
+
+
+def _has_option(config: pytest.Config, *names: str) -> bool:
+    """Return whether the user gave one of these options. ``config.option`` also has those from pyproject.toml."""
+    given = (*config.invocation_params.args, *os.environ.get("PYTEST_ADDOPTS", "").split())
+    return any(str(argument).startswith(names) for argument in given)
+
+
+def _selects_tests(config: pytest.Config) -> bool:
+    return (
+        config.args_source is not pytest.Config.ArgsSource.TESTPATHS
+        or any(config.getoption(name, None) for name in _SELECTING_OPTIONS)
+        or config.option.markexpr != "not nightly"
+        or _has_option(config, "-m")
+    )
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--part", choices=PARTS, help="run one part of the tests (default: quick, if none are selected)")
+
+
+@pytest.hookimpl(tryfirst=True)  # before pytest-xdist reads its options
+def pytest_cmdline_main(config: pytest.Config) -> None:
+    """Choose the part, and run a whole part with several workers."""
+    option = config.option
+    if hasattr(config, "workerinput"):
+        option.part = config.workerinput["part"]
+    elif not _selects_tests(config):
+        option.part = option.part or "quick"
+        if not _has_option(config, "-n", "--numprocesses") and option.capture != "no":
+            option.numprocesses = "auto"
+        if not _has_option(config, "--dist"):
+            option.dist = "each"  # see shards.py
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers() -> int:
+    """Use two more workers than there are cores, because many tests wait."""
+    return (os.cpu_count() or 1) + 2
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node: Any) -> None:
+    node.workerinput["part"] = get_part(node.config)
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line("markers", "part(name): puts a test of a package's folder into the part 'quick' or 'rest'")
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Save the time to import the folders that have no quick tests."""
+    if get_part(config) == "quick" and collection_path.is_dir() and not _is_package_folder(collection_path, config):
+        return True
+    return None
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if part := get_part(config):
+        selected: list[pytest.Item] = []
+        others: list[pytest.Item] = []
+        for item in items:
+            (selected if is_quick(item) == (part == "quick") else others).append(item)
+        items[:] = selected
+        config.hook.pytest_deselected(items=others)
