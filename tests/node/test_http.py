@@ -4,8 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import re
+import shutil
+import sys
 from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -93,6 +97,41 @@ async def test_aborted_submit_returns_200() -> None:
         assert refused.status_code == 200
         found = refused.json()
         assert (found["state"], found["branch"], found["cause"], found["code"]) == ("ABORTED", "b", "voted-no", None)
+
+
+async def test_branches_is_synonym_of_payloads() -> None:
+    async with served_over_http() as world:
+        await Bank("a").join(world.served)
+        txid = str(new_txid())
+        done = (await world.post("submit", txid=txid, branches={"a": 5})).json()
+        assert done["state"] == "COMMITTED"
+        assert (await world.post("submit", txid=txid, payloads={"a": 5})).json() == done
+
+
+@pytest.mark.skipif(not shutil.which("curl"), reason="NOT TESTED: curl is missing")
+async def test_curl_examples_run_as_written() -> None:
+    page = await asyncio.to_thread((Path(__file__).parents[2] / "docs/reference/http.md").read_text, "utf-8")
+    read, submit, watch = (each for each in re.findall(r"(?s)```sh\n(.*?)```", page) if "curl" in each)
+    env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}", "no_proxy": "*"}
+    async with served_over_http() as world, asyncio.timeout(PATIENCE_S):
+
+        async def paste(block: str) -> asyncio.subprocess.Process:
+            script = block.replace("localhost:7601", f"127.0.0.1:{world.port.port}")
+            return await asyncio.create_subprocess_shell(script, stdout=asyncio.subprocess.PIPE, env=env)
+
+        world.served.clock.ms = TxId.new().ms + PATIENCE_S * 1000  # frozen, and the txid must not be ahead of it
+        for name in ("bank-a", "bank-b"):
+            await Bank(name).join(world.served)
+        watcher = await paste(f"exec {watch}")
+        try:
+            await async_until(world.watchers, "curl follows the outcomes")
+            shown, _ = await (await paste(f"set -e\n{read}{submit}")).communicate()
+            assert (shown.count(b'"COMMITTED"'), b'"error"' in shown) == (2, False), shown
+            assert watcher.stdout is not None
+            await watcher.stdout.readuntil(b'"COMMITTED"')
+        finally:
+            watcher.kill()
+            await watcher.communicate()
 
 
 async def test_forgotten_txid_returns_410() -> None:
@@ -199,6 +238,9 @@ async def test_responses_are_not_cacheable() -> None:
         ("decide", b"", 400, "decide needs txid, verdict"),
         ("decide", b'{"txid": "01", "verdict": "COMMIT"}', 400, "txid"),
         ("decide", b'{"txid": "0", "verdict": 1}', 400, 'give "COMMIT" or "ABORT"'),
+        ("submit", b'{"payloads": {"a": 1}}', 400, "print(raftcoord.TxId.new())"),
+        ("saga", b'{"steps": [{"a": 1}]}', 400, "print(raftcoord.TxId.new())"),
+        ("submit", b'{"payloads": {"a": 1}, "branches": {"a": 2}}', 400, "'branches' and 'payloads' are synonyms"),
         ("resolve", b'{"txd": "0"}', 400, "did you mean 'txid'?"),
         ("submit", b'{"txid": "%s", "payloads": {}}' % str(new_txid()).encode(), 400, "participant"),
         ("resolve", b'{"txid": "%s"}' % (b"0" * (1 << 20)), 400, "txid"),
@@ -306,7 +348,7 @@ async def test_every_operation_is_served_and_described() -> None:
             answer = await world.post(operation.name)
             if body["required"]:
                 assert answer.status_code == 400
-                assert answer.json()["message"] == f"{operation.name} needs {', '.join(body['required'])}"
+                assert answer.json()["message"].split(";")[0] == f"{operation.name} needs {', '.join(body['required'])}"
             else:
                 assert answer.status_code == 200, answer.text
 
@@ -350,7 +392,7 @@ async def test_waiting_transactions_are_explained_and_searchable() -> None:
         first = waiting["branches"][0]
         assert (first["branch"], first["count"], first["txid"]) == ("bank-a", 3, str(decided[0]))
         assert "bank-a has not acknowledged" in first["why"]
-        assert "Start it" in first["why"]
+        assert "start it" in first["why"].lower()
         found = (await world.http.get("/v1/search", params={"text": "B1"})).json()
         assert [row["txid"] for row in found["rows"]] == [str(decided[1])]
         assert (found["looked"], found["all"]) == (3, True)

@@ -24,6 +24,10 @@ TIMEOUT_MS: Final = 10_000
 _INTEGER_TYPES: Final = (int, int | None)
 """The types of parameters that are whole numbers."""
 
+_NEW_TXID_ADVICE: Final = (
+    "; a txid is a new UUIDv7, which you can generate with: python -c 'import raftcoord; print(raftcoord.TxId.new())'"
+)
+
 _hints_of: Final[Callable[[Any], Mapping[str, Any]]] = cache(get_type_hints)
 
 _HTTP_DEFAULTS: Final[dict[type, dict[str, Any]]] = {
@@ -119,6 +123,10 @@ def _parse_int(name: str, text: str) -> int:
 def build_request(operation: Operation[Any, Any], arguments: Mapping[str, Any]) -> Any:
     """Create the request from its parameters. Raises LocalProtocolError if they are not valid."""
     names = operation.names
+    if operation.request is operations.SubmitRequest and "branches" in arguments:  # the command line's name
+        if "payloads" in arguments:
+            raise LocalProtocolError("'branches' and 'payloads' are synonyms; remove one")
+        arguments = {"payloads" if name == "branches" else name: value for name, value in arguments.items()}
     for name in arguments:
         if name not in names:
             takes = f"it takes {', '.join(names)}" if names else "it takes none"
@@ -128,7 +136,8 @@ def build_request(operation: Operation[Any, Any], arguments: Mapping[str, Any]) 
     defaults = operation.request._field_defaults
     values = {**_HTTP_DEFAULTS.get(operation.request, {}), **arguments}
     if missing := [name for name in names if name not in values and name not in defaults]:
-        raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}")
+        needs_new_txid = "txid" in missing and operation.request in (operations.SubmitRequest, operations.SagaRequest)
+        raise LocalProtocolError(f"{operation.name} needs {', '.join(missing)}{_NEW_TXID_ADVICE * needs_new_txid}")
     hints = _hints_of(operation.request)
     values |= {name: _coerce_integers(value, hints[name]) for name, value in arguments.items()}
     count = max((names.index(name) + 1 for name in values), default=0)  # the parameters after these have defaults
