@@ -131,6 +131,11 @@ def run(
         StorageError: The participant's storage failed.
     """
     check_parameters(on_ready, ["line"])
+    if asyncio._get_running_loop() is not None:
+        raise RuntimeError(
+            f"participant {name} was not started, because this thread already runs an event loop. In a notebook or an "
+            "async program, call raftcoord.participants.serve.serve_in_thread(participant, name, config) instead"
+        )
     _run_with_restarts(participant, name, _resolve_clusters(name, config), on_ready, metrics)
 
 

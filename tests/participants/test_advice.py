@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import re
 import shutil
 import sqlite3
@@ -14,11 +15,13 @@ import pytest
 
 from raftcoord import ConfigError, State, StorageError, TxId, VoteKind, testing
 from raftcoord.errors import CorruptionError
+from raftcoord.participants import serve as serving
 from raftcoord.participants.clusters import ClusterPart
 from raftcoord.participants.database import DatabaseParticipant
 from raftcoord.participants.interface import WrongCluster
 from raftcoord.participants.serve import serve_in_thread
 from raftcoord.participants.sqlite import SqliteParticipant
+from raftcoord.processes.local_cluster import write_local_config
 from tests.support.until import until
 
 EAST, WEST, NORTH = "00000000000000aa", "00000000000000bb", "00000000000000cc"
@@ -214,3 +217,12 @@ def test_mistaken_replace_or_forget_keeps_former_state_usable(tmp_path: Path, co
             replace()
         until(lambda: client.submit({"bank": add("alice", 1)}, wait="completed").committed)
     assert sql(path, "SELECT amount FROM accounts") == [(126,)]
+
+
+def test_serve_in_running_loop_suggests_thread(tmp_path: Path) -> None:
+    async def cell() -> None:
+        serving.serve(lambda: SqliteParticipant(tmp_path / "a.db"), "bank", write_local_config(tmp_path))
+
+    with pytest.raises(RuntimeError, match="serve_in_thread"):
+        asyncio.run(cell())
+    assert not (tmp_path / "a.db").exists()
