@@ -34,18 +34,17 @@ _SECTIONS: Final = {
         "doctor": "doctor",
         "node": "node",
         "certs": "certs",
-        "found": "node",
         "backup": "backup",
         "restore": "backup",
         "recover": "backup",
         "upgrade": "node",
         "audit-log": "doctor",
     },
-    "Test and measure": {"drill": "drill", "report": "drill", "bench": "bench"},
+    "Test failures": {"drill": "drill", "lab": "lab"},
 }
 """Each command's module, grouped and ordered as in the help."""
-_RARE_COMMANDS: Final = {"horizon": "doctor", "sim": "sim", "lab": "lab"}
-"""Commands that the help lists only by name, because they serve clock repair and raftcoord development."""
+_RARE_COMMANDS: Final = {"bench": "bench", "report": "drill", "sim": "sim", "found": "node", "horizon": "doctor"}
+"""Commands that the help lists only by name, because few users need them."""
 _COMMANDS: Final = {
     name: module for section in (*_SECTIONS.values(), _RARE_COMMANDS) for name, module in section.items()
 }

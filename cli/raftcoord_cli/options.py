@@ -52,7 +52,10 @@ _COMMANDS_WITHOUT_NODES: Final = (
 )
 """The commands and groups that work with the cluster URL "none"."""
 
-_COMMAND_HINTS: Final = {"restart": "; use 'node stop', and then 'node start'"}
+_COMMAND_HINTS: Final = {
+    **dict.fromkeys(("restart", "node restart"), "; use 'node stop', and then 'node start'"),
+    **dict.fromkeys(("node ls", "node list", "node status"), "; 'raftcoord status' lists the nodes"),
+}
 """Hints for commands that users expect from other tools, where the closest match would do something else."""
 
 
@@ -426,11 +429,14 @@ class CommandGroup(click.Group):
     ) -> tuple[str | None, click.Command | None, list[str]]:
         """Resolve the command in ``args``, suggesting alternatives if it is unknown."""
         name = args[0]
+        if name == "help" and not ctx.resilient_parsing:
+            _show_help(ctx, args[1:])
         if not ctx.resilient_parsing and not name.startswith("-") and self.get_command(ctx, name) is None:
             from raftcoord.errors import did_you_mean
 
             known = self.list_commands(ctx)
-            nearest = _COMMAND_HINTS.get(name) or self._suggest_subcommand(ctx, name) or did_you_mean(name, known)
+            hint = _COMMAND_HINTS.get(" ".join([*_command_names(ctx), name]))
+            nearest = hint or self._suggest_subcommand(ctx, name) or did_you_mean(name, known)
             nearest = nearest or f"; there are {', '.join(known)}"
             raise click.UsageError(f"there is no command {name!r}{nearest}", ctx)
         found, command, rest = super().resolve_command(ctx, args)
@@ -464,6 +470,19 @@ class CommandGroup(click.Group):
         ]
         *others, last = [repr(f"{group} {name}") for group in groups] or [""]
         return f"; did you mean {', '.join(others)}{' or ' if others else ''}{last}?" if last else ""
+
+
+def _show_help(ctx: click.Context, names: list[str]) -> None:
+    """Print the help of the command that ``names`` begins with, and exit."""
+    # Appending --help would run the command if its arguments contain "--".
+    for name in names:
+        if name.startswith("-") or not isinstance(ctx.command, click.Group):
+            break
+        _, command, _ = ctx.command.resolve_command(ctx, [name])
+        assert command is not None
+        ctx = click.Context(command, ctx, name, **command.context_settings)
+    click.echo(ctx.get_help())
+    ctx.exit()
 
 
 def _check_repeated_options(command: click.Command, name: str, args: list[str], parent: click.Context) -> None:

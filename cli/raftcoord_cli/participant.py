@@ -243,7 +243,7 @@ def _table(rows: list[ParticipantRow]) -> PrintedTable | str:
     table = PrintedTable(
         [
             Column("name"),
-            Column("state"),
+            Column("identity"),
             Column("since", drop=3),
             Column("bound by", drop=4, wrap=True),
             Column("connected", drop=2),

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import sys
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final, Self
@@ -99,6 +100,15 @@ def make_loading_reporter(output: Output) -> Callable[[str, str], None]:
     return print_progress
 
 
+def _wrap(text: str) -> str:
+    """Wrap long lines between words, with a hanging indent. Lines in a file or pipe stay whole, for grep."""
+    if not sys.stdout.isatty():
+        return text
+    width = shutil.get_terminal_size().columns
+    wrapper = textwrap.TextWrapper(width, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False)
+    return "\n".join(map(wrapper.fill, text.split("\n")))
+
+
 def verdict_text(held: bool, verdict: str) -> str:
     """Colour the verdict green or red."""
     return click.style(verdict, fg="green" if held else "red", bold=True)
@@ -143,16 +153,16 @@ def show_report(report: DrillReport, output: Output) -> int:
         return _report_exit_code(report)
     if more.get("rows"):
         output.print_result({}, lambda: _crash_matrix_table(more["rows"]))
-    untested = [click.style(f"not tested: {each}", fg="yellow") for each in more.get("not_tested", ())]
+    untested = [click.style(_wrap(f"not tested: {each}"), fg="yellow") for each in more.get("not_tested", ())]
     parts = [
         *(
             _format_report_sections(report)
             if "did" not in more
-            else [_format_section("Actions", more["did"]), format_violations(report.violations)]
+            else [_format_section("Actions", more["did"]), _wrap(format_violations(report.violations))]
         ),
         *untested,
-        _format_section("Next steps", (*_venv_activation_hint(), *next_steps) if next_steps else ()),
-        "\n" + verdict_text(report.held, report.verdict),
+        _format_section("Next steps", (*_venv_activation_hint(), *next_steps) if next_steps else (), has_commands=True),
+        "\n" + verdict_text(report.held, _wrap(report.verdict)),
     ]
     click.echo("\n".join(part for part in parts if part))
     return _report_exit_code(report)
@@ -173,7 +183,7 @@ def _format_report_sections(report: DrillReport) -> list[str]:
         _format_section("Result", found),
         _format_first_history(report.violations),
         _format_section("Figures", format_figure_lines(report.figures).splitlines()),
-        _format_section("To repeat it", repeat),
+        _format_section("To repeat it", repeat, has_commands=True),
     ]
 
 
@@ -185,8 +195,8 @@ def _report_exit_code(report: DrillReport | SeriesReport) -> int:
 
 def format_drill_result(report: DrillReport) -> str:
     """Format the violations and verdict of one drill in a series."""
-    broken = format_violations(report.violations), _format_first_history(report.violations)
-    return "\n".join(filter(None, (*broken, verdict_text(report.held, report.verdict), "")))
+    broken = _wrap(format_violations(report.violations)), _format_first_history(report.violations)
+    return "\n".join(filter(None, (*broken, verdict_text(report.held, _wrap(report.verdict)), "")))
 
 
 def show_series(series: SeriesReport, output: Output) -> int:
@@ -222,8 +232,9 @@ def _venv_activation_hint() -> tuple[str, ...]:
     return () if shutil.which("raftcoord") or not activate.exists() else (f". {activate}",)
 
 
-def _format_section(title: str, lines: Sequence[str]) -> str:
-    return "\n".join(["", title, *(f"  {line}".rstrip() for line in lines)]) if lines else ""
+def _format_section(title: str, lines: Sequence[str], *, has_commands: bool = False) -> str:
+    text = "\n".join(["", title, *(f"  {line}".rstrip() for line in lines)]) if lines else ""
+    return text if has_commands else _wrap(text)  # a wrapped command cannot be pasted
 
 
 def _crash_matrix_table(rows: Sequence[Mapping[str, Any]]) -> PrintedTable:

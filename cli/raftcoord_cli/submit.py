@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+import sys
+import threading
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Final, NamedTuple, NoReturn
@@ -24,6 +27,7 @@ if TYPE_CHECKING:
 _SAGA_EXAMPLE = '{"steps": [{"orders": {"customer": "alice"}}, {"payment": {...}}]}'
 _EXAMPLE = '{"branches": {"bank-a": [{"op": "add", "key": "alice", "amount": -10, "min": 0}], "bank-b": [...]}}'
 
+_NOTICE_DELAY_S: Final = 1.0
 _DIGITS_MAX = 20
 _REASONS_MAX: Final = 1_000
 """Maximum number of distinct abort reasons to track. This bounds memory when each names a different account."""
@@ -98,7 +102,7 @@ def submit(
         "bank-b": [{"op": "add", "key": "bob", "amount": 10}]}}
 
     With "locks": ["order:4711"] next to "branches", or with --lock, the transaction holds these locks until every
-    participant has applied the outcome.
+    participant has applied the outcome. "payloads" is a synonym of "branches".
 
     FILE can also contain a saga, whose steps run in order and are undone if one fails:
 
@@ -135,8 +139,11 @@ def submit(
             "--wait completed FILE"
         )
     chosen = TxId.new() if txid is None else TxId.parse(txid)
+    awaited = "the locks and " * bool(named) + ("the saga's steps" if is_saga else "the participants' votes")
+    awaited += " and acknowledgements" * (wait == "completed")
+    notice = f"waiting for a majority of the nodes and for {awaited} (timeout: {timeout:g} s)"
     try:
-        with connect(config, "submit") as client:
+        with _print_if_slow(notice, output), connect(config, "submit") as client:
             outcome = (client.saga if is_saga else client.submit)(
                 work, txid=chosen, timeout=timeout, wait=wait, **named
             )
@@ -149,6 +156,18 @@ def submit(
         raise
     output.print_outcome(_outcome_json(outcome), _format_outcome(outcome))
     return 0 if outcome.committed else ABORTED
+
+
+@contextmanager
+def _print_if_slow(notice: str, output: Output) -> Iterator[None]:
+    """Print ``notice`` if the block is slow and stderr is a terminal, except in JSON mode."""
+    timer = threading.Timer(_NOTICE_DELAY_S, lambda: click.echo(notice, err=True))
+    try:
+        if sys.stderr and sys.stderr.isatty() and not output.as_json:  # a closed stderr is None
+            timer.start()
+        yield
+    finally:
+        timer.cancel()
 
 
 def _outcome_json(outcome: Outcome) -> dict[str, Any]:
@@ -412,6 +431,10 @@ def _describe_json_error(text: str, error: json.JSONDecodeError) -> str:
 def _parse_branches(value: object, where: str) -> dict[str, Any]:
     if isinstance(value, list):
         _raise_config_error(f"{where}: found a list; to run many transactions, write one on each line and add --many")
+    if isinstance(value, dict) and "payloads" in value:  # the HTTP API's name
+        if "branches" in value:
+            _raise_config_error(f"{where}: 'branches' and 'payloads' are synonyms; remove one")
+        value["branches"] = value.pop("payloads")
     if not isinstance(value, dict) or set(value) != {"branches"} or not isinstance(value["branches"], dict):
         _raise_config_error(
             f"{where}: a transaction must have the key 'branches', with a payload for each participant, such as "

@@ -226,7 +226,9 @@ def test_txn_close_closes_branch_without_changing_outcome(site: Site) -> None:
 def test_participant_commands_validate_registered_state(site: Site) -> None:
     rows = {row["name"]: row for row in site.json("participant", "ls")["participants"]}
     assert len(rows["bank-a"]["identity"]) == 32
-    assert rows["bank-a"]["identity"][:8] in site.run("participant", "ls")[1]
+    table = site.run("participant", "ls")[1]
+    assert table.split()[:2] == ["name", "identity"]
+    assert rows["bank-a"]["identity"][:8] in table
     replace = ("participant", "replace", "bank-a", "--as", "ann")
     assert "stop it first" in site.refusal(*replace, "--identity", "ab" * 16, "-y")
     assert "requires confirmation" in site.refusal(*replace)

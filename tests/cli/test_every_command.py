@@ -113,10 +113,28 @@ def test_group_help_lists_full_summaries(found: CommandPath) -> None:
         if len(below.path) == 1:
             about = (
                 ""
-                if below.path[0] in ("horizon", "sim", "lab")
+                if below.path[0] in ("bench", "report", "sim", "found", "horizon")
                 else f" {' '.join(command_summary(below.command).split())}"
             )
             assert f"{below.path[0]}{about}" in shown
+
+
+def test_help_as_command_shows_help_and_runs_nothing() -> None:
+    for typed, path in (
+        ("help", ""),
+        ("help --help", ""),
+        ("help node kill", "node kill"),
+        ("node help", "node"),
+        ("help lock run job -- false", "lock run"),
+    ):
+        result = run(*typed.split())
+        assert (result.exit_code, result.stdout) == (0, run(*path.split(), "--help").stdout)
+    assert "did you mean 'submit'?" in usage_error("help", "submt")
+
+
+def test_listing_nodes_suggests_status() -> None:
+    assert "'raftcoord status' lists the nodes" in usage_error("node", "ls")
+    assert "'txn ls'" in usage_error("ls")
 
 
 @every_group

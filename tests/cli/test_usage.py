@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
+import click
 import pytest
 from click.shell_completion import ShellComplete
 from click.testing import CliRunner, Result
@@ -23,6 +24,8 @@ from raftcoord.tools.drills.report import DrillReport
 from raftcoord.types import Outcome, TxId
 from raftcoord_cli.errors import exit_code
 from raftcoord_cli.main import main
+from raftcoord_cli.options import Output
+from raftcoord_cli.reports import show_report
 from tests.support.shell import PROGRAM
 
 TXID = TxId.new()
@@ -122,6 +125,7 @@ def test_config_path_is_read_from_environment(config: str) -> None:
         ("[]", "write one on each line and add --many"),
         ('{"branch": {}}', "a transaction must have the key 'branches'"),
         ('{"branches": {}, "timeout": 3}', "a transaction must have the key 'branches'"),
+        ('{"branches": {"a": 1}, "payloads": {"a": 2}}', "'branches' and 'payloads' are synonyms"),
         ('{"branches": []}', "a transaction must have the key 'branches'"),
         ('{"branches": {"a": [], "a": []}}', "the key 'a' is given twice"),
         ('{"branches": {"a": NaN}}', "NaN is not a JSON number"),
@@ -279,6 +283,23 @@ def test_violation_exits_6_and_shows_txid(monkeypatch: pytest.MonkeyPatch) -> No
     assert str(TXID) in result.stdout.splitlines()[-1]
     assert "\x1b" not in result.stdout
     assert json.loads(run("drill", "run", "kill-all", "-o", "json").stdout)["held"] is False
+
+
+def test_report_wraps_between_words_on_terminal_only(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    what, command = "the bank lost an acknowledged outcome, " * 4 + "twice", "raftcoord demo" + " --seed 1" * 9
+    report = DrillReport("kill-all", [AuditViolation("lost", TXID, what)], {}, 1, more={"next_steps": [command]})
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr("shutil.which", str)
+    show_report(report, Output(as_json=False))
+    piped = capsys.readouterr().out
+    assert what in piped
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    show_report(report, Output(as_json=False))
+    shown = click.unstyle(capsys.readouterr().out)
+    assert shown.split() == piped.split()
+    assert [line.strip() for line in shown.splitlines() if len(line) > 80] == [command]
 
 
 def test_abort_prints_outcome_and_exits_3(config: str, monkeypatch: pytest.MonkeyPatch) -> None:
