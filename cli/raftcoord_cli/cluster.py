@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import signal
 import threading
 from collections.abc import Iterator
@@ -67,16 +68,25 @@ _COLOURS: Final = ("cyan", "yellow", "green", "magenta", "blue", "bright_cyan", 
 @with_output
 def init(nodes: str, name: str, http: bool, force: bool, path: Path, output: Output) -> None:
     """Write a cluster.yaml for local nodes on free ports. Nothing is started."""
+    from raftcoord.storage.started import nodes_with_data
     from raftcoord_cli.cluster_file import write_new_config
 
     config = write_new_config(path, int(nodes), name, http=http, force=force)
     members = [{"name": node.name, "peer": str(node.peer), "client": str(node.client)} for node in config.nodes]
-    file = "" if path == Path("cluster.yaml") else f" -c {path}"
+    file = _format_config_option(path)
+    earlier = ""
+    if nodes_with_data(config):  # data_dir stays, because the new file may replace a lost or damaged one
+        earlier = (
+            f"{config.data_dir} has the data of an earlier cluster. Before you start the nodes:\n"
+            f"  - if this file replaces that cluster's file, stop its nodes: raftcoord down{file}\n"
+            f"  - for a new cluster, set data_dir in {path} to a new directory\n"
+            "  - to continue the earlier cluster instead, keep its name and the names of its nodes\n"
+        )
     output.print_result(
         {"path": str(path), "cluster": config.cluster, "nodes": members},
         f"wrote {path}: cluster {config.cluster}, {len(members)} node{'s' if len(members) > 1 else ''} on "
         "this machine\n"
-        f"next: raftcoord up -d{file}; raftcoord status{file}",
+        f"{earlier}next: raftcoord up -d{file}; raftcoord status{file}",
     )
 
 
@@ -116,7 +126,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     logs = [_LogTail(name, cluster.log_path(name)) for name in names]
     if config.resources:
         logs.append(_LogTail(_RESOLVER, cluster.resolver.log_path))
-    output.print_progress(f"starting the nodes of {config.path}: {', '.join(names)}")
+    _report_plan(cluster, names, output)
     assert config.path is not None
     stop = _StopRequest()
     if not detach:
@@ -340,6 +350,25 @@ def _format_stopped_processes(stopped: list[str]) -> str:
     return f"stopped: {', '.join(stopped)}" if stopped else "nothing was stopped"
 
 
+def _format_config_option(path: Path) -> str:
+    return "" if path == Path("cluster.yaml") else f" -c {shlex.quote(str(path))}"
+
+
+def _report_plan(cluster: LocalCluster, names: list[str], output: Output) -> None:
+    """Print which nodes will be started, and which are running with outdated settings."""
+    path = cluster.config.path
+    assert path is not None
+    file = _format_config_option(path)
+    if idle := [name for name in names if cluster.pid(name) is None]:
+        output.print_progress(f"starting the nodes of {path}: {', '.join(idle)}")
+    if changed := {name: keys for name in names if (keys := cluster.changed_settings(name))}:
+        settings = ", ".join(sorted(set[str]().union(*changed.values())))
+        output.print_progress(
+            f"{path} was edited after {', '.join(changed)} started (changed: {settings}). To apply the edit, restart "
+            f"the nodes: raftcoord down{file}; raftcoord up -d{file}"
+        )
+
+
 def _report_startup(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
     import asyncio
 
@@ -371,7 +400,8 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
     count = len(view.answers)
     voting = f"{count - len(missing)} of {count} nodes vote" if missing else format_count(count, "node")
     scheme = "https" if config.tls else "http"
-    page = next((f"{scheme}://{node.http}/" for node in config.nodes if node.http and node.name not in missing), None)
+    current = (node for node in config.nodes if {"http", "tls"}.isdisjoint(cluster.changed_settings(node.name)))
+    page = next((f"{scheme}://{node.http}/" for node in current if node.http and node.name not in missing), None)
     if page:
         value["dashboard"] = page
     output.print_result(

@@ -15,7 +15,7 @@ from raftcoord._internal import permissions
 from raftcoord.config import Address, Config
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.processes.ports import find_free_ports
-from raftcoord.storage.started import list_path
+from raftcoord.storage.started import list_path, nodes_with_data
 from raftcoord.types import validate_name
 
 DEFAULT_CLUSTER_NAME: Final = "demo"
@@ -98,9 +98,16 @@ def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = 
         permissions.replace_file(path, text, 0o666)
         permissions.remove_file(list_path(path))
     except FileExistsError:
-        raise ConfigError(
-            f"{path} exists and was not changed; use --force to replace it, or -c to write another file"
-        ) from None
+        # Another file in this directory would share data_dir, so -c would not help.
+        advice = "use --force to replace it, or run `raftcoord init` in an empty directory"
+        if nodes_with_data(config):
+            advice = (
+                f"its cluster has data in {config.data_dir}. For a new cluster, run `raftcoord init` in an empty "
+                "directory. To add a node to this one, run `raftcoord node add NAME --here`"
+            )
+        if "RAFTCOORD_CONFIG" in os.environ:
+            advice += ". To use another directory, unset RAFTCOORD_CONFIG first"
+        raise ConfigError(f"{path} exists and was not changed; {advice}") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be written: {error.strerror}; choose another file with -c") from None
     return config

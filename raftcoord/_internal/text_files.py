@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import codecs
+import sys
+from pathlib import Path
 from typing import Final
 
 from raftcoord.errors import ConfigError
@@ -37,3 +39,11 @@ def parse_secret(raw: bytes) -> bytes:
     if raw.startswith(_UTF_16_BOMS) and (text := raw.decode("utf-16", "replace")).isascii():
         raw = text.encode()
     return raw.strip().removeprefix(codecs.BOM_UTF8).strip()
+
+
+def path_encoding_error(path: str | Path) -> ConfigError:
+    """Return the error for a path that cannot be converted between the locale's encoding and UTF-8."""
+    return ConfigError(
+        f"the path {str(path)!a} cannot be used, because it or the locale ({sys.getfilesystemencoding()}) is not "
+        "UTF-8. Use a path with only ASCII characters, or a UTF-8 path with PYTHONUTF8=1"
+    )

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import ClassVar, Final, Self
 from urllib.parse import parse_qsl, quote, unquote, unquote_plus
 
+from raftcoord._internal.text_files import path_encoding_error
 from raftcoord._internal.urls import Url, lower_host, parse_host
 from raftcoord.databases.hosts import INVALID_HOST_MESSAGE, DatabaseHost, order_hosts
 from raftcoord.databases.options import OPTION_PATTERN, Options
@@ -166,7 +167,7 @@ class FileUrlFormat(UrlFormat):
         path = unquote(rest[1:])
         if not rest.startswith("/") or not path or path == ":memory:" or "\0" in path:
             return "names no file", ""
-        return "", f"{self.url_prefix}{quote(str((directory / path).absolute()))}{'?' * bool(query)}{query}"
+        return "", f"{self.url_prefix}{quote_path(directory / path)}{'?' * bool(query)}{query}"
 
     def describe(self, url: str) -> str:
         return f"{self.schemes[0]} {self.file_path(url)}"
@@ -177,6 +178,14 @@ class FileUrlFormat(UrlFormat):
     def split(self, url: str) -> tuple[str, Options]:
         base, query = _split_file_url(url, Path())
         return base, Options.parse(query, unquote_plus)
+
+
+def quote_path(path: Path) -> str:
+    """Return the absolute ``path``, percent-encoded for a URL. Raises ConfigError if it has undecodable bytes."""
+    try:
+        return quote(str(path.absolute()))
+    except UnicodeEncodeError:
+        raise path_encoding_error(path.absolute()) from None
 
 
 def _split_file_url(url: str, directory: Path) -> tuple[str, str]:

@@ -187,6 +187,7 @@ def run(
     check_machine(config, node)
     started.check_data(config)
     daemon.exit_with_parent()
+    is_background = logs.FILE_VARIABLE in os.environ  # log_to_stderr removes the variable
     os.umask(permissions.UMASK)
     logs.log_to_stderr(f"%(asctime)s {name} %(levelname)s %(name)s: %(message)s", node=name)
     with (
@@ -212,6 +213,8 @@ def run(
                 disk=overrides.disk,
             )
             started.record(config, [name])
+            if is_background:
+                daemon.exit_when_deleted(node.data_dir)
             progress.reading.begin("the newest decisions into memory")
 
             def ready(line: str) -> None:

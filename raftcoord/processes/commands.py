@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from raftcoord.errors import ConfigError
@@ -57,17 +58,28 @@ def python(module: str, *arguments: str) -> list[str]:
     return [_find_interpreter(), "-m", module, *arguments]
 
 
+def _python_with_safe_path(module: str, *arguments: str) -> list[str]:
+    """Like ``python``, but a file in the working directory, such as random.py, does not replace a module.
+
+    A directory into which raftcoord was copied, or packages were installed, stays on the module path.
+    """
+    with suppress(OSError):
+        if Path("raftcoord/__init__.py").exists() or any(Path().glob("*.dist-info")):
+            return python(module, *arguments)
+    return [_find_interpreter(), "-P", "-m", module, *arguments]
+
+
 def node(config: Path, name: str, module: str = NODE) -> list[str]:
     """Return the command line that runs node ``name`` with the configuration file ``config``."""
-    return python(module, str(config.absolute()), name)
+    return (_python_with_safe_path if module == NODE else python)(module, str(config.absolute()), name)
 
 
 def participant(config: Path, name: str, db: Path, arguments: Sequence[str] = ()) -> list[str]:
     """Return the command line that runs the SQLite participant ``name`` on ``db``, with extra ``arguments``."""
     given = ("--config", str(config.absolute()), "--name", name, "--db", str(db.absolute()))
-    return python("raftcoord.participants", *given, *arguments)
+    return _python_with_safe_path("raftcoord.participants", *given, *arguments)
 
 
 def resolver(config: Path) -> list[str]:
     """Return the command line that runs the resolver for all resources in ``config``."""
-    return python("raftcoord.resolver", str(config.absolute()))
+    return _python_with_safe_path("raftcoord.resolver", str(config.absolute()))

@@ -16,7 +16,8 @@ import stat
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
 from typing import Final, NoReturn, TypeVar
 
 from raftcoord._internal import logs, permissions, signals
@@ -32,6 +33,8 @@ _RETRY_DELAY_S: Final = 1.0
 """Seconds between attempts in ``retry_until_success``."""
 _LOG_INTERVAL_S: Final = 60.0
 """Seconds between log messages in ``retry_until_success``."""
+_DELETION_POLL_S: Final = 0.5
+"""Seconds between checks in ``exit_when_deleted``."""
 _SIGNAL_POLL_S: Final = 0.1
 """The longest time for which a thread that waits for the stop event can miss a signal."""
 
@@ -182,6 +185,25 @@ def exit_with_parent() -> None:
     except OSError:  # the variable was inherited without the descriptor
         return
     threading.Thread(target=_exit_on_eof, args=(descriptor,), name="parent", daemon=True).start()
+
+
+def exit_when_deleted(directory: Path) -> None:
+    """Make this process exit when ``directory``, or everything in it, is deleted.
+
+    Commands find a background process through a pid file, which is deleted with the data. The directory is kept open,
+    so moving it has no effect, and a new directory at the same path is not mistaken for it.
+    """
+
+    def watch(descriptor: int) -> None:
+        while True:
+            time.sleep(_DELETION_POLL_S)
+            with suppress(OSError):  # an unreadable directory may still have its data
+                if not os.listdir(descriptor):  # not st_nlink, whose meaning depends on the file system
+                    _log.error("exiting, because the data in %s was deleted", directory)
+                    os._exit(1)
+
+    with suppress(OSError):
+        threading.Thread(target=watch, args=(os.open(directory, os.O_RDONLY),), name="data", daemon=True).start()
 
 
 def _exit_on_eof(descriptor: int) -> None:

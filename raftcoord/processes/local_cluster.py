@@ -10,15 +10,17 @@ them from a thread, not from an event loop.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import asdict, replace
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
 
 from raftcoord._internal import logs, permissions
 from raftcoord._internal.strict_yaml import find_variables
-from raftcoord.config import Address, Config, NodeConfig
+from raftcoord._internal.text_files import path_encoding_error
+from raftcoord.config import HOUR_MS, Address, Config, NodeConfig
 from raftcoord.errors import ConfigError
 from raftcoord.processes import commands, logins, readiness
 from raftcoord.processes.local_process import STOP_TIMEOUT_S, LocalProcess
@@ -61,6 +63,7 @@ class LocalCluster:
             self._nodes[node.name] = self._make_process(
                 f"node {node.name}", command, node.name, self._resolver_only_variables
             )
+            self._nodes[node.name].notes = partial(self._node_pid_file_fields, node.name)
         self.resolver = self._make_process("resolver", commands.resolver(self._file), "resolver.1", ())
         """The resolver process. It receives database credentials in its environment, never as arguments."""
         self.resolver.notes = partial(_login_pid_file_fields, config, is_tested=False)
@@ -145,6 +148,22 @@ class LocalCluster:
     def pid(self, name: str) -> int | None:
         """Return the node's pid, or None if it is not running."""
         return self.process(name).pid
+
+    def changed_settings(self, name: str) -> list[str]:
+        """Return the keys of cluster.yaml whose values have changed since the running node ``name`` started.
+
+        The list is empty if the node is down, or was started by a release up to 0.7, which recorded no settings.
+        """
+        used = self.process(name).read_pid_file_field("settings")
+        if not isinstance(used, dict):
+            return []
+        return [key for key, value in _node_settings(self.config, name).items() if used.get(key, value) != value]
+
+    def _node_pid_file_fields(self, name: str) -> dict[str, object]:
+        try:  # the node reads the file, which may be newer than self.config
+            return {"settings": _node_settings(Config.load(self._file), name)}
+        except ConfigError:  # the node reports it
+            return {}
 
     def is_paused(self, name: str) -> bool:
         """Return whether the node is paused."""
@@ -249,6 +268,23 @@ class LocalCluster:
         )
 
 
+def _node_settings(config: Config, name: str) -> dict[str, object]:
+    """Return the settings that take effect when the node restarts. New resources and members need no restart."""
+    node = config.node(name)
+    return {
+        "cluster": config.cluster,
+        "peer": str(node.peer),
+        "client": str(node.client),
+        "http": node.http and str(node.http),
+        "listen": node.listen,
+        "timing": asdict(config.timing),
+        "retention_hours": config.retention_ms / HOUR_MS,
+        "tls": config.tls and os.path.realpath(config.tls),
+        "allow_remote": config.allow_remote,
+        "past_mib": config.past_mib,
+    }
+
+
 def _login_pid_file_fields(config: Config, *, is_tested: bool) -> dict[str, object]:
     return {"login": logins.environment_digest(config.resources), "tested": is_tested}
 
@@ -291,8 +327,9 @@ def write_local_config(directory: Path, nodes: int = 3, cluster: str = "demo") -
     for number in range(1, nodes + 1):
         peer, client = (Address("127.0.0.1", next(ports)) for _ in range(2))
         members.append(NodeConfig(NodeName(f"n{number}"), peer, client, data_dir / f"n{number}"))
-    config = Config(cluster, tuple(members))
-    path = directory / "cluster.yaml"
+    path, text = directory / "cluster.yaml", Config(cluster, tuple(members)).to_yaml()
+    if re.search("[\x80-\x9f\ud800-\udfff]", text):  # bytes that the locale has misread; YAML cannot contain them
+        raise path_encoding_error(data_dir.parent)
     permissions.replace_file(list_path(path), "")
-    permissions.replace_file(path, config.to_yaml())
+    permissions.replace_file(path, text)
     return Config.load(path)

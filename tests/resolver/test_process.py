@@ -136,7 +136,7 @@ def test_resolver_hides_credentials_in_argv_and_log(shop: Shop) -> None:
     shop.cluster.start_resolver()
     pid = shop.cluster.resolver.pid
     arguments = Path(f"/proc/{pid}/cmdline").read_bytes().decode().split("\0")
-    assert arguments[1:4] == ["-m", "raftcoord.resolver", str(shop.path)]
+    assert arguments[-4:-1] == ["-m", "raftcoord.resolver", str(shop.path)]
     assert not [argument for argument in arguments if "://" in argument]
     assert "://" not in shop.cluster.resolver.log_path.read_text()
 

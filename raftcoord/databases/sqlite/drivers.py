@@ -8,6 +8,7 @@ branch has ended.
 
 from __future__ import annotations
 
+import os
 import re
 import sqlite3
 from contextlib import closing, nullcontext
@@ -15,6 +16,7 @@ from pathlib import Path
 from typing import Any, Final, Self, TypeVar
 from urllib.parse import unquote
 
+from raftcoord._internal.text_files import path_encoding_error
 from raftcoord.databases.programs import CannotPrepare, ConnectionLost, Result, SqlError, SqlProgram, Statement
 from raftcoord.databases.session import NO_BRANCH, DriverSession
 from raftcoord.databases.sqlite import DATABASE
@@ -32,6 +34,7 @@ directory after that. So a power failure can bring the journal back, and SQLite 
 """
 _FULL_SYNC: Final = "PRAGMA fullfsync = 1"
 """On macOS, fsync does not flush the disk's cache."""
+_UNDECODABLE_PATH: Final = re.compile(r"Could not decode to UTF-8 column 'file' with text '(.*?)'?$")
 _OPEN_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
 _BUSY_TIMEOUT_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
@@ -71,9 +74,11 @@ class SqliteSession(DriverSession):
         mode, timeout_s = options.get_choice("mode", _OPEN_MODES) or "rw", options.get_seconds("timeout")
         if not path:
             raise ConfigError("the SQLite URL names no file; expected sqlite:///path")
-        file = _file_identity(path)  # stat before opening, so that ``run`` detects a replacement in between
         try:
+            file = _file_identity(path)  # stat before opening, so that ``run`` detects a replacement in between
             made = _open(path, mode, _BUSY_TIMEOUT_S if timeout_s is None else timeout_s)
+        except UnicodeEncodeError:
+            raise path_encoding_error(path) from None
         except sqlite3.Error as error:
             why: str | None = str(error)
             try:
@@ -180,6 +185,8 @@ class SqliteSession(DriverSession):
             finally:
                 conn.text_factory = text_factory
         except sqlite3.Error as error:
+            if "database_list" in statement.sql and (found := _UNDECODABLE_PATH.match(str(error))):
+                raise path_encoding_error(found[1]) from None
             raise _translate_error(error, self.is_closed()) from error
 
     def clean(self) -> None:
@@ -220,7 +227,8 @@ class SqliteSession(DriverSession):
 
     def _database_path(self) -> str:
         files = self.execute(Statement("PRAGMA database_list", reads=True)).rows
-        return next((str(file or "") for _, name, file in files if name == "main"), "")
+        path = next((str(file or "") for _, name, file in files if name == "main"), "")
+        return os.fsdecode(path.encode())  # sqlite3 has decoded it as UTF-8, regardless of the locale
 
     def _second_connection(self) -> sqlite3.Connection:
         if self._second is None:
