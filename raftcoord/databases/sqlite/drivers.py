@@ -34,7 +34,6 @@ directory after that. So a power failure can bring the journal back, and SQLite 
 """
 _FULL_SYNC: Final = "PRAGMA fullfsync = 1"
 """On macOS, fsync does not flush the disk's cache."""
-_UNDECODABLE_PATH: Final = re.compile(r"Could not decode to UTF-8 column 'file' with text '(.*?)'?$")
 _OPEN_MODES: Final = {mode: mode for mode in ("ro", "rw", "rwc")}
 _BUSY_TIMEOUT_S: Final = 5.0
 """sqlite3's default for how long a statement waits for the file lock (s)."""
@@ -185,8 +184,10 @@ class SqliteSession(DriverSession):
             finally:
                 conn.text_factory = text_factory
         except sqlite3.Error as error:
-            if "database_list" in statement.sql and (found := _UNDECODABLE_PATH.match(str(error))):
-                raise path_encoding_error(found[1]) from None
+            is_undecodable = type(error) is sqlite3.OperationalError and not hasattr(error, "sqlite_errorcode")
+            if is_undecodable and "database_list" in statement.sql:
+                files = self.execute(Statement("SELECT hex(file) FROM pragma_database_list", reads=True)).rows
+                raise path_encoding_error(os.fsdecode(bytes.fromhex(str(files[0][0])))) from None
             raise _translate_error(error, self.is_closed()) from error
 
     def clean(self) -> None:
