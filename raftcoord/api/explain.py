@@ -200,8 +200,8 @@ class _ExplanationBuilder:
             if self._find_coordinator() or name in self._find_called_participants():
                 return f"{late}: it is not connected to any node{but}. Start it; it then gets the outcome at once."
             return (
-                f"{late}: it is not connected to any node{but}, and no resolver has reported on it. If it is a "
-                f"participant, start it. If it is a database, {START_RESOLVER_ADVICE}."
+                f"{late}: it is not connected to any node{but}. Start it if it is a participant. If it is a "
+                f"database, {START_RESOLVER_ADVICE}."
             )
         return f"{late}: {self._explain_late_ack(name, where)}"
 

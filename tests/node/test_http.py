@@ -392,7 +392,7 @@ async def test_waiting_transactions_are_explained_and_searchable() -> None:
         first = waiting["branches"][0]
         assert (first["branch"], first["count"], first["txid"]) == ("bank-a", 3, str(decided[0]))
         assert "bank-a has not acknowledged" in first["why"]
-        assert "start it" in first["why"].lower()
+        assert "Start it" in first["why"]
         found = (await world.http.get("/v1/search", params={"text": "B1"})).json()
         assert [row["txid"] for row in found["rows"]] == [str(decided[1])]
         assert (found["looked"], found["all"]) == (3, True)
