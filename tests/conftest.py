@@ -24,6 +24,7 @@ from raftcoord._internal.log_once import warn_once
 from raftcoord.config import Config
 from raftcoord.databases.database import ServerNotInstalled
 from raftcoord.errors import ConfigError
+from raftcoord.node.main import raise_open_file_limit
 from raftcoord.processes.local_cluster import LocalCluster, write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from tests.releases import sources
@@ -42,6 +43,7 @@ def pytest_configure() -> None:
     # Otherwise each process that a test starts compiles raftcoord again, for a second or more.
     sys.dont_write_bytecode = False
     os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
+    raise_open_file_limit()  # as a node does; an ordinary user starts with 1,024, and some tests open more connections
     gc.set_threshold(20_000)  # with the default of 700, collecting garbage takes an eighth of this process's time
     # PyMySQL reads the system's certificate authorities for every connection, which takes 50 ms. This file has only
     # one, and its key was thrown away. No test connects to another host.

@@ -395,6 +395,7 @@ def test_once_stops_on_sigterm(shop: Shop, finishes: bool) -> None:
 
 @each_database
 @pytest.mark.parametrize("status", [500, 429])
+@pytest.mark.part("rest")  # takes several seconds
 def test_once_sends_each_existing_message_at_most_once(shop: Shop, status: int) -> None:
     received = []
 

@@ -13,6 +13,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.paths import ROOT
 
 NEW = Path(__file__).parent / "new_table"
@@ -21,6 +23,8 @@ LINES_MAX = 60
 SCENARIO = """
 import asyncio, sqlite3, sys
 from pathlib import Path
+
+import pytest
 
 import raftcoord
 from tests.consensus.cluster import Cluster, config_in
@@ -98,6 +102,7 @@ asyncio.run(main())
 """
 
 
+@pytest.mark.part("rest")  # takes several seconds
 def test_adding_ledger_table_needs_only_one_file_and_one_list_entry(tmp_path: Path) -> None:
     source = tmp_path / "source"
     shutil.copytree(ROOT / "raftcoord", source / "raftcoord")  # with what is compiled

@@ -157,6 +157,7 @@ def killed_after(name: str, url: str, statements: int, together: bool) -> tuple[
 
 @every_kind
 @pytest.mark.parametrize("together", [False, True], ids=["alone", "together"])
+@pytest.mark.part("rest")  # takes several seconds
 def test_phases_apply_once_despite_kill_9(kind: str, together: bool, tmp_path: Path) -> None:
     url = seat_participant.url_in(tmp_path)
     filled(url).close()

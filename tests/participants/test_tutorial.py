@@ -80,6 +80,7 @@ def conformance(directory: Path, only: str = "") -> subprocess.CompletedProcess[
     )
 
 
+@pytest.mark.part("rest")  # takes several seconds
 def test_guide_participant_passes_conformance_suite(tmp_path: Path) -> None:
     write_files(tmp_path)
     done = conformance(tmp_path)

@@ -585,6 +585,7 @@ def test_lost_decision_is_logged_with_advice(bank: SqliteParticipant, caplog: py
 
 
 @pytest.mark.usefixtures("impatient")
+@pytest.mark.part("rest")  # takes several seconds
 def test_restart_does_not_resolve_running_transaction(
     bank: SqliteParticipant,
 ) -> None:

@@ -337,6 +337,7 @@ def random_commands(rng: random.Random, count: int, version: int) -> list[Comman
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.part("rest")  # takes several seconds
 def test_reloaded_ledger_matches_original(tmp_path: Path, seed: int) -> None:
     rng = random.Random(seed)
     ledger = Ledger()

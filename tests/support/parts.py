@@ -1,6 +1,6 @@
 """``--part quick`` and ``--part rest`` divide the default tests in two.
 
-The quick part tests each package by itself, on SQLite and PostgreSQL. The rest is every test for which ``is_quick``
+The quick part tests the main packages, on SQLite and PostgreSQL. The rest is every test for which ``is_quick``
 returns False, so each test is in exactly one part. The division does not depend on which servers are installed.
 
 A run that selects no tests runs the quick part. A path or an option such as ``-k`` selects from both parts.
@@ -20,6 +20,17 @@ from tests.support.paths import ROOT
 PARTS: Final = ("quick", "rest")
 _PACKAGE_ALIASES: Final = ("cli", "internal", "no_nodes", "services")
 """Folders that test a package of another name."""
+_LEFT_OUT: Final = (
+    *(f"tests/{package}/" for package in ("admin", "testing", "tls", "tools")),
+    *(f"tests/storage/test_{subject}.py" for subject in ("damage", "formats", "page_sums")),
+    *(f"tests/steps/test_{subject}.py" for subject in ("backlog", "copies", "migrations")),
+    "tests/consensus/test_membership_storms.py",
+    "tests/node/test_hostile_clients.py",
+    "tests/no_nodes/test_switching.py",
+    "tests/participants/test_clusters.py",
+    "tests/participants/test_conformance.py",
+)
+"""The tools for operators and tests, and long series of rare events. They would add half to the quick part's time."""
 _COSTLY_MARKERS: Final = ("slow", "cluster", "real_start")
 _OPTIONAL_SERVER: Final = re.compile("maria|mysql|asyncmy|redis|valkey|mongo|nats|kafka|rabbit|pooler", re.IGNORECASE)
 """Matches the id of a test that needs an optional server, or the name of one of its fixtures."""
@@ -34,6 +45,8 @@ def is_quick(item: pytest.Item) -> bool:
         if len(marker.args) != 1 or marker.args[0] not in PARTS:
             raise pytest.UsageError(f"{item.nodeid}: part must be 'quick' or 'rest', got {marker.args}")
         return marker.args == ("quick",)
+    if item.nodeid.startswith(_LEFT_OUT):
+        return False
     names = (item.nodeid, *getattr(item, "fixturenames", ()))
     return not any(map(item.get_closest_marker, _COSTLY_MARKERS)) and not _OPTIONAL_SERVER.search(" ".join(names))
 
