@@ -267,7 +267,8 @@ class ClientPort:
             conn.expendable = True
             conn.set_batch_handler(DECIDE.method, self._on_decide_batch)
             may = Role.OPERATOR if principal is None else principal.role
-            if may in (Role.CLIENT, Role.OPERATOR) and isinstance(names := details.get(RESOLVER_DATABASES_KEY), list):
+            names = [principal.name] if principal and may is Role.RESOLVER else details.get(RESOLVER_DATABASES_KEY)
+            if may in (Role.CLIENT, Role.OPERATOR, Role.RESOLVER) and isinstance(names, list):
                 checked = [validate_name(name, "resource") for name in names[: limits.RESOURCES_MAX]]
                 self._sessions.add_resources(name for name in checked if name not in self._replica.ledger.participants)
             conn.context = RpcCaller(

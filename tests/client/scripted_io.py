@@ -115,7 +115,7 @@ class ScriptedIO(BlockIO):
         self.background = ScriptedSideChannel()
         self.events = Observers(lambda: 0.0)
         settings = ClientSettings((), ClusterIdentity(""), "test", frozenset(), GRACE_S, False, None, Env.real())
-        settings.has_checked_resolver = True
+        settings.resolver_check_at = float("inf")
         requests = ScriptedRequests(self.step)
         self.services = ClientServices(
             settings,

@@ -83,6 +83,7 @@ class Link(ABC):
         """The newest cluster version that the node supports."""
         self.served: list[str] | None = None
         """The databases that had a resolver at the handshake, or None if the node is too old to list them."""
+        self.connected_at = 0.0
         self._clock: tuple[float, int, int] | None = None  # local time (s), node clock (ms), horizon (ms)
         self._is_unfounded = False  # whether ``why`` comes from a node that has no cluster yet
         self._cluster = settings.cluster
@@ -153,7 +154,7 @@ class Link(ABC):
         if conn.closed:
             return
         self.node = node if isinstance(node, str) else ""
-        self.conn = conn
+        self.conn, self.connected_at = conn, now
         self.update_clock(hello, now)
         newest = hello.get("newest_version")
         self.version = newest if type(newest) is int else OLDEST

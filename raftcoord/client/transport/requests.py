@@ -15,7 +15,6 @@ from raftcoord._internal.abort_reasons import LOST_CODE, infer_cause
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
-from raftcoord.api.problems import ProblemKind, find_problems
 from raftcoord.client.transport import preflight
 from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
@@ -168,16 +167,17 @@ class RequestExecutor:
             error.txid = txid
             raise
 
-    async def find_unserved(self, databases: Collection[str], seconds: float) -> list[str]:
-        """Return those of ``databases`` that have no resolver, according to the node in use."""
-        link = self._nodes.in_use
-        if link.ready is None or link.served is None or all(name in link.served for name in databases):
+    async def find_unserved(self, databases: Collection[str], seconds: float) -> list[str] | None:
+        """Return those of ``databases`` that have no resolver, or None if the node in use cannot tell yet."""
+        link, now, silent_s = self._nodes.in_use, self._nodes.runtime.time(), limits.REPORT_SILENT_MS / 1000
+        if link.ready is None or link.served is None:
+            return None
+        if now - link.connected_at < silent_s and all(name in link.served for name in databases):
             return []
-        # A resolver may have started since the handshake.
-        status = await self.ask_node(link, self._nodes.runtime.time() + seconds, operations.NODE)
-        problems = [each for each in find_problems({link.node: status}) if each.kind is ProblemKind.NO_RESOLVER]
-        served = set(status["resources"]).difference(*(each.branches for each in problems))
-        return sorted(set(databases) - served)
+        status = await self.ask_node(link, now + seconds, operations.NODE)
+        missing = set(databases) - {each["branch"] for each in status["reports"] if each["ago_ms"] / 1000 < silent_s}
+        is_starting = status["uptime_s"] < silent_s and missing and missing <= set(status["resources"])
+        return None if is_starting else sorted(missing)
 
     async def pause_commits(self, reader: str, branches: tuple[str, ...]) -> None:
         """Ask every reachable node to pause commits, so that a reader can take consistent database snapshots.

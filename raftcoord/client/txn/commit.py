@@ -264,7 +264,11 @@ class CommitProtocol:
 
     async def _prepare_all(self) -> None:
         tx = self._tx
-        if not tx.services.settings.has_checked_resolver and self._writers and len(self._list_branches()) > 1:
+        if (
+            self._io.time() >= tx.services.settings.resolver_check_at
+            and self._writers
+            and len(self._list_branches()) > 1
+        ):
             await warn_of_missing_resolver(tx, [each.gid.branch for each in self._writers])
         tx.services.side_channel.start_heartbeats(self._txid, tx.remaining_s())
         if refused := (await prepare_branches(tx, self._writers)).refused:
