@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import signal
+import socket
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
@@ -13,6 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
+from raftcoord.errors import ConfigError
 from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
 from raftcoord_cli.options import (
     FILE,
@@ -113,6 +115,7 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     from raftcoord.processes.autostart import locked_directory
     from raftcoord.processes.local_cluster import LocalCluster
     from raftcoord.storage.known_members import local_nodes
+    from raftcoord.storage.started import nodes_with_data
 
     if detach and restart:
         raise click.UsageError("pass either --detach or --restart, not both")
@@ -132,8 +135,11 @@ def up(detach: bool, tls: bool, restart: bool, config: Config, output: Output) -
     if not detach:
         click.get_current_context().with_resource(stop.listen(is_service=restart))
     with locked_directory(config.path.parent) if restart else nullcontext():  # programs may race to start the nodes
+        is_new = not nodes_with_data(config)
         started = cluster.start_all(on_reading=make_loading_reporter(output))
         try:
+            if is_new:  # a running resolver would keep the id of the deleted cluster
+                cluster.resolver.stop()
             resolver_started = cluster.start_resolver()
             stop.is_starting = False
         except BaseException as error:  # including Ctrl-C
@@ -363,10 +369,20 @@ def _report_plan(cluster: LocalCluster, names: list[str], output: Output) -> Non
         output.print_progress(f"starting the nodes of {path}: {', '.join(idle)}")
     if changed := {name: keys for name in names if (keys := cluster.changed_settings(name))}:
         settings = ", ".join(sorted(set[str]().union(*changed.values())))
+        edited = f"{path} was edited after {', '.join(changed)} started (changed: {settings})"
+        if any("cluster" in keys for keys in changed.values()):
+            raise ConfigError(f"{edited}. A cluster's name is permanent, so change it back")
         output.print_progress(
-            f"{path} was edited after {', '.join(changed)} started (changed: {settings}). To apply the edit, restart "
-            f"the nodes: raftcoord down{file}; raftcoord up -d{file}"
+            f"{edited}. To apply the edit, restart the nodes: raftcoord down{file}; raftcoord up -d{file}"
         )
+
+
+def _is_listening(host: str, port: int) -> bool:
+    try:
+        socket.create_connection((host, port), timeout=1).close()
+    except OSError:
+        return False
+    return True
 
 
 def _report_startup(config: Config, cluster: LocalCluster, started: list[str], output: Output) -> None:
@@ -400,8 +416,9 @@ def _report_startup(config: Config, cluster: LocalCluster, started: list[str], o
     count = len(view.answers)
     voting = f"{count - len(missing)} of {count} nodes vote" if missing else format_count(count, "node")
     scheme = "https" if config.tls else "http"
-    current = (node for node in config.nodes if {"http", "tls"}.isdisjoint(cluster.changed_settings(node.name)))
-    page = next((f"{scheme}://{node.http}/" for node in current if node.http and node.name not in missing), None)
+    current = (node for node in config.nodes if "tls" not in cluster.changed_settings(node.name))
+    addresses = (node.http for node in current if node.http and node.name not in missing)
+    page = next((f"{scheme}://{each}/" for each in addresses if _is_listening(each.host, each.port)), None)
     if page:
         value["dashboard"] = page
     output.print_result(

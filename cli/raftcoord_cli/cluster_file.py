@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -100,6 +101,8 @@ def write_new_config(path: Path, nodes: int, cluster: str = "", *, http: bool = 
     except FileExistsError:
         # Another file in this directory would share data_dir, so -c would not help.
         advice = "use --force to replace it, or run `raftcoord init` in an empty directory"
+        with suppress(ConfigError):
+            config = Config.load(path)  # it may have another data_dir
         if nodes_with_data(config):
             advice = (
                 f"its cluster has data in {config.data_dir}. For a new cluster, run `raftcoord init` in an empty "

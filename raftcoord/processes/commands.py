@@ -16,6 +16,7 @@ from raftcoord.errors import ConfigError
 
 NODE = "raftcoord.node"
 """The module that runs a node. A drill test replaces it with a module that has injected bugs."""
+_PACKAGES = ("raftcoord", "pysyncobj", "msgpack", "yaml", "cryptography", "starlette", "uvicorn")
 
 
 def _is_embedded() -> bool:
@@ -61,10 +62,10 @@ def python(module: str, *arguments: str) -> list[str]:
 def _python_with_safe_path(module: str, *arguments: str) -> list[str]:
     """Like ``python``, but a file in the working directory, such as random.py, does not replace a module.
 
-    A directory into which raftcoord was copied, or packages were installed, stays on the module path.
+    A directory stays on the module path if it has installed packages, or a copy of raftcoord or a dependency.
     """
     with suppress(OSError):
-        if Path("raftcoord/__init__.py").exists() or any(Path().glob("*.dist-info")):
+        if any(Path(name, "__init__.py").exists() for name in _PACKAGES) or any(Path().glob("*.dist-info")):
             return python(module, *arguments)
     return [_find_interpreter(), "-P", "-m", module, *arguments]
 

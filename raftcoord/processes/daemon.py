@@ -198,7 +198,8 @@ def exit_when_deleted(directory: Path) -> None:
         while True:
             time.sleep(_DELETION_POLL_S)
             with suppress(OSError):  # an unreadable directory may still have its data
-                if not os.listdir(descriptor):  # not st_nlink, whose meaning depends on the file system
+                # The meaning of st_nlink depends on the file system, and `rm -r data/*` leaves hidden files.
+                if all(name.startswith(".") for name in os.listdir(descriptor)):
                     _log.error("exiting, because the data in %s was deleted", directory)
                     os._exit(1)
 

@@ -157,7 +157,10 @@ class LocalCluster:
         used = self.process(name).read_pid_file_field("settings")
         if not isinstance(used, dict):
             return []
-        return [key for key, value in _node_settings(self.config, name).items() if used.get(key, value) != value]
+        settings = _node_settings(self.config, name)
+        if {each.name for each in self.config.resources}.issuperset(used.get("resources", ())):
+            del settings["resources"]  # the resolver announces new ones
+        return [key for key, value in settings.items() if used.get(key, value) != value]
 
     def _node_pid_file_fields(self, name: str) -> dict[str, object]:
         try:  # the node reads the file, which may be newer than self.config
@@ -269,7 +272,7 @@ class LocalCluster:
 
 
 def _node_settings(config: Config, name: str) -> dict[str, object]:
-    """Return the settings that take effect when the node restarts. New resources and members need no restart."""
+    """Return the settings that take effect when the node restarts. New members need no restart."""
     node = config.node(name)
     return {
         "cluster": config.cluster,
@@ -282,6 +285,7 @@ def _node_settings(config: Config, name: str) -> dict[str, object]:
         "tls": config.tls and os.path.realpath(config.tls),
         "allow_remote": config.allow_remote,
         "past_mib": config.past_mib,
+        "resources": [each.name for each in config.resources],
     }
 
 

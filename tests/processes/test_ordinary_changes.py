@@ -9,7 +9,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 
 import pytest
@@ -66,7 +66,8 @@ def test_resolver_survives_moved_and_unreadable_data_but_not_deleted_data() -> N
     time.sleep(TWO_CHECKS_S)
     moved.chmod(0o700)
     assert inspect_process(pids[1])  # the node halts if it has to write while its files are missing
-    shutil.rmtree(moved)
+    (moved / ".gitkeep").touch()
+    subprocess.run("rm -r moved/*", shell=True, check=True)
     until(lambda: not any(map(inspect_process, pids)), "the node and the resolver have exited")
 
 
@@ -98,6 +99,57 @@ def test_up_reports_only_edits_that_need_restart() -> None:
     assert LocalCluster(start_another_node(Config.load(FILE), "n2")).changed_settings("n1") == []
 
 
+def test_advice_after_removed_resource_and_changed_name() -> None:
+    run("init --nodes 1 --name first")
+    FILE.write_text(before := FILE.read_text().replace("data_dir: data", "data_dir: state"))
+    add_resource()
+    run("up -d")
+    assert "--force" not in raftcoord("init").stderr
+    FILE.write_text(before)
+    assert "(changed: resources). To apply the edit" in run("up -d")
+    FILE.write_text(before.replace("cluster: first", "cluster: second"))
+    assert "change it back" in raftcoord("up", "-d").stderr
+    FILE.write_text(before)
+
+
+def test_up_replaces_resolver_of_deleted_cluster() -> None:
+    node, resolver = start_first_node_and_resolver(1)
+    shutil.rmtree("data/n1")
+    until(lambda: not inspect_process(node), "the node has exited")
+    Path(".cluster.yaml.started").unlink()
+    run("up -d")
+    assert LocalCluster(Config.load(FILE)).resolver.pid not in (None, resolver)
+
+
+def test_nodes_with_tls_accept_reports_on_added_resource() -> None:
+    run("init --nodes 1")
+    run("up -d --tls")
+    add_resource()
+    run("up -d --tls")
+    with Client.from_config(FILE) as client:
+        until(lambda: client.nodes()["n1"]["reports"], "the node has the resolver's report")
+
+
+def test_missing_resolver_is_reported_after_nodes_have_started(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("raftcoord.limits.REPORT_SILENT_MS", 3_000)
+    write_local_config(Path(), 1)
+    add_resource()
+    FILE.write_text(FILE.read_text() + "  - {name: unserved, url: 'sqlite:///unserved.db'}\n")
+    LocalCluster(Config.load(FILE), throwaway=True).start_all()
+    with Client.from_config(FILE) as client, ExitStack() as stack:
+        files = {name: stack.enter_context(closing(sqlite3.connect(f"{name}.db"))) for name in ("bank", "unserved")}
+        for each in files.values():
+            each.execute("CREATE TABLE rows (n)")
+
+        def is_warned() -> bool:
+            client.run(lambda tx: [tx.enlist(files[name], name).execute("INSERT INTO rows SELECT 1") for name in files])
+            return "no resolver has reported" in caplog.text
+
+        until(is_warned, "a commit warns")
+
+
 def test_advice_of_second_init_gives_cluster_that_starts() -> None:
     run("init --nodes 1")
     run("up -d")
@@ -118,7 +170,7 @@ def test_file_in_working_directory_does_not_replace_module() -> None:
     assert all(map(inspect_process, start_first_node_and_resolver(1)))
 
 
-@pytest.mark.parametrize("file", ["raftcoord/__init__.py", "PyMySQL-1.1.dist-info/METADATA"])
+@pytest.mark.parametrize("file", ["raftcoord/__init__.py", "yaml/__init__.py", "PyMySQL-1.1.dist-info/METADATA"])
 def test_vendored_packages_stay_on_module_path(file: str) -> None:
     Path(file).parent.mkdir()
     Path(file).touch()

@@ -229,7 +229,9 @@ class SqliteSession(DriverSession):
     def _database_path(self) -> str:
         files = self.execute(Statement("PRAGMA database_list", reads=True)).rows
         path = next((str(file or "") for _, name, file in files if name == "main"), "")
-        return os.fsdecode(path.encode())  # sqlite3 has decoded it as UTF-8, regardless of the locale
+        if os.fsdecode(path.encode()) != path:  # sqlite3 has decoded it as UTF-8, regardless of the locale
+            raise path_encoding_error(path)
+        return path
 
     def _second_connection(self) -> sqlite3.Connection:
         if self._second is None:
