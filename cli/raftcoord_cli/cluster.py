@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final
 
 import click
 
-from raftcoord.errors import ConfigError
 from raftcoord_cli.errors import INTERRUPTED, UNAVAILABLE
 from raftcoord_cli.options import (
     FILE,
@@ -362,6 +361,8 @@ def _format_config_option(path: Path) -> str:
 
 def _report_plan(cluster: LocalCluster, names: list[str], output: Output) -> None:
     """Print which nodes will be started, and which are running with outdated settings."""
+    from raftcoord.errors import ConfigError
+
     path = cluster.config.path
     assert path is not None
     file = _format_config_option(path)
