@@ -63,7 +63,8 @@ class Destination:
     @property
     def is_looking_up(self) -> bool:
         """Whether a DNS lookup is in progress."""
-        return self._lookup is not None and not self._lookup.done()
+        lookup = self._lookup  # read once, because another thread can clear it
+        return lookup is not None and not lookup.done()
 
     def find(self) -> list[Address]:
         """Return the host's addresses, preferred first. Raises OSError if none is resolved in time."""
@@ -102,9 +103,11 @@ class Destination:
     def _look_up(self) -> tuple[Future[list[Address]], float]:
         """Start or reuse a DNS lookup, and return it with its timeout (s)."""
         now = monotonic()
-        if self._lookup is None or (self._lookup.done() and now - self._looked_up_at > LOOKUP_TTL_S):
-            self._lookup, self._looked_up_at = _start_lookup(self._host, self._port), now
-        return self._lookup, LOOKUP_S_MAX if self._worked is None else LOOKUP_WITH_FALLBACK_S_MAX
+        lookup = self._lookup  # read once, because another thread can clear it
+        if lookup is None or (lookup.done() and now - self._looked_up_at > LOOKUP_TTL_S):
+            lookup = _start_lookup(self._host, self._port)
+            self._lookup, self._looked_up_at = lookup, now
+        return lookup, LOOKUP_S_MAX if self._worked is None else LOOKUP_WITH_FALLBACK_S_MAX
 
     def _select_addresses(self, lookup: Future[list[Address]]) -> list[Address]:
         if lookup.done() and self._lookup is lookup:

@@ -8,6 +8,7 @@ import random
 import socket
 import threading
 from collections.abc import Callable, Iterator
+from concurrent.futures import Future
 from typing import Any
 
 import pytest
@@ -221,3 +222,19 @@ def test_data_received_before_protocol_is_attached_is_delivered() -> None:
         assert heard == [b"220 mail"]
 
     asyncio.run(main())
+
+
+def test_lookup_can_be_used_by_two_threads_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    addresses: list[destinations.Address] = [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", 1))]
+    destination, lookup = destinations.Destination("node.example", 1), Future[list[destinations.Address]]()
+    monkeypatch.setattr(destinations, "_start_lookup", lambda *_: lookup)
+    destination._look_up()
+    lookup.set_result(addresses)
+
+    def switch_to_other_thread() -> bool:
+        monkeypatch.setattr(lookup, "done", lambda: True)
+        assert destination._select_addresses(lookup) == addresses
+        return True
+
+    monkeypatch.setattr(lookup, "done", switch_to_other_thread)
+    assert destination.find() == addresses
