@@ -80,6 +80,9 @@ _TICKET_NUMBERS_FIELD: Final = fields.make_field(
     _validate_ticket_numbers,
     {"type": "array", "items": _TICKET_NUMBER_FIELD.schema, "maxItems": limits.LOCK_TICKETS_MAX},
 )
+_TOKEN_FIELD: Final = fields.make_integer_field(
+    1, limits.LOCK_NUMBER_MAX, lambda value: f"a fencing token must be a positive integer, got {repr(value)[:60]}"
+)
 _TTL_MS_FIELD: Final = fields.make_integer_field(
     limits.LOCK_TTL_MS_MIN,
     limits.LOCK_TTL_MS_MAX,
@@ -174,12 +177,28 @@ class ListLocksRequest(NamedTuple):
     name: Annotated[str | None, fields.optional(_LOCK_NAME_FIELD)] = None
 
 
+class LockTokenRequest(NamedTuple):
+    """Get the highest fencing ``token`` among a lock's holders, as confirmed by a majority. A free lock has 0."""
+
+    name: Annotated[str, _LOCK_NAME_FIELD]
+
+
 class BreakLockRequest(NamedTuple):
-    """Take a lock away from its holders."""
+    """Take a lock away from its holders.
+
+    Pass the result of ``lock_token`` as ``newest``, so that a delayed request cannot affect the next holder. Holders
+    with a higher fencing token then keep the lock, and the request succeeds even if the others have already left.
+    """
 
     name: Annotated[str, _LOCK_NAME_FIELD]
     who: Annotated[str, fields.ACTOR_NAME]
     why: Annotated[str, fields.OPERATOR_REASON]
+    newest: Annotated[int | None, fields.optional(_TOKEN_FIELD)] = None
+
+
+def not_held_error(name: str) -> LocalProtocolError:
+    """Return the error for an attempt to break a free lock."""
+    return LocalProtocolError(f"no program holds the lock {name!r}, and nothing was changed; see raftcoord lock ls")
 
 
 # -- answers ------------------------------------------------------------------------------------------------------

@@ -10,12 +10,13 @@ import inspect
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from typing import Any, Concatenate, ParamSpec, TypeVar, get_type_hints
 
+from raftcoord import limits
 from raftcoord.api import fields, lookups, operations
 from raftcoord.api.answers import ActRow, DamagePage, DamageRow, NodeStatus, Page, ParticipantRow, Row
 from raftcoord.api.explain import Why, explain_transaction
 from raftcoord.api.explain_steps import add_job_history
 from raftcoord.api.leader import find_leader
-from raftcoord.api.locks import LockRow
+from raftcoord.api.locks import LockRow, not_held_error
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.api.problems import find_problems
 from raftcoord.api.tracing import Trace
@@ -294,7 +295,8 @@ class AsyncAdmin:
 
         Args:
             identity: The identity of the new storage, as 32 hexadecimal digits. It can be omitted if the participant
-                has already tried to connect with its new storage and was refused.
+                has already tried to connect with its new storage and was refused. Pass it if the old storage may
+                connect again, because a repeated call would then select that storage.
 
         Returns:
             A dict with the keys ``name``, ``identity``, ``before``, ``who`` and ``at_ms``.
@@ -434,12 +436,28 @@ class AsyncAdmin:
     async def break_lock(self, name: str, who: str, why: str, *, timeout: float = TIMEOUT_S) -> None:
         """Release a lock by force. Its holders detect the loss when they next renew their leases.
 
+        Only the current holders lose the lock, even if the network delays the request. A node of release 0.7.0 or
+        earlier takes the lock from the programs that hold it when the request arrives.
+
         Raises:
             LocalProtocolError: The lock is not held.
             Unavailable: The request was not confirmed. Check ``held_locks`` before you retry, because a retry could
                 take the lock from its next holder.
         """
-        await self.ask(operations.BREAK_LOCK, name, who, why, timeout=timeout)
+        operations.BREAK_LOCK.build_request(name, who, why)  # validates the arguments before anything is sent
+        now = asyncio.get_running_loop().time
+        deadline = now() + fields.validate_seconds(timeout)
+
+        async def send(newest: int | None) -> None:
+            left_s = max(deadline - now(), limits.TIMEOUT_MS_MIN / 1000)
+            await self.ask(operations.BREAK_LOCK, name, who, why, newest, timeout=left_s)
+
+        try:
+            if token := (await self.ask(operations.LOCK_TOKEN, name, timeout=timeout))["token"]:
+                return await send(token)
+        except LocalProtocolError:  # a node of an earlier release refuses both requests, and changes nothing
+            return await send(None)
+        raise not_held_error(name)
 
     async def _send_to_leader(self, operation: Operation[R, A], *values: Any, timeout: float) -> A:
         args = operation.build_request(*values)

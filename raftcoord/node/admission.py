@@ -25,7 +25,7 @@ from raftcoord import limits
 from raftcoord._internal.env import Env
 from raftcoord.api.answers import ParticipantRow
 from raftcoord.api.fields import validate_identity
-from raftcoord.core.outcome_queries import Propose, Query
+from raftcoord.core.outcome_queries import Propose, Query, read_barrier
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.participants import Bind, Binding
 from raftcoord.errors import LocalProtocolError, RaftcoordError, Unavailable
@@ -56,6 +56,8 @@ class Admission:
         self._proposed: set[str] = set()
         self._refused: dict[str, dict[str, int]] = {}
         """The refused identities of each participant name, oldest first, with the time of their last refusal (ms)."""
+        self._awaited: dict[str, str] = {}
+        """The identities that were refused here, were then bound, and have not connected yet, keyed by name."""
         self._unproven: set[str] = set()
         replica.on_bound.append(self._on_bindings_changed)
 
@@ -81,6 +83,7 @@ class Admission:
                 "participant on its own state (file, directory). If that is lost for good, run `raftcoord participant "
                 f"replace {name} --as YOU`"
             )
+        self._awaited.pop(name, None)
         return identity
 
     def _check_without_identity(self, name: str) -> None:
@@ -137,6 +140,11 @@ class Admission:
                 if session.identity != binding.identity:
                     session.endpoint.close(f"participant {name!r} is now {_describe_binding(binding)}")
         self._refused = {name: refused for name, refused in self._refused.items() if name in bindings}
+        self._awaited = {name: identity for name, identity in self._awaited.items() if name in bindings}
+        for name, refused in self._refused.items():
+            # Otherwise, a repeat of the next replacement would select this identity again.
+            if refused.pop(bindings[name].identity, None) is not None:
+                self._awaited[name] = bindings[name].identity
 
     def list_disconnected(self) -> list[str]:
         """Return up to ABSENT_LISTED_MAX registered participants that are not connected to this node."""
@@ -158,13 +166,13 @@ class Admission:
         """Bind ``name`` to ``new_identity``, and return the binding.
 
         If ``new_identity`` is None, it defaults to the identity that this node refused when it tried to connect as
-        ``name``. The node must have refused exactly one such identity.
+        ``name``. The node must have refused exactly one such identity. A repeated request returns the same binding.
 
         Raises LocalProtocolError if the binding cannot be replaced. Raises Unavailable if ``new_identity`` is None and
         the node has refused no identity, and NotKnown if no majority confirms the change in time.
         """
-        binding = self._require_binding(name)
-        identity = self._get_sole_refused_identity(name, binding) if new_identity is None else new_identity
+        binding = yield from self._read_binding(name)
+        identity = self._select_identity(name, binding) if new_identity is None else new_identity
         if identity == binding.identity:
             return binding._asdict()
         self._check_disconnected(binding)
@@ -176,11 +184,12 @@ class Admission:
         Raises LocalProtocolError if the name is not bound or its participant is connected to this node, and NotKnown
         if no majority confirms the change in time.
         """
-        binding = self._require_binding(name)
+        binding = yield from self._read_binding(name)
         self._check_disconnected(binding)
         return (yield from self._rebind(Bind(name, "", binding.identity, who, self._env.wall_ms())))
 
-    def _require_binding(self, name: str) -> Binding:
+    def _read_binding(self, name: str) -> Query[Binding]:
+        yield from read_barrier("nothing was changed: this node could not confirm the participants in time; try again")
         binding = self._replica.ledger.participants.get(name)
         if binding is None:
             raise LocalProtocolError(
@@ -189,16 +198,23 @@ class Admission:
             )
         return binding
 
+    def _is_connected(self, binding: Binding) -> bool:
+        return any(session.identity == binding.identity for session in self._sessions.live_sessions(binding.name))
+
     def _check_disconnected(self, binding: Binding) -> None:
-        if any(session.identity == binding.identity for session in self._sessions.live_sessions(binding.name)):
+        if self._is_connected(binding):
             raise LocalProtocolError(
                 f"participant {binding.name!r} is connected with its known state ({binding.identity[:8]}), so that "
                 "state is not lost; to replace the participant, stop it first"
             )
 
-    def _get_sole_refused_identity(self, name: str, binding: Binding) -> str:
+    def _select_identity(self, name: str, binding: Binding) -> str:
+        """Return the only refused identity, or the bound one if the request repeats a replacement."""
         refused = [identity for identity in self._refused.get(name, ()) if identity != binding.identity]
         if not refused:
+            # A replacement that has connected and left may be lost too, and its successor may be starting.
+            if binding.before and (self._awaited.get(name) == binding.identity or self._is_connected(binding)):
+                return binding.identity
             raise Unavailable(
                 f"no other state was refused here under the name {name!r}; start the participant on its new state "
                 "first, or give --identity"

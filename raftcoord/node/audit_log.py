@@ -45,9 +45,11 @@ def _format_record_outcome(request: Any, result: Any, _: Ledger) -> str:
     return f"outcome of {request.txid} recorded: {result.state}" if result.reason == own.decision.reason else ""
 
 
-def _format_replace(request: Any, result: Any, _: Ledger) -> str:
-    is_own = result["who"] == request.who
-    return f"state of participant {request.name} replaced: {result['before']} by {result['identity']}" if is_own else ""
+def _format_replace(request: Any, result: Any, ledger: Ledger) -> str:
+    what = f"state of participant {request.name} replaced: {result['before']} by {result['identity']}"
+    # An entry that is older than the binding belongs to an earlier replacement between the same states.
+    is_logged = any(act.what == what and act.key.ms >= result["at_ms"] for act in ledger[AuditLog].iter_newest_first())
+    return what if result["who"] == request.who and not is_logged else ""
 
 
 def _format_lower_horizon(request: Any, result: Any, _: Ledger) -> str:
@@ -87,7 +89,7 @@ _FORMATTERS: Final[Mapping[Operation[Any, Any], Callable[[Any, Any, Ledger], str
     operations.RAISE_VERSION: _format_raise_version,
     operations.REPLACE_PARTICIPANT: _format_replace,
     operations.FORGET_PARTICIPANT: lambda request, *_: f"participant {request.name} forgotten",
-    operations.BREAK_LOCK: lambda request, *_: f"lock {request.name!r} broken",
+    operations.BREAK_LOCK: lambda request, was_held, _: f"lock {request.name!r} broken" if was_held else "",
 }
 """Audit text formatters, keyed by operation.
 

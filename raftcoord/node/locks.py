@@ -19,8 +19,10 @@ from raftcoord.api.locks import (
     LockAnswer,
     LockRequest,
     LockRow,
+    LockTokenRequest,
     RenewRequest,
     UnlockRequest,
+    not_held_error,
 )
 from raftcoord.core.outcome_queries import Propose, Query, abort_command, check_decidable, read_barrier
 from raftcoord.core.tables.decisions import Result
@@ -127,35 +129,45 @@ class LockHandlers:
                 break
         answer(portion.page)
 
+    def lock_token(self, request: LockTokenRequest, caller: Caller, answer: OnAnswer) -> None:
+        def read() -> Query[dict[str, int]]:
+            holders = yield from self._read_holders(request.name)
+            return {"token": max((ticket.token for ticket in holders), default=0)}
+
+        run_query(read(), self._replica, self._timers.time() + self._bounds.ask_ms / 1000, answer)
+
     def break_lock(self, request: BreakLockRequest, caller: Caller, answer: OnAnswer) -> None:
         deadline = self._timers.time() + self._bounds.ask_ms / 1000
         query = self._revoke_lock(*request)
         run_query(query, self._replica, deadline, answer)
 
-    def _revoke_lock(self, name: str, who: str, why: str) -> Query[None]:
-        """Break the lock ``name``, first aborting any undecided transaction that holds it.
-
-        Only the holders that this method finds at the start lose the lock. A program that acquires the lock later is
-        not affected.
-        """
+    def _read_holders(self, name: str) -> Query[list[Ticket]]:
         yield from read_barrier(
             "nothing was changed: this node could not confirm in time who holds the lock; try again"
         )
-        newest = max((ticket.token for ticket in self._table.holders(name)), default=0)
-        if not newest:
-            raise LocalProtocolError(
-                f"no program holds the lock {name!r}, and nothing was changed; see raftcoord lock ls"
-            )
-        is_free = False
-        for txid in self._table.undecided_holders(
-            name
-        ).values():  # it could still commit while another program holds the lock
+        return self._table.holders(name)
+
+    def _revoke_lock(self, name: str, who: str, why: str, newest: int | None) -> Query[bool]:
+        """Break the lock ``name``, first aborting any undecided transaction that holds it.
+
+        Only the holders that this method finds at the start lose the lock, up to the fencing token ``newest``. Returns
+        whether there were any.
+        """
+        holders = [each for each in (yield from self._read_holders(name)) if newest is None or each.token <= newest]
+        if not holders:
+            if newest is None:
+                raise not_held_error(name)
+            return False  # not an error, because the client repeats a refused request without ``newest``
+        is_free, undecided = False, self._table.undecided_holders(name)
+        # An undecided transaction could still commit while another program holds the lock.
+        for txid in [undecided[each.lease] for each in holders if each.lease in undecided]:
             reason = f"its lock {name!r} was broken by {who}: {why}"[: limits.REASON_LENGTH_MAX]
             yield Propose(abort_command(self._replica, txid, reason, AbortCause.LOCKED, self._env.wall_ms()))
             is_free = self._replica.ledger.open_decision(txid) is None
         if not is_free:
             message = f"{who} has broken it: {why}"[: limits.REASON_LENGTH_MAX]
-            yield Propose(Break(name, message, newest))
+            yield Propose(Break(name, message, max(each.token for each in holders)))
+        return True
 
 
 def _build_row(ticket: Ticket, table: LockTable) -> LockRow:

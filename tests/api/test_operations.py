@@ -44,7 +44,7 @@ def test_omitted_arguments_get_their_defaults() -> None:
 def test_wrong_parameter_count_is_rejected(operation: Operation[Any, Any]) -> None:
     _, wire = GIVEN[operation.name]
     with pytest.raises(LocalProtocolError):
-        operation.decode([*wire, 1])
+        operation.decode([*wire, -1])
     if wire and operation is not operations.PARTICIPANTS:
         with pytest.raises(LocalProtocolError):
             operation.decode(wire[:-1])

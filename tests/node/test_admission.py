@@ -41,6 +41,11 @@ async def refused(bank: Bank, served: Served) -> str:
     return str(caught.value)
 
 
+async def pass_read_barrier(served: Served) -> None:
+    await async_until(lambda: served.consensus.waiting)
+    served.consensus.release()
+
+
 async def test_first_identity_is_bound_on_all_nodes() -> None:
     async with serving(Log("n1", "n2", "n3")) as nodes:
         await bank("a", ONE).join(*nodes)
@@ -197,6 +202,8 @@ async def test_concurrent_replace_reports_conflict() -> None:
             (await Caller.of(n1)).begin("replace_participant", "a", OTHER, "ops"),
             (await Caller.of(n2)).begin("replace_participant", "a", THIRD, "dev"),
         ]
+        for node in (n1, n2):
+            await pass_read_barrier(node)
         await async_until(lambda: len(n1.proposed(Bind)) + len(n2.proposed(Bind)) == 3)
         for node in (n1, n2):
             node.consensus.held = False
@@ -212,7 +219,40 @@ async def test_unconfirmed_replace_returns_not_known() -> None:
         (await bank("a", ONE).join(served)).leave()
         await async_until(lambda: not served.node.sessions.names())
         client, served.consensus.held = await Caller.of(served), True
-        assert (await client.refused("replace_participant", "a", OTHER, "ops")).code == "not_known"
+        error, _ = await asyncio.gather(
+            client.refused("replace_participant", "a", OTHER, "ops"), pass_read_barrier(served)
+        )
+        assert error.code == "not_known"
+
+
+@pytest.mark.parametrize("is_given", [False, True])
+async def test_repeated_replace_succeeds_and_is_audited_once(is_given: bool) -> None:
+    async with serving_one() as served:
+        client, running = await Caller.of(served), await bank("a", ONE).join(served)
+        for count, identity in enumerate((OTHER, THIRD, OTHER, THIRD), 1):
+            served.clock.ms += 1
+            running.leave()
+            await async_until(lambda: not served.node.sessions.names())
+            too_early = await client.refused("replace_participant", "a", None, "ops")
+            assert too_early.code == "unavailable"
+            await refused(bank("a", identity), served)
+            request = "replace_participant", "a", identity if is_given else None, "ops"
+            done = await client.ask(*request)
+            assert await client.ask(*request) == done
+            running = await bank("a", identity).join(served)
+            assert await client.ask(*request) == done
+            assert len(await client.ask("acts", {})) == count
+
+
+async def test_isolated_node_does_not_report_outdated_binding() -> None:
+    async with serving_one() as served:
+        client, consensus = await Caller.of(served), served.consensus
+        consensus.log.append(Bind("a", ONE, "", "", 1))
+        consensus.behind, consensus.refusing = True, Unavailable("no leader is known")
+        consensus.log.append(Bind("a", OTHER, ONE, "ops", 2))
+        consensus.log.append(Bind("b", THIRD, "", "", 3))
+        assert (await client.refused("replace_participant", "a", ONE, "ops")).code == "unavailable"
+        assert (await client.refused("forget_participant", "b", "ops")).code == "unavailable"
 
 
 async def test_participant_without_identity_is_refused_once_name_is_bound(caplog: pytest.LogCaptureFixture) -> None:

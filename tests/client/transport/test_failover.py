@@ -476,6 +476,7 @@ def test_break_lock_is_not_retried(first: object) -> None:
     """A retry would take the lock from the holder that acquired it after the first request."""
 
     async def script(nodes: list[ScriptedNode]) -> None:
+        all_answer(nodes, "lock_token", {"token": 7})
         all_answer(nodes, "break_lock", True)
         nodes[0].answers["break_lock"] = first
         async with asynchronous_client_of(nodes, nodes[0]) as client:
