@@ -6,7 +6,7 @@ the client of changes:
     hello          {"leading": [leader, term, is_full], ...}
     notification   "leading" [leader, term, is_full]
 
-Nodes of earlier releases send neither.
+The name is "" while the node has no leader. Up to release 0.7, only the hello reports that.
 """
 
 from __future__ import annotations

@@ -30,6 +30,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api import fields, operations
 from raftcoord.api.locks import LockAnswer, validate_lock_names
+from raftcoord.client.transport.nodes import Nodes
 from raftcoord.client.transport.runtime import ForkGuard
 from raftcoord.client.txn.joined.locks import LockUse
 from raftcoord.client.txn.locks import LockOwner, TransactionLocks
@@ -56,6 +57,10 @@ _CLOSE_TIMEOUT_S: Final = 1.0
 """How long closing a client waits for the cluster to clear its unused tickets (s)."""
 
 _MARK_RETRY_S: Final = 0.1
+
+_SWEEP_INTERVAL_S: Final = 0.5
+_SWEEP_PERIOD_S: Final = 60.0
+"""How long a lease is renewed every _SWEEP_INTERVAL_S after a request that may arrive late (s)."""
 
 _JOINED_DEADLOCK_ADVICE: Final = (
     "a joined function keeps its locks until its caller's transaction ends, so let every transaction acquire all of "
@@ -183,15 +188,17 @@ class AsyncLock:
     async def _request_ticket(self, flow: LockOwner, deadline: float) -> Self:
         lease, now = self._lease, self._locking.now
         while not self._token:
-            self._until, sent_at, number = 0.0, now(), lease.add_ticket(self)
-            self._number = number
+            self._until, number = now() + lease.lasts_s, lease.add_ticket(self)
+            self._number, unconfirmed = number, self._locking.nodes.unconfirmed_locks
             try:
                 answer = await self._wait_for_grant(flow, deadline)
             except BaseException:
                 self._number = 0
                 lease.abandon(number, flow)
                 raise
-            self.renewed(sent_at)
+            finally:
+                if self._locking.nodes.unconfirmed_locks != unconfirmed:
+                    lease.expect_late_copy(flow)
             if answer.state == TicketState.HELD and now() < self._until:
                 self._token, self._why, self._flow, self._pid = answer.token, "", flow, os.getpid()
                 return self
@@ -352,8 +359,9 @@ class AsyncLock:
 
         A lock that already counts as lost is not extended. Its lease may have expired, and a repeated request may then
         have created the ticket again. The confirmation therefore does not prove that the lock was held throughout.
+        The same applies to a waiting ticket, for which a node may still report the expired grant.
         """
-        if not self.lost:
+        if not self.lost and self._locking.now() < self._until:
             self._until = max(self._until, sent_at + self._lease.lasts_s)
 
     def lose(self, why: str) -> None:
@@ -410,6 +418,7 @@ class _Lease:
 
         A ticket is orphaned if the result of its request is unknown.
         """
+        self._sweep_until = 0.0
         self._hurry = asyncio.Event()
         self._renewing: asyncio.Task[None] | None = None
         self._release_batch: _ReleaseBatch | None = None
@@ -508,6 +517,21 @@ class _Lease:
         flow.number = self._locking.new_owner_id()
         self._clear_orphaned_tickets()
 
+    def expect_late_copy(self, flow: LockOwner) -> None:
+        """Prepare for a delayed copy of a request, which creates its ticket again after the release.
+
+        Frequent renewals remove that ticket. ``flow`` gets a new id at once, so that the ticket forms no false deadlock
+        with its later requests. A real deadlock over the locks that it has now therefore ends at a timeout.
+        """
+        flow.number = self._locking.new_owner_id()
+        if not self._is_sweeping:
+            self._hurry.set()
+        self._sweep_until = self._locking.now() + _SWEEP_PERIOD_S
+
+    @property
+    def _is_sweeping(self) -> bool:
+        return self._locking.now() < self._sweep_until and not self._is_closed
+
     def _clear_orphaned_tickets(self) -> None:
         """Trigger an immediate renewal, which clears all tickets that it does not list."""
         self._clear_until = self._locking.now() + self.ttl_ms / 1000
@@ -544,7 +568,7 @@ class _Lease:
         every_s, now = self.ttl_ms / 3000, self._locking.now
         try:
             await self._sleep_until_renewal(every_s)
-            while self._list_tickets() or now() < self._clear_until:
+            while self._list_tickets() or now() < self._clear_until or self._is_sweeping:
                 sent_at, clear_until, numbers = now(), self._clear_until, self._list_tickets()
                 held = {number for number, lock in self._locks.items() if lock.held}
                 try:
@@ -557,7 +581,9 @@ class _Lease:
                 if self._clear_until == clear_until:  # no ticket was abandoned since
                     self._clear_until = 0.0
                 self._apply_renewal(sent_at, numbers, held, {answer.number: answer.why for answer in lost})
-                if self._list_tickets():
+                if self._is_sweeping:
+                    await self._sleep_until_renewal(sent_at + min(every_s, _SWEEP_INTERVAL_S) - now())
+                elif self._list_tickets():
                     await self._sleep_until_renewal(sent_at + every_s - now())
         finally:
             self._renewing = None
@@ -589,7 +615,8 @@ class ClientLocks:
     locks is created.
     """
 
-    def __init__(self, ask: SendRequest, env: Env, program: str, on_use: Callable[[], None]) -> None:
+    def __init__(self, ask: SendRequest, env: Env, program: str, on_use: Callable[[], None], nodes: Nodes) -> None:
+        self.nodes: Final = nodes
         self._on_use = on_use
         self.ask = ask
         self.marks: Final = MarkSupport(ask)

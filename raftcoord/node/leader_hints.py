@@ -69,9 +69,10 @@ class LeaderHints:
 
     def on_connected(self, conn: Connection, details: dict[str, Any]) -> list[Any]:
         """Return the current leader hint for the hello response, and subscribe ``conn`` to changes if requested."""
+        self._broadcast_hint()  # otherwise a return to the last hint would not be sent
         if details.get(SUBSCRIBE_KEY) is True:
             self._subscribers[conn] = None
-        return self._build_hint().encode()
+        return self._last_hint.encode()
 
     def on_disconnected(self, conn: Connection) -> None:
         """Remove a closed connection."""
@@ -85,7 +86,7 @@ class LeaderHints:
 
     def _broadcast_hint(self) -> None:
         hint = self._build_hint()
-        if hint.leader is None or hint == self._last_hint:
+        if hint == self._last_hint:
             return
         self._last_hint = hint
         written = hint.encode()

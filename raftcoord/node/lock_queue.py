@@ -4,27 +4,31 @@ The queue itself is a replicated table (core/tables/locks.py), so any node can s
 program keeps its place in the queue and waits at another node. A node observes the table only while a caller waits.
 Transactions that name locks wait here too, before any participant is asked for a vote (transactions.py).
 
-A lock is reported as held only after that is committed.
+A lock is reported as held only after a majority has confirmed the request or a read barrier. The local table is not
+enough, because a grant can expire, and a repeated request can then queue again under the same number.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from raftcoord import limits
 from raftcoord.api.locks import LOCK_IN_CALLER_ADVICE, LOCK_INSIDE_ADVICE, LockAnswer
+from raftcoord.core.outcome_queries import read_barrier
 from raftcoord.core.tables.decisions import Result
 from raftcoord.core.tables.locks import Acquire, LockTable, Ticket
-from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed
+from raftcoord.errors import Overloaded, RaftcoordError, TxidUsed, Unavailable
 from raftcoord.node.callers import OnAnswer
-from raftcoord.node.replication import ReplicatedLedger
+from raftcoord.node.replication import ReplicatedLedger, run_query
 from raftcoord.node.timers import Timer, TimerQueue
 from raftcoord.telemetry.events import Applied, LedgerCopied
 from raftcoord.types import State, TicketState, TxId
 
 Key = tuple[str, int]
 """A lease and a ticket number."""
+
+_UNCONFIRMED: Final = "no majority has confirmed the lock in time; it is safe to repeat the request"
 
 
 class _LockWaiter(NamedTuple):
@@ -66,7 +70,7 @@ class LockQueue:
         """
         key, until = (command.lease, command.number), self._timers.time() + patience_ms / 1000
         if self._table.ticket(*key) is not None:
-            self._wait(key, until, answer, is_gone)
+            self._wait_after_barrier(key, until, answer, is_gone)
             return
 
         def on_result(result: Result | RaftcoordError) -> None:
@@ -78,6 +82,18 @@ class LockQueue:
                 self._wait(key, until, answer, is_gone)
 
         self._replica.propose(command, self._timers.time() + timeout_ms / 1000, on_result)
+
+    def _wait_after_barrier(self, key: Key, until: float, answer: OnAnswer, is_gone: Callable[[], bool]) -> None:
+        """Wait for an existing ticket. Without a majority, report any state except a grant."""
+
+        def withhold_grant(state: LockAnswer) -> None:
+            answer(Unavailable(_UNCONFIRMED) if state.state == TicketState.HELD else state)
+
+        def on_barrier(result: object) -> None:
+            self._wait(key, until, withhold_grant if isinstance(result, Exception) else answer, is_gone)
+
+        deadline = until + limits.CLIENT_DEADLINE_SLACK_MS / 2000
+        run_query(read_barrier(_UNCONFIRMED), self._replica, deadline, on_barrier)
 
     def _explain_refusal(self, command: Acquire) -> LockAnswer | RaftcoordError:
         """Return the response or error for a lock request that the ledger rejected."""

@@ -236,6 +236,7 @@ class RunningTransaction:
         "_began",
         "_cancel_waits",
         "_deadline",
+        "_has_ticket",
         "_owner",
         "_replied",
         "_request",
@@ -257,6 +258,8 @@ class RunningTransaction:
         self._vote_deadline = now + self._vote_ms / 1000
         self._timers: list[Timer] = []
         self._replied = False
+        self._has_ticket = False
+        """Whether the ledger has accepted the lock request, so that no other node runs this transaction."""
         self._waits_for: Callable[[], str] | None = None
         """Returns a description of what blocks the prepare phase. None if the transaction is not blocked."""
         self._results: dict[str, Payload] = {}
@@ -309,7 +312,7 @@ class RunningTransaction:
         owner, called = self._owner, ", ".join(names)
         if owner.running.get(self._request.txid) is not self:
             return
-        self._waits_for = None
+        self._waits_for, self._has_ticket = None, isinstance(answer, LockAnswer)
         match answer:
             case LockAnswer(_, TicketState.HELD, token):
                 payloads = {
@@ -485,7 +488,7 @@ class RunningTransaction:
 
     def _on_decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
-        if self._request.locks is not None and isinstance(result, DecideResult) and result.first:
+        if self._has_ticket and isinstance(result, DecideResult) and result.first:
             self._acknowledge_skipped_branches(proposal, result)
         if isinstance(result, DecideResult):
             self._owner.durations.add(self._owner.timers.time() - self._began)

@@ -41,7 +41,7 @@ from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.connection import PING, log
 from raftcoord.rpc.destination import get_destination, open_socket
 from raftcoord.rpc.dial import make_dial_error, make_trust_error
-from raftcoord.rpc.keepalive import QUIET_S, Keepalive
+from raftcoord.rpc.keepalive import QUIET_S, Keepalive, MustLeave
 from raftcoord.rpc.sockets import enable_keepalive, format_address, is_ready
 from raftcoord.rpc.tls_socket import AnySocket, TlsSocket, get_tls_error, wrap_socket
 from raftcoord.tls.session import TlsSessionFactory
@@ -169,12 +169,14 @@ class SharedConnection:
             self._out.append(call.frame)
         return call
 
-    def wait(self, own_call: PendingCall, until: float, mute_s: float = math.inf) -> Any:
+    def wait(
+        self, own_call: PendingCall, until: float, mute_s: float = math.inf, must_leave: MustLeave | None = None
+    ) -> Any:
         """Wait for the reply to a request, and return the result or an RpcError.
 
         Returns SILENT if no reply arrives by the deadline ``until``, which is a ``time.monotonic()`` value. SILENT is
         returned earlier if the peer has sent nothing for ``mute_s`` seconds and has not responded to a ping (see
-        keepalive.py).
+        keepalive.py). Returns ISOLATED as soon as ``must_leave`` returns True.
 
         Call this method once for each request.
         """
@@ -189,6 +191,9 @@ class SharedConnection:
                 if now >= until or (now - began >= QUIET_S and self._is_unresponsive(began, mute_s)):
                     own_call.frame = b""  # the request stays open, and its late reply is dropped
                     return SILENT
+                if now - began >= QUIET_S and must_leave is not None and must_leave(began, until):
+                    own_call.frame = b""
+                    return codes.ISOLATED
                 self._wait_once(own_call, min(until - now, _POLL_INTERVAL_S))
                 now = monotonic()
         finally:

@@ -10,6 +10,7 @@ Any received data counts as a sign of life. This module has no I/O and no clock.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from typing import Final
 
 CLIENT_QUIET_MS: Final = 200
@@ -22,6 +23,9 @@ _PING_TIMEOUT_S_MIN: Final = 0.15
 
 _PING_INTERVAL_DIVISOR: Final = 10
 """A request that has waited for t seconds sends a ping after t / 10 s of silence, but not before QUIET_S."""
+
+MustLeave = Callable[[float, float], bool]
+"""Returns whether to stop waiting for a peer that responds. It receives the request's start time and deadline."""
 
 
 class Keepalive:

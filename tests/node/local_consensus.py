@@ -77,6 +77,7 @@ class LocalConsensus:
         self.applied_term = 0
         self.held = False
         self.behind = False
+        self.is_isolated = False
         self.refusing: RaftcoordError | None = None
         self.offsets: dict[NodeName, int | None] = {}
         self.others_run: NodeRelease | None = make_own_release("this", self.ledger)
@@ -109,7 +110,7 @@ class LocalConsensus:
 
     @property
     def leader(self) -> NodeName | None:
-        return None if self.log.leader is None else self.log.leader.name
+        return None if self.log.leader is None or self.is_isolated else self.log.leader.name
 
     @property
     def term(self) -> int:

@@ -44,8 +44,8 @@ def test_only_subscribers_are_notified_of_new_leader() -> None:
             assert await older.greeted(n2) == ["n1", 1, False]
             log.lead(None)
             log.lead(n2.consensus)
-            await async_until(lambda: follower.told)
-            assert follower.told == [["n2", 3, False]]
+            await async_until(lambda: len(follower.told) == 2)
+            assert follower.told == [["", 0, False], ["n2", 3, False]]
             assert older.told == []
             assert n1.node.consensus.leader == "n2"
 

@@ -68,7 +68,7 @@ class Served:
         self.halted: list[Exception] = []
         databases = tuple(ResourceConfig(Branch(each), "postgresql://127.0.0.1/shop") for each in resources)
         config = Config("test", (address,), resources=databases)
-        env = Env(clock, random.Random(7), busy_s=busy_s)
+        env = Env(clock, random.Random(7 + consensus.log.nodes.index(consensus)), busy_s=busy_s)
         trust = None if certificates is None else Authenticator(certificates, config, name)
         self.node = Node(
             config, name, consensus, consensus, env, on_halt=self.halted.append, bounds=bounds, trust=trust

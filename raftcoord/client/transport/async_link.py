@@ -13,6 +13,7 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import codes, dial
 from raftcoord.rpc.codes import SILENT
 from raftcoord.rpc.connection import Connection
+from raftcoord.rpc.keepalive import MustLeave
 
 
 class AsyncLink(Link):
@@ -30,9 +31,16 @@ class AsyncLink(Link):
         self._dialing: asyncio.Task[None] | None = None
 
     async def send_request(
-        self, conn: Connection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
+        self,
+        conn: Connection,
+        method: str,
+        params: tuple[Any, ...],
+        until: float,
+        mute_s: float = PING_TIMEOUT_S,
+        must_leave: MustLeave | None = None,
     ) -> Any:
         exchange = self._deadlines.register_call(conn, until, mute_s)
+        exchange.must_leave = must_leave
         try:
             conn.call(method, params, exchange)
             reply = await exchange.future

@@ -24,6 +24,7 @@ from raftcoord.errors import RaftcoordError
 from raftcoord.rpc import blocking
 from raftcoord.rpc.blocking import SharedConnection
 from raftcoord.rpc.codes import SILENT
+from raftcoord.rpc.keepalive import MustLeave
 
 _T = TypeVar("_T")
 
@@ -42,9 +43,15 @@ class BlockingLink(Link):
         self._dialed: threading.Event | None = None
 
     async def send_request(
-        self, conn: SharedConnection, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
+        self,
+        conn: SharedConnection,
+        method: str,
+        params: tuple[Any, ...],
+        until: float,
+        mute_s: float = PING_TIMEOUT_S,
+        must_leave: MustLeave | None = None,
     ) -> Any:
-        reply = conn.wait(conn.queue_request(method, params), until, mute_s)
+        reply = conn.wait(conn.queue_request(method, params), until, mute_s, must_leave)
         self.silent = reply is SILENT
         if conn.closed:
             self.on_disconnect(conn, conn.why)

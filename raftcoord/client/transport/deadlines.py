@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from raftcoord import limits
 from raftcoord.api.fields import DefaultTimeout
-from raftcoord.rpc.codes import SILENT, RpcError
+from raftcoord.rpc.codes import ISOLATED, SILENT, RpcError
 from raftcoord.rpc.connection import PING, Connection
-from raftcoord.rpc.keepalive import QUIET_S
+from raftcoord.rpc.keepalive import QUIET_S, MustLeave
 
 TIMEOUT_S: Final[float] = DefaultTimeout(5.0)
 """The default timeout of a call (s)."""
@@ -37,7 +37,7 @@ class PendingCall:
     ``future`` resolves to the result or to an RpcError. ``mute_s`` is how long the node may be unresponsive.
     """
 
-    __slots__ = ("_deadlines", "began", "conn", "deadline", "future", "mute_s")
+    __slots__ = ("_deadlines", "began", "conn", "deadline", "future", "must_leave", "mute_s")
 
     def __init__(
         self,
@@ -53,6 +53,7 @@ class PendingCall:
         self.began = began
         self.deadline = deadline
         self.mute_s = mute_s
+        self.must_leave: MustLeave | None = None
         self._deadlines = deadlines
 
     def __call__(self, error: RpcError | None, result: Any) -> None:
@@ -109,11 +110,13 @@ class Deadlines:
             self._set_timer(max(min(exchange.deadline for exchange in self._waiting), now + SWEEP_INTERVAL_S))
 
     def _check_keepalives(self) -> None:
-        """Ping quiet nodes, and fail the calls to nodes that do not respond."""
+        """Ping quiet nodes, and fail the calls to nodes that do not respond or are isolated."""
         now = self._loop.time()
         mute = []
-        for exchange in self._waiting:
+        for exchange in tuple(self._waiting):
             conn, began = exchange.conn, exchange.began
+            if now - began >= QUIET_S and exchange.must_leave and exchange.must_leave(began, exchange.deadline):
+                exchange(ISOLATED, None)
             if now - conn.heard_at < QUIET_S:
                 continue
             keepalive = conn.keepalive

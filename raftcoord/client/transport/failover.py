@@ -12,20 +12,36 @@ idempotent request (status, resolve, decide) is then sent to another node. If it
 succeeds or raises InDoubt, never Unavailable. A submit is never resent; it raises RequestInDoubt. A change of members
 or participants either succeeds or raises an Unavailable error whose message states that the result is unknown.
 
+The same applies to a request that leaves an isolated node (majority.py). The caller of a submit then resumes it.
+
 Retries continue until ``deadline``, or for ``grace`` seconds longer if the transaction is in doubt.
 """
 
 from __future__ import annotations
 
 import itertools
+from collections.abc import Awaitable
+from functools import partial
 from typing import Any, Final, Generic
 
 from raftcoord import limits
 from raftcoord._internal.backoff import backoff
 from raftcoord.api.answers import UnreadableAnswer
 from raftcoord.api.fields import to_milliseconds
-from raftcoord.api.operations import CHANGE_MEMBERS, DECIDE, FORGET_PARTICIPANT, REPLACE_PARTICIPANT, A, Operation, R
+from raftcoord.api.operations import (
+    CHANGE_MEMBERS,
+    DECIDE,
+    FORGET_PARTICIPANT,
+    LOCK,
+    REPLACE_PARTICIPANT,
+    SAGA,
+    SUBMIT,
+    A,
+    Operation,
+    R,
+)
 from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
+from raftcoord.client.transport.majority import must_leave
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
 from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
@@ -88,6 +104,18 @@ class Call(Generic[A]):
             return params
         return (*params[:at], to_milliseconds(duration_s), *params[at + 1 :])
 
+    def send(self, nodes: Nodes, link: Link, conn: Any, now: float, duration_s: float) -> Awaitable[Any]:
+        """Send the request over ``conn`` once. The awaited value is the result or an RpcError."""
+        can_leave = self.operation.repeatable or self.operation in (SUBMIT, SAGA)
+        return link.send_request(
+            conn,
+            self.method,
+            self.params(duration_s, link.version),
+            now + duration_s + RESPONSE_MARGIN_S,
+            self.mute_s,
+            partial(must_leave, nodes, link) if can_leave else None,
+        )
+
     def decode_response(self, result: Any) -> A:
         """Decode the response. Raises InDoubt if it is malformed and the transaction may have been decided."""
         try:
@@ -126,6 +154,10 @@ class RequestInDoubt(RaftcoordError):
         super().__init__(extract_reason(failure))
         self.failure = failure
         self.link = link
+
+
+class _NotSent(RpcError):
+    """The failure of an attempt that did not reach its node."""
 
 
 class Failover:
@@ -182,15 +214,19 @@ class Failover:
             if link.closed or self._time() >= self._deadline:
                 break
             reply = await self._try_node(link, len(self._links) - position)
-            if type(reply) is not RpcError:
+            if not isinstance(reply, RpcError):
                 return link, reply
             self.handle_failure(link, reply)
+            if reply is codes.ISOLATED:  # begin again with the node that has a majority
+                self._links, position = self._nodes.failover_order(link), -1
         raise self._make_final_error()
 
     def handle_failure(self, link: Link, failure: RpcError) -> None:
         """Record a failed attempt. If no retry is allowed, raise the final error or RequestInDoubt."""
         if failure.detail.get(codes.FINAL) is True and not self.fate_unknown:
             raise codes.to_error(failure)
+        if self._call.operation is LOCK and failure.code != codes.OVERLOADED and not isinstance(failure, _NotSent):
+            self._nodes.unconfirmed_locks += 1
         name = str(link)
         self._why[name] = extract_reason(failure)
         (self._overloaded.add if failure.code == codes.OVERLOADED else self._overloaded.discard)(name)
@@ -238,21 +274,18 @@ class Failover:
         conn = await link.open(opened_by, any_cluster=self._call.operation.any_cluster)
         if conn is None:
             self._doubts.setdefault(str(link), link.why)
-            return RpcError(codes.UNAVAILABLE, link.why)
+            return _NotSent(codes.UNAVAILABLE, link.why)
         now = self._time()
         share = attempt_timeout_s(self._call, self._deadline - now, left)
         if share == 0.0:
             why = self._why.get(
                 str(link), "the connection was established after the deadline"
             )  # an earlier reason is more useful
-            return RpcError(codes.UNAVAILABLE, why)
-        call = self._call
-        return await link.send_request(
-            conn, call.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
-        )
+            return _NotSent(codes.UNAVAILABLE, why)
+        return await self._call.send(self._nodes, link, conn, now, share)
 
     def _handle_unknown_result(self, link: Link, failure: RpcError) -> None:
-        if failure is SILENT:
+        if failure is SILENT or failure is codes.ISOLATED:
             link.mark_unresponsive(self._time(), failure.message)
         if not self._call.operation.repeatable:
             raise RequestInDoubt(link, failure)

@@ -21,6 +21,7 @@ from raftcoord.errors import NO_LEDGER_ADVICE, ConfigError
 from raftcoord.rpc import codes
 from raftcoord.rpc.codes import SILENT, RpcError
 from raftcoord.rpc.destination import get_destination
+from raftcoord.rpc.keepalive import MustLeave
 from raftcoord.types import TxId
 
 NOT_TRIED: Final = "not tried"
@@ -73,6 +74,12 @@ class Link(ABC):
         """Whether the last request got no response."""
         self.is_full = False
         """Whether the node is the leader and is overloaded."""
+        self.is_leaderless = False
+        """Whether the node has announced that it has no leader."""
+        self.isolated_at = 0.0
+        """The last time at which another node had a majority and this one had none; see majority.py."""
+        self.search_at = 0.0
+        """The earliest time for the next search for such a node."""
         self.clocks = settings.env.clocks
         self._listener = listener
         self._early: tuple[Any, list[Any]] | None = None
@@ -129,7 +136,7 @@ class Link(ABC):
         hello = {
             "name": self._client_name,
             "cluster": self._cluster.id,
-            leader.SUBSCRIBE_KEY: self._listener is not None,
+            leader.SUBSCRIBE_KEY: True,
             "newest_version": NEWEST,
             ROSTER: self._settings.learns_members,
         }
@@ -165,11 +172,16 @@ class Link(ABC):
             self._set_ready(conn)
         elif self._early_roster is None or self._early_roster[0] is not conn:
             self._early_roster = conn, hello.get(ROSTER)
+        self._on_leader_hint(hello.get(leader.LEADER_HINT_KEY))
+        early, self._early = self._early, None
+        if early is not None and early[0] is conn:
+            self._on_leader_hint(early[1])
+
+    def _on_leader_hint(self, report: object) -> None:
+        hint = leader.read_hint(report)
+        self.is_leaderless = hint is not None and hint.leader is None
         if self._listener is not None:
-            self._listener.on_leader_hint(self, hello.get(leader.LEADER_HINT_KEY))
-            early, self._early = self._early, None
-            if early is not None and early[0] is conn:
-                self._listener.on_leader_hint(self, early[1])
+            self._listener.on_leader_hint(self, report)
 
     def _set_ready(self, conn: Any) -> None:
         self.ready = conn
@@ -190,14 +202,14 @@ class Link(ABC):
         if method == ROSTER:
             self._on_roster(conn, params)
             return
-        if method != leader.LEADER_HINT_KEY or self._listener is None:
+        if method != leader.LEADER_HINT_KEY:
             raise codes.unknown_method_error(method)
         if (
             self.conn is None or self.offered_cluster_id
         ):  # the hint arrived before the hello was accepted, and is not resent
             self._early = conn, params
         elif conn is self.conn:
-            self._listener.on_leader_hint(self, params)
+            self._on_leader_hint(params)
 
     def on_disconnect(self, conn: Any, why: str) -> None:
         """Record that ``conn`` has closed. The next request reconnects."""
@@ -242,12 +254,18 @@ class Link(ABC):
 
     @abstractmethod
     async def send_request(
-        self, conn: Any, method: str, params: tuple[Any, ...], until: float, mute_s: float = PING_TIMEOUT_S
+        self,
+        conn: Any,
+        method: str,
+        params: tuple[Any, ...],
+        until: float,
+        mute_s: float = PING_TIMEOUT_S,
+        must_leave: MustLeave | None = None,
     ) -> Any:
         """Send a request over ``conn``, and return the result or an RpcError.
 
         Returns SILENT if no response arrives by the deadline ``until``. SILENT is returned earlier if the node is
-        unresponsive, even to pings, for ``mute_s`` seconds.
+        unresponsive, even to pings, for ``mute_s`` seconds. Returns ISOLATED as soon as ``must_leave`` returns True.
         """
 
     @abstractmethod

@@ -34,6 +34,7 @@ class Nodes:
         in_use: The link that receives new requests.
         is_closed: Whether the client is closed, so that no more links are created.
         failing: Whether the last failover found no working node.
+        unconfirmed_locks: The number of lock requests that failed at a node, but may still take effect.
         is_round_robin: Whether each new request goes to the next node.
         on_change: Called when a node other than ``in_use`` has served a request.
     """
@@ -54,6 +55,7 @@ class Nodes:
         self._asking_since = math.inf
         self.is_closed = False
         self.failing = False
+        self.unconfirmed_locks = 0
         self.is_round_robin = False
         self.on_change: Callable[[], None] = _ignore_change
         self.rng = rng or settings.env.rng

@@ -7,6 +7,7 @@ in the ledger, and an exception says whether anything may have happened (errors.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, Final
 
@@ -16,7 +17,7 @@ from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
-from raftcoord.client.transport.failover import RESPONSE_MARGIN_S, Call, Failover, RequestInDoubt, attempt_timeout_s
+from raftcoord.client.transport.failover import Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.errors import (
@@ -43,6 +44,7 @@ _OUTCOME_FETCH_MARGIN_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
 _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
+_COMPLETION_POLL_S: Final = 0.05
 _EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
 
@@ -87,10 +89,57 @@ class RequestExecutor:
             except RequestInDoubt as lost:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
+                if lost.failure is codes.ISOLATED:
+                    outcome = await self._resume_submit(operation, request, lost, deadline, grace)
+                    if wait == fields.COMPLETED:
+                        await self._await_completion(outcome.txid, deadline)
+                    return outcome
                 return await self._resolve_lost_submit(checked, request.digest, lost, deadline + grace)
             if status.state is State.FORGOTTEN:  # sent by older nodes; the transaction may have committed
                 raise _make_forgotten_error(checked, status)
             return _to_outcome(checked, status)
+
+    async def _resume_submit(
+        self, operation: Operation[Any, TxnStatus], request: Any, lost: RequestInDoubt, deadline: float, grace: float
+    ) -> Outcome:
+        """Repeat a submit that has left an isolated node. Resolving it would abort a transaction that can commit.
+
+        The participants repeat their votes, and the ledger records one of the two nodes' proposals. But a transaction's
+        locks belong to its first coordinator. If the caller has not chosen the txid, such a transaction is aborted and
+        runs again under a new one. Its locks make that run wait for the rollback.
+        """
+        now = self._nodes.runtime.time
+        can_restart = operation is operations.SUBMIT and request.locks and not request.digest
+        while lost.failure is codes.ISOLATED:
+            try:
+                status = await self._send_request(operation, request, deadline)
+                if status.state is not State.FORGOTTEN:
+                    return _to_outcome(request.txid, status)
+                break
+            except RequestInDoubt as again:
+                lost = again
+            except RaftcoordError as refusal:
+                if not (can_restart and isinstance(refusal, TxidUsed) and refusal.recorded is None):
+                    with suppress(RaftcoordError):  # the first node may still decide it
+                        await self.outcome(request.txid, deadline - now())
+                    break
+                outcome = await self._resolve_lost_submit(request.txid, "", lost, deadline + grace)
+                if outcome.cause is not AbortCause.DECIDED_ELSEWHERE or now() >= deadline:
+                    return outcome
+                request = request._replace(txid=self._new_txid())
+        return await self._resolve_lost_submit(request.txid, request.digest, lost, deadline + grace)
+
+    async def _await_completion(self, txid: TxId, deadline: float) -> None:
+        """Wait until every branch has applied the outcome, at most until ``deadline``."""
+        runtime = self._nodes.runtime
+        with suppress(RaftcoordError):
+            while (left := deadline - runtime.time()) > 0:
+                row = await self.ask(operations.SHOW, (txid,), left)
+                if row is not None and row["state"] is not State.UNDECIDED and not row["outstanding"]:
+                    return
+                if self._nodes.in_use.is_leaderless:  # its rows do not change
+                    self._nodes.next_round_robin(runtime.time())
+                await runtime.sleep(_COMPLETION_POLL_S)
 
     async def _await_earlier_submit(
         self, operation: Operation[Any, TxnStatus], request: Any, until: float
@@ -282,9 +331,7 @@ class RequestExecutor:
             if conn is None:
                 return call.decode_response(await self._send_with_failover(Failover(call, nodes, deadline, grace)))
             share = attempt_timeout_s(call, deadline - now, len(nodes.links))
-            reply = await link.send_request(
-                conn, operation.method, call.params(share, link.version), now + share + RESPONSE_MARGIN_S, call.mute_s
-            )
+            reply = await call.send(nodes, link, conn, now, share)
             if type(reply) is not RpcError:
                 return call.decode_response(reply)
             failover = Failover(call, nodes, deadline, grace, last=link)

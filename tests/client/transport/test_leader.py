@@ -228,13 +228,12 @@ def test_unresponsive_leader_is_not_used(client_of: ClientOf) -> None:
     on_cluster(script)
 
 
-def test_prefer_any_keeps_the_first_node_and_gets_no_hints(client_of: ClientOf) -> None:
+def test_prefer_any_keeps_the_first_node(client_of: ClientOf) -> None:
     async def script(nodes: list[ScriptedNode]) -> None:
         n1 = nodes[0]
         async with client_of(nodes, n1, prefer="any") as client:
             assert await decide(client, nodes, 5) == ["n1"] * 5
             assert n1.conns
-            assert not n1.readers
             assert client._requests._leader_tracker is None
 
     on_cluster(script)

@@ -1,0 +1,212 @@
+"""Clients whose node loses its peers, but still responds."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from raftcoord import AsyncClient, Client, Deadlock, State, TxId, Verdict
+from raftcoord.api.operations import LOCK
+from raftcoord.core.tables.decisions import Decide
+from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release
+from raftcoord.types import TicketState
+from tests.node.local_consensus import Log
+from tests.node.world import SILENCE, YES, Bank, Caller, Clock, Served, decided, serving
+from tests.support.until import async_until
+
+LONG_S = 300
+"""A timeout of which even a third would exceed the test's limit."""
+OTHER = Acquire("a" * 32, 1, "other", 60_000, ("job",), False, 1, 0)
+
+
+class World:
+    """Two nodes, a participant, and a client that uses the first node."""
+
+    def __init__(self, log: Log, nodes: list[Served], bank: Bank, client: Any) -> None:
+        self.log, (self.first, self.second), self.bank, self.client = log, nodes, bank, client
+
+    def start(self, function: Callable[..., Any], *args: Any, **options: Any) -> asyncio.Future[Any]:
+        is_async = isinstance(self.client, AsyncClient)
+        work = function(*args, **options) if is_async else asyncio.to_thread(function, *args, **options)
+        return asyncio.ensure_future(work)
+
+    def isolate(self, is_isolated: bool = True) -> None:
+        first = self.first.consensus
+        first.is_isolated = first.held = first.behind = is_isolated
+        self.log.lead(self.second.consensus)
+        if not is_isolated:
+            first.catch_up()
+            first.release()
+
+    @property
+    def locks(self) -> LockTable:
+        return self.second.consensus.ledger[LockTable]
+
+
+@asynccontextmanager
+async def connected(kind: Any = AsyncClient, **script: Any) -> AsyncIterator[World]:
+    clock = Clock()
+    clock.ms = TxId.new().ms + 20_000
+    async with serving(log := Log("n1", "n2"), clock=clock) as nodes, asyncio.timeout(15):
+        client = kind.from_addresses([f"127.0.0.1:{each.node.client_port}" for each in nodes], prefer="any")
+        world = World(log, nodes, await Bank("bank", **script).join(*nodes), client)
+        try:
+            await world.start(client.status, TxId.new())
+            client._requests.nodes.in_use = client._requests.nodes.links[0]
+            yield world
+        finally:
+            await world.start(client.close)
+
+
+@pytest.mark.parametrize(
+    ("kind", "method", "is_own_txid"),
+    [(Client, "submit", False), (AsyncClient, "submit", True), (Client, "saga", False)],
+)
+async def test_submit_commits_at_the_majority(kind: Any, method: str, is_own_txid: bool) -> None:
+    async with connected(kind) as world:
+        world.first.consensus.held = True
+        txid = TxId.new() if is_own_txid else None
+        running = world.start(getattr(world.client, method), {"bank": 1}, txid=txid, timeout=LONG_S)
+        await async_until(lambda: world.first.proposed(Decide))
+        world.isolate()
+        outcome = await running
+        world.isolate(False)
+        await async_until(lambda: world.bank.told(outcome.txid))
+        assert outcome.committed
+        assert set(world.bank.heard) == {("prepare", outcome.txid), ("commit", outcome.txid)}
+
+
+async def test_submit_stays_during_slow_election() -> None:
+    async with connected(prepare=SILENCE) as world:
+        running = world.start(world.client.submit, {"bank": 1}, timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.log.lead(None)
+        await async_until(lambda: world.second.consensus.waiting, "the client looks for a majority")
+        world.log.lead(world.second.consensus)
+        world.second.consensus.release()
+        assert not (await asyncio.wait([running], timeout=0.8))[0]
+        assert len(world.bank.silent) == 1
+        world.bank.speak(YES)
+        assert (await running).committed
+
+
+async def test_moved_submit_still_waits_for_completion() -> None:
+    async with connected(commit=SILENCE) as world:
+        running = world.start(world.client.submit, {"bank": 1}, wait="completed", timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.isolate()
+        await async_until(lambda: world.client._requests.nodes.in_use.node == "n2")
+        assert not (await asyncio.wait([running], timeout=0.5))[0]
+        world.bank.script["commit"] = True
+        world.bank.speak(True)
+        assert (await running).committed
+
+
+@pytest.mark.parametrize("is_own_txid", [False, True])
+async def test_submit_that_holds_locks_commits_once(is_own_txid: bool) -> None:
+    async with connected(prepare=SILENCE) as world:
+        txid = TxId.new() if is_own_txid else None
+        running = world.start(world.client.submit, {"bank": 1}, txid=txid, locks=["job"], timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        ((_, first),) = world.bank.heard
+        world.isolate()
+        world.bank.script["prepare"] = YES
+        world.bank.speak(YES)
+        if is_own_txid:  # only the first node can commit it
+            await async_until(lambda: world.second.proposed(Acquire))
+            world.isolate(False)
+        outcome = await running
+        assert (outcome.committed, outcome.txid == first) == (True, is_own_txid)
+        assert world.second.decision(first).state is (State.COMMITTED if is_own_txid else State.ABORTED)
+
+
+async def test_coordinator_without_ticket_does_not_release_the_lock() -> None:
+    async with connected(prepare=SILENCE, abort=SILENCE) as world:
+        world.first.consensus.held, txid = True, TxId.new()
+        for node, timeout_ms in (world.first, 1_200), (world.second, 60_000):
+            (await Caller.of(node)).begin("submit", txid, {"bank": 1}, timeout_ms, "decided", "", ["job"]).cancel()
+        await async_until(lambda: world.first.proposed(Decide))
+        world.first.consensus.held = False
+        world.first.consensus.release()
+        await asyncio.wait([world.start(async_until, lambda: not world.locks.holders("job"))], timeout=0.3)
+        assert world.locks.holders("job"), "the participant has not rolled back"
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+async def test_decision_moves_to_the_majority(kind: Any) -> None:
+    async with connected(kind) as world:
+        world.isolate()
+        assert (await world.start(world.client.decide, TxId.new(), Verdict.COMMIT, timeout=LONG_S)).committed
+
+
+async def test_watcher_moves_to_the_majority() -> None:
+    async with connected() as world:
+        watching = world.start(anext, world.client.watch(after=len(world.log.entries)))
+        world.isolate()
+        txid = decided(world.second)
+        assert (await watching).txid == txid
+
+
+async def test_lock_waiter_moves_and_keeps_its_place() -> None:
+    async with connected() as world:
+        world.log.append(OTHER)
+        waiting = world.start(world.client.lock("job", timeout=LONG_S, ttl=LONG_S).acquire)
+        await async_until(lambda: len(world.locks) == 2)
+        world.log.append(OTHER._replace(number=2, flow=2))
+        world.isolate()
+        world.log.append(Release(OTHER.lease, (1,)))
+        assert (await waiting).token == world.locks.holders("job")[0].token
+
+
+async def test_isolated_node_does_not_report_a_grant() -> None:
+    async with connected() as world:
+        request = OTHER.lease, 1, ["job"], False, "other", 1, 60_000, 50
+        caller = await Caller.of(world.first)
+        assert [(await caller.ask("lock", *request))[1] for _ in range(2)] == [TicketState.HELD] * 2
+        world.isolate()
+        assert (await caller.refused("lock", *request)).code == "unavailable"
+
+
+async def test_client_rejects_a_grant_that_outlasted_its_lease() -> None:
+    """A node of 0.7 reports such a grant, while the renewals confirm a waiting ticket with the same number."""
+    async with connected() as world:
+        locking, lock = world.client._locking, world.client.lock("job", timeout=LONG_S, ttl=1)
+        ask, now = locking.ask, locking.now
+
+        async def answer_late(operation: Any, *args: Any, timeout: float) -> Any:
+            locking.ask = ask
+            granted = await ask(LOCK, *args, timeout=timeout)
+            (request,), (lease,) = world.first.proposed(Acquire), world.locks.leases.values()
+            for command in Expire(((lease.id, lease.renewed),)), OTHER, request:
+                world.log.append(command)
+            skipped.append(1)
+            lock.renewed(locking.now())
+            return granted
+
+        skipped: list[int] = []
+        locking.ask, locking.now = answer_late, lambda: now() + len(skipped)
+        waiting = world.start(lock.acquire)
+        await async_until(lambda: waiting.done() or len(world.first.proposed(Acquire)) == 2)
+        assert not lock.held
+        world.log.append(Release(OTHER.lease, (1,)))
+        assert (await waiting).held
+
+
+async def test_late_copy_of_a_lock_request_is_cleared_without_deadlock() -> None:
+    async with connected() as world:
+        world.isolate()
+        async with world.client.lock("job", timeout=2, ttl=LONG_S):
+            pass
+        world.isolate(False)
+        assert len(world.locks.holders("job")) == 1
+        async with world.client.lock("job", timeout=LONG_S, ttl=LONG_S):
+            with pytest.raises(Deadlock):
+                await world.client.lock("job").acquire()
+
+
+# The synchronous client needs real sockets.
+test_submit_commits_at_the_majority.REAL_TIME = test_decision_moves_to_the_majority.REAL_TIME = True
