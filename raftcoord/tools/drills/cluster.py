@@ -452,6 +452,11 @@ class DrillCluster:
 
         return await wait_until(any_can_decide, READY_TIMEOUT_S)
 
+    async def submit_probes(self) -> None:
+        """Submit a transaction with a long timeout through each client. Any node with a majority aborts it."""
+        probes = (client.submit({"no-such-participant": None}, timeout=120) for client in self.clients)
+        await asyncio.gather(*probes, return_exceptions=True)
+
     async def resolve_outcome(self, txid: TxId) -> State:
         """Resolve ``txid`` through any running node. Raises Unavailable after READY_TIMEOUT_S."""
 

@@ -9,11 +9,13 @@ from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.synchronous import Client
-from raftcoord.errors import RaftcoordError
+from raftcoord.errors import Deadlock, RaftcoordError
 
 TTL_S: Final = 1.0
 LOCKS: Final = tuple(f"counter-{number}" for number in range(1, 21))
 FENCED, UNFENCED = "fenced", "unfenced"
+DEADLOCKED: Final = "deadlocked"
+"""The kind of row that records a Deadlock. It is a violation, because a program takes one lock at a time."""
 
 
 class LockingProgramArgs(NamedTuple):
@@ -44,8 +46,13 @@ def increment_counters_until_killed(job: LockingProgramArgs) -> None:
     with Client.from_config(job.config, name=job.name) as client:
         while True:
             name = random.choice(LOCKS)
-            with suppress(RaftcoordError, sqlite3.Error), client.lock(name, timeout=30, ttl=TTL_S) as lock:
-                _increment_counters(client, job, _HeldLock(lock.names, lock.token))
+            with suppress(RaftcoordError, sqlite3.Error):
+                try:
+                    with client.lock(name, timeout=30, ttl=TTL_S) as lock:
+                        _increment_counters(client, job, _HeldLock(lock.names, lock.token))
+                except Deadlock:
+                    with closing(sqlite3.connect(job.database, timeout=30)) as connection, connection:
+                        _write_counter(connection, (name, DEADLOCKED), 0, job.name)
 
 
 def _increment_counters(client: Client, job: LockingProgramArgs, held: Any) -> None:

@@ -82,6 +82,9 @@ class TargetSelector(NamedTuple):
 CLUSTER, SERVICES, DATABASES = "cluster", "services", "databases"
 """The setup that a fault kind requires: only a cluster, HTTP participants, or databases with client programs."""
 
+FAILOVERS: Final = "failovers"
+"""The setup of failovers.py."""
+
 NODES, PARTICIPANTS = "nodes", "participants"
 """Group names that stand for all nodes or all participants in ``TargetSelector.names``."""
 _MACHINES: Final = (NODES, PARTICIPANTS)

@@ -28,6 +28,7 @@ from raftcoord.tools.sim.fault import (
     CRASH_POINT_SKIPS,
     DATABASE_CLIENT,
     DATABASES,
+    FAILOVERS,
     HTTP_FAILURE_MODES,
     INSTANCE,
     MACHINE,
@@ -501,6 +502,41 @@ def _stop_instance(run: Nemesis, fault: Fault) -> None:
     run.world.stop_participant(fault.who[0])
 
 
+@_fault_kind("flapping", 1, _draw_early_interval, needs_several=True, scene=FAILOVERS)
+def _flap_links(run: Nemesis, fault: Fault) -> None:
+    """Every client keeps losing random nodes, while one node at a time loses its peers."""
+    rng, world = run.rng, run.world
+    clients = [name for name in world.machines if name not in world.nodes and name not in world.serves]
+
+    def isolate(name: str, lost: Sequence[str], until: float) -> None:
+        if not run.is_healed:
+            run.isolate(name, lost, until)
+
+    def cut(name: str, lost: Sequence[str], at: float, seconds: float) -> float:
+        if at < fault.until:
+            run.schedule_at(at, isolate, name, lost, min(at + seconds, fault.until))
+        return at + seconds
+
+    def start_round() -> None:
+        node, now = rng.choice([*world.nodes, *run.leaders]), world.loop.now
+        peers = [other for other in world.nodes if other != node]
+        end = cut(node, peers, now + 0.5, rng.uniform(4.0, 8.0))
+        for client in clients:
+            at, pattern = now, rng.random()
+            if pattern < 0.25:  # its links stay up, which the check in waits.py needs
+                continue
+            if pattern < 0.65:  # it misses a grant, outlasts its lease, queues again, and then reaches only stale state
+                at = cut(client, world.nodes, at, rng.uniform(3.0, 4.0))
+                at = cut(client, [node], at, rng.uniform(0.15, 0.6))
+                at = cut(client, peers, at, 2.0)
+            while at < end:
+                at = cut(client, rng.sample(world.nodes, rng.randint(0, len(world.nodes))), at, rng.uniform(0.5, 1.5))
+        if end + 2.0 < fault.until:
+            run.schedule_at(end + 2.0, start_round)
+
+    start_round()
+
+
 # -- services and databases ---------------------------------------------------------------------------------------
 
 
@@ -589,6 +625,11 @@ def draw_cluster_faults(
 def draw_database_faults(rng: random.Random, resolvers: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
     """Generate a seed's database faults, sorted by time."""
     return sorted(_draw_faults(DATABASES, DATABASE_FAULT_RATE, DrawContext(rng, (), (), end, resolvers), kinds))
+
+
+def draw_failover_faults(rng: random.Random, nodes: Sequence[str], end: float, kinds: Sequence[str]) -> list[Fault]:
+    """Generate the faults on the clients' links. Every seed has them, if ``kinds`` allows it."""
+    return _draw_faults(FAILOVERS, 1.0, DrawContext(rng, nodes, (), end), kinds)
 
 
 def _draw_faults(scene: str, rate: float, stage: DrawContext, kinds: Sequence[str]) -> list[Fault]:

@@ -4,7 +4,7 @@
     nothing lost           a confirmed decision is committed; a synced write survives any crash
     votes first            COMMIT only after the durable yes vote of every participant
     runs once              no node runs a transaction that it already runs or knows as decided; no client
-                           submits one twice
+                           submits one twice, unless it leaves an isolated node
     together               no participant commits a transaction that another one aborts
     nobody alone           an entry is committed when a majority has it on disk; branches end only as the ledger says
     one leader             one per term, and it has every committed entry
@@ -18,6 +18,8 @@
     in turn                a saga step begins after the step before it, and never after the decision
     forgets                the horizon moves only to times that are past the retention on a majority of the clocks
     kept, released         see living_programs.py
+    real deadlock          programs that lock in one global order get no Deadlock (failovers.py)
+    keeps waiting          see waits.py
     of nodes               see node_checks.py
     snapshot = replay      a stored or copied ledger equals the replay of the log (``check_ledger_matches_log``)
 

@@ -78,7 +78,9 @@ class Order:
             for _ in range(1 if is_around or self._is_final else rng.choice((1, 2, 3))):
                 if not is_around:
                     joined = joined or JoinedLocks(self._txid, 60.0)
-                lock = await self._choose_lock(client).acquire(owner)
+                lock = self._choose_lock(client)
+                with programs.check_wait(program, lock):
+                    await lock.acquire(owner)
                 joined, number = joined or JoinedLocks(self._txid, 60.0), lock._number
                 await programs.work_in_transaction(program, lock, self._txid, rng)
                 if is_around:
@@ -105,5 +107,7 @@ class Order:
         if self._is_final:
             return client.lock(self._name, timeout=60.0, ttl=2.0)
         rng = self._rng
+        if self._programs.is_ordered:
+            return client.lock(self._name, timeout=rng.choice((1.0, 6.0)), ttl=rng.choice((1.0, 2.5)))
         names = {self._name if rng.random() < 0.7 else rng.choice(_NAMES) for _ in range(rng.choice((1, 1, 2)))}
         return client.locks(names, timeout=1.0, ttl=rng.choice((1.0, 2.5)), shared=rng.random() < 0.2)

@@ -18,22 +18,26 @@ from __future__ import annotations
 import asyncio
 import random
 from collections import defaultdict
-from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import Context
 from typing import Any, Final, NamedTuple
 
 from raftcoord.client.asynchronous import AsyncClient
 from raftcoord.client.locks import AsyncLock
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.errors import NotYet, RaftcoordError
+from raftcoord.errors import Deadlock, NotYet, RaftcoordError
 from raftcoord.tools.sim.events import emit_note
 from raftcoord.tools.sim.invariants import InvariantChecker
 from raftcoord.tools.sim.kept_locks import Order
 from raftcoord.tools.sim.loop import Process
+from raftcoord.tools.sim.waits import Waits
 from raftcoord.tools.sim.world import World
+from raftcoord.types import TicketState
 
 NAMES: Final = ("a", "b", "c")
+_INNER_NAMES: Final = ("x", "y")
+"""The locks that ordered programs take inside the others."""
 _MEAN_INTERVAL_S: Final = 0.2
 _PAUSE_S: Final = (0.05, 1.5, 4.0)
 
@@ -54,9 +58,16 @@ class _HeldLock(NamedTuple):
 
 
 class LockPrograms:
-    """Runs ``count`` programs that take locks."""
+    """Runs ``count`` programs that take locks.
 
-    def __init__(self, world: World, invariants: InvariantChecker, count: int) -> None:
+    With ``is_ordered``, they lock in one global order, so every Deadlock is a violation. They also wait longer.
+    """
+
+    def __init__(
+        self, world: World, invariants: InvariantChecker, count: int, waits: Waits, *, is_ordered: bool
+    ) -> None:
+        self.is_ordered = is_ordered
+        self._waits = waits
         self._world = world
         self._invariants = invariants
         self._programs = [f"k{number}" for number in range(1, count + 1)]
@@ -125,6 +136,21 @@ class LockPrograms:
         """Return the simulated time, which is the same in all processes (s)."""
         return self._world.loop.now
 
+    @contextmanager
+    def check_wait(self, name: str, lock: AsyncLock) -> Iterator[None]:
+        """Check that the block, which acquires ``lock``, waits only while it is queued, and gets no false Deadlock."""
+
+        def is_due() -> bool:
+            ticket = self._waits.locks.ticket(lock._lease.id, lock._number)
+            return ticket is None or ticket.state != TicketState.WAITING
+
+        try:
+            with self._waits.track(f"the lock {', '.join(lock.names)}", is_due):
+                yield
+        except Deadlock as error:
+            self._invariants.require(not self.is_ordered, "real deadlock", f"{name} locks in order: {error}")
+            raise
+
     def call_service(self, serve: Callable[[str, AsyncClient], Coroutine[Any, Any, None]], rng: random.Random) -> None:
         """Start ``serve`` in a random program."""
         process, client = self._services[name := rng.choice(self._programs)]
@@ -161,7 +187,8 @@ class LockPrograms:
         while not self._stopped:
             await asyncio.sleep(rng.expovariate(1 / _MEAN_INTERVAL_S))
             await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=False))
-        wanted = list(NAMES[:2])
+        # Other programs may still wait for their ordered locks, and must stay out of the deadlocks that follow.
+        wanted = ["p", "q"] if self.is_ordered else list(NAMES[:2])
         rng.shuffle(wanted)
         for _ in range(2):
             while not await self._try_nested_locks(name, client, wanted, rng):
@@ -198,30 +225,35 @@ class LockPrograms:
         self.outcomes[f"lock {what}"] = self.outcomes.get(f"lock {what}", 0) + 1
 
     async def _hold_random_locks(self, name: str, client: AsyncClient, rng: random.Random, *, inside: bool) -> None:
-        names = rng.sample(NAMES, rng.choice((1, 1, 2)))
+        names = rng.sample(_INNER_NAMES if inside and self.is_ordered else NAMES, rng.choice((1, 1, 2)))
         shared = rng.random() < 0.25
-        timeout, ttl = rng.choice((0.3, 1.0, 3.0)), rng.choice((1.0, 1.5, 2.5))
+        timeouts = (1.0, 10.0, 10.0) if self.is_ordered and not inside else (0.3, 1.0, 3.0)
+        timeout, ttl = rng.choice(timeouts), rng.choice((1.0, 1.5, 2.5))
         before, wound = max(self._newest[each] for each in names), rng.random() < 0.3
-        async with client.locks(names, timeout=timeout, ttl=ttl, shared=shared, wound=wound) as lock:
-            holding = _HeldLock(name, lock, shared, lock.token, wound)
-            self._check_acquisition(holding, before)
-            self._holding.append(holding)
-            try:
-                await asyncio.sleep(rng.random() * 0.3)
-                if not inside and rng.random() < 0.4:
-                    await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=True))
-                fate = rng.random()
-                if fate < 0.1:
-                    self.suspend_or_kill(name, rng)
-                    await asyncio.sleep(0.001)
-                elif fate < 0.15:
-                    await asyncio.sleep(self._cut_off(name, rng) + 1.5 * ttl)
-                lock.check()
-                self._check_mutual_exclusion(holding)
-                self._newest.update({each: max(self._newest[each], holding.token) for each in names if not shared})
-                self.count_outcome("held")
-            finally:
-                self._holding = [each for each in self._holding if each is not holding]
+        lock = client.locks(names, timeout=timeout, ttl=ttl, shared=shared, wound=wound)
+        with ExitStack() as waiting:
+            waiting.enter_context(self.check_wait(name, lock))
+            async with lock:
+                waiting.close()
+                holding = _HeldLock(name, lock, shared, lock.token, wound)
+                self._check_acquisition(holding, before)
+                self._holding.append(holding)
+                try:
+                    await asyncio.sleep(rng.random() * 0.3)
+                    if not inside and rng.random() < 0.4:
+                        await self._run_and_count_errors(self._hold_random_locks(name, client, rng, inside=True))
+                    fate = rng.random()
+                    if fate < 0.1:
+                        self.suspend_or_kill(name, rng)
+                        await asyncio.sleep(0.001)
+                    elif fate < 0.15:
+                        await asyncio.sleep(self._cut_off(name, rng) + 1.5 * ttl)
+                    lock.check()
+                    self._check_mutual_exclusion(holding)
+                    self._newest.update({each: max(self._newest[each], holding.token) for each in names if not shared})
+                    self.count_outcome("held")
+                finally:
+                    self._holding = [each for each in self._holding if each is not holding]
 
     def _check_acquisition(self, now: _HeldLock, before: int) -> None:
         """Check the fencing token and the exclusivity of the newly acquired lock ``now``.
@@ -236,6 +268,9 @@ class LockPrograms:
         left = self._invariants.describe_unfinished_holder(frozenset(now.lock.names))
         self._invariants.require(now.lock.lost or not left, "isolated", f"{now.program} has {now.lock}; {left}")
         self._check_mutual_exclusion(now)
+        if self.is_ordered and not (now.wound or now.txid or now.lock.lost):
+            what = f"{now.program} has {now.lock} with token {now.token}, which the ledger has revoked"
+            self._invariants.require(not self._is_revoked(now), "one holder", what)
 
     def _check_mutual_exclusion(self, now: _HeldLock) -> None:
         """Check the held lock ``now`` against every conflicting lock that is also held.
@@ -255,12 +290,15 @@ class LockPrograms:
 
     def _was_wounded(self, one: _HeldLock) -> bool:
         """Return whether an older program preempted the locks before this program received its grant."""
+        return one.wound and self._is_revoked(one)
+
+    def _is_revoked(self, one: _HeldLock) -> bool:
         running = [machine.consensus for machine in self._world.machines.values() if machine.consensus is not None]
         if not running:  # no node is up, so the lock table is unavailable
-            return one.wound
+            return True
         newest = max(running, key=lambda consensus: consensus.group.applied_index).ledger[LockTable]
         held = {ticket.token for name in one.lock.names for ticket in newest.holders(name)}
-        return one.wound and one.token not in held
+        return one.token not in held
 
     def _cut_off(self, name: str, rng: random.Random) -> float:
         """Delay the nodes' responses to program ``name``, and then block the program's requests for a while.

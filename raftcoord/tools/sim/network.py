@@ -336,6 +336,10 @@ class Network:
         """
         self._clogged[src, dst] += 1
 
+    def is_open(self, one: str, other: str) -> bool:
+        """Return whether the link between two machines delivers data in both directions."""
+        return (one, other) not in self._clogged and (other, one) not in self._clogged
+
     def unclog(self, src: str, dst: str) -> None:
         """Undo one ``clog``. After the last one, the link delivers the data that it held back, piece by piece."""
         if (src, dst) not in self._clogged:

@@ -23,8 +23,15 @@ from raftcoord.tools.sim import malformed_peers
 from raftcoord.tools.sim.banks import audit_total_balance, draw_transfer_payloads, make_bank, make_shared_bank
 from raftcoord.tools.sim.database_world import DatabaseWorld
 from raftcoord.tools.sim.events import Began, See, capture_logs, create_observers
+from raftcoord.tools.sim.failover_workload import FailoverWorkload
 from raftcoord.tools.sim.fault import Fault
-from raftcoord.tools.sim.faults import KINDS, draw_cluster_faults, draw_database_faults, draw_service_faults
+from raftcoord.tools.sim.faults import (
+    KINDS,
+    draw_cluster_faults,
+    draw_database_faults,
+    draw_failover_faults,
+    draw_service_faults,
+)
 from raftcoord.tools.sim.invariants import PEER_CLOCK_TTL_S, InvariantChecker
 from raftcoord.tools.sim.liveness import LivenessCheck, SimComponents
 from raftcoord.tools.sim.lock_programs import NAMES, LockPrograms
@@ -34,6 +41,7 @@ from raftcoord.tools.sim.nemesis import Nemesis
 from raftcoord.tools.sim.node_checks import NodeChecks
 from raftcoord.tools.sim.small_limits import SmallLimits, draw_small_limits, patch_host_properties
 from raftcoord.tools.sim.synced_disks import Violation
+from raftcoord.tools.sim.waits import Waits
 from raftcoord.tools.sim.workload import Audit, MakePayloads, Workload
 from raftcoord.tools.sim.world import MakeParticipant, World
 
@@ -83,6 +91,8 @@ class Settings:
     """The number of programs that read both databases in one snapshot (snapshots.py)."""
     joins: float = 0.0
     """The share of the programs' transactions whose branches belong to joined services (joins.py)."""
+    failovers: bool = False
+    """Whether clients keep losing nodes, wait long, and lock in an order that cannot deadlock (failovers.py)."""
 
     @property
     def machines(self) -> list[str]:
@@ -201,13 +211,24 @@ class Simulation:
                 plan = sorted(
                     [*plan, *draw_service_faults(rng, settings.services, settings.duration_s, settings.kinds)]
                 )
+            if settings.failovers:
+                rng = world.rng("plan of failovers")
+                plan = sorted([*plan, *draw_failover_faults(rng, names, settings.duration_s, settings.kinds)])
         report.plan = list(plan)
         if databases is not None:
             databases.living.plan = plan
         nemesis = Nemesis(world, plan, databases)
-        workload = Workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
+        make_workload, waits = FailoverWorkload if settings.failovers else Workload, Waits(world)
+        workload = make_workload(world, invariants, settings.payloads, settings.audit, settings.clients, settings.gap_s)
+        if isinstance(workload, FailoverWorkload):
+            workload.waits = waits
+            waits.start()
         workload.sagas = settings.sagas
-        lockers = LockPrograms(world, invariants, settings.locks) if settings.locks else None
+        lockers = (
+            LockPrograms(world, invariants, settings.locks, waits, is_ordered=settings.failovers)
+            if settings.locks
+            else None
+        )
         workload.locks = NAMES if settings.locks else ()
         try:
             self._run_phases(SimComponents(world, invariants, nemesis, workload, databases, lockers), report)

@@ -141,6 +141,9 @@ class Workload:
             elif rng.random() < 0.7:
                 await asyncio.wait((task,))
 
+    def _draw_timeout(self, rng: random.Random) -> float:
+        return rng.uniform(0.2, 3.0)
+
     async def _track_in_flight(self, work: Awaitable[None]) -> None:
         self._open += 1
         try:
@@ -160,7 +163,7 @@ class Workload:
         self, name: str, client: AsyncClient, rng: random.Random, txid: TxId, payloads: Mapping[str, Payload]
     ) -> None:
         wait = "completed" if rng.random() < 0.2 else "decided"
-        timeout = rng.uniform(0.2, 3.0)
+        timeout = self._draw_timeout(rng)
         submit: Any = client.saga if self.sagas else client.submit
         how: dict[str, Any] = {"timeout": timeout, "txid": txid, "wait": wait}
         if self.locks and rng.random() < 0.7:
@@ -168,9 +171,15 @@ class Workload:
             self._invariants.locks[txid] = frozenset(how["locks"])
             if txid[-1] % 2:
                 payloads = self._add_fences(payloads, how["locks"])
+        self._track_moves(client, txid)
         outcome = await self._send_and_record(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
         if outcome is not None and outcome.committed:
             self._invariants.on_submitted(name, txid, payloads)
+
+    def _track_moves(self, client: AsyncClient, txid: TxId) -> None:
+        """Allow a second coordinator for ``txid`` once its client has found an isolated node."""
+        nodes, began = client._requests.nodes, asyncio.get_running_loop().time()
+        self._invariants.has_moved[txid] = lambda: any(link.isolated_at > began for link in nodes.links)
 
     def _add_fences(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
         """Return the payloads with a fence operation for each lock, using a placeholder for the token."""
@@ -183,7 +192,7 @@ class Workload:
         verdict = Verdict.COMMIT if rng.random() < 0.7 else Verdict.ABORT
         if rng.random() < 0.5:
             await asyncio.sleep(rng.random() * 0.05)  # the first phase, during which others can ask for an ABORT
-        await self._decide(name, client, txid, verdict, rng.uniform(0.2, 3.0), rng)
+        await self._decide(name, client, txid, verdict, self._draw_timeout(rng), rng)
 
     async def _decide(
         self, name: str, client: AsyncClient, txid: TxId, verdict: Verdict, timeout: float, rng: random.Random
@@ -221,7 +230,7 @@ class Workload:
             self._invariants.on_reuse(again)
             txids.insert(rng.randrange(len(txids)), again)
         self._sent_at_once.append(rng.choice(txids))
-        timeout = rng.uniform(0.2, 3.0)
+        timeout = self._draw_timeout(rng)
         async with self._world.create_extra_client(rng.choice(self._world.nodes)) as other:
             asked = [(name, client, txid, Verdict.COMMIT) for txid in txids]
             if rng.random() < 0.5:
@@ -259,7 +268,7 @@ class Workload:
         if rng.random() < 0.1:  # complete an unknown branch, possibly of an undecided transaction
             await self.complete_branches(client, txid, 1.0, ("elsewhere",))
             return
-        timeout = rng.uniform(0.2, 3.0)
+        timeout = self._draw_timeout(rng)
         if rng.random() < 0.4:
             await self._send_and_record(
                 name, "resolve", txid, None, timeout, lambda: client.resolve(txid, timeout=timeout)

@@ -48,6 +48,7 @@ class FakeCluster:
         self.leads = Leader("n2", 7)
         self.liars: Sequence[str] = ()
         self.is_stuck = False
+        self.do_clients_stay = False
 
     def choose(self, names: Sequence[str]) -> str:
         return names[-1]
@@ -62,6 +63,10 @@ class FakeCluster:
 
     async def wait_for_decision(self, names: Sequence[str]) -> bool:
         return any([await self.can_decide(name) for name in names])
+
+    async def submit_probes(self) -> None:
+        if self.do_clients_stay:
+            await asyncio.Event().wait()
 
     def faulty_links(self) -> set[tuple[str, str]]:
         """Return the links that are cut, flaky or delayed."""
@@ -133,6 +138,14 @@ def test_stalled_majority_is_violation(cluster: FakeCluster, fault: FaultAction)
     with pytest.raises(PromiseBroken) as caught:
         run_fault(cluster, fault)
     assert caught.value.kind == "stalled"
+
+
+def test_submit_that_stays_at_minority_is_violation(cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(links, "LEAVE_TIMEOUT_S", 0.01)
+    cluster.do_clients_stay = True
+    with pytest.raises(PromiseBroken) as caught:
+        run_fault(cluster, partition_leader)
+    assert caught.value.kind == "keeps waiting"
 
 
 def test_deaf_follower_deposing_leader_is_violation(cluster: FakeCluster) -> None:

@@ -22,12 +22,12 @@ from raftcoord.client.txn.calls import ParticipantCalls
 from raftcoord.client.txn.commit import CommitProtocol
 from raftcoord.consensus.proposals import Proposals
 from raftcoord.core.tables.locks import LockTable
-from raftcoord.tools.sim import sagas
+from raftcoord.tools.sim import failovers, sagas
 from raftcoord.tools.sim.fault import Fault
 from raftcoord.tools.sim.models import LocksModel
 from raftcoord.tools.sim.simulation import Settings
 from tests.consensus.injected_bugs import Plant, replacing
-from tests.tools.sim import lock_bugs, saga_bugs
+from tests.tools.sim import failover_bugs, lock_bugs, saga_bugs
 from tests.tools.sim.bug_table import run
 from tests.tools.sim.injected_bugs import PLANTS
 
@@ -76,14 +76,14 @@ _prepare_all = CommitProtocol._prepare_all
 
 
 class InjectedBug(NamedTuple):
-    """An injected bug with the ``faults`` that expose it.
+    """An injected bug with the ``faults`` that expose it, or None to draw them.
 
     ``first`` is the first seed to try, for bugs that need rarely drawn limits (small_limits.py). ``scenario``
     is a harmless change that makes a rare situation common. It also applies to the control run without the bug.
     """
 
     bug: Plant
-    faults: Sequence[Fault] = ()
+    faults: Sequence[Fault] | None = ()
     settings: Settings = SHORT
     first: int = 1
     scenario: Plant = nullcontext
@@ -164,6 +164,9 @@ BUGS: dict[str, InjectedBug] = {
         ),
         settings=LOCKS,
     ),
+    # clients that lose nodes
+    "keeps waiting": InjectedBug(failover_bugs.request_stays_at_isolated_node, None, failovers.settings),
+    "real deadlock": InjectedBug(failover_bugs.late_copy_is_ignored, None, failovers.locks),
 }
 """The bugs, keyed by the invariant that catches each."""
 
@@ -180,7 +183,7 @@ def test_each_invariant_catches_its_injected_bug(invariant: str) -> None:
     with scenario():
         seed = next((seed for seed in seeds if run(bug, seed, settings, faults)[0] == invariant), None)
         assert seed is not None, f"{invariant!r} did not find its bug in {seeds}"
-        same = (seed, id(settings), scenario, *faults)
+        same = (seed, id(settings), scenario, *(faults or ()))
         if same not in _held:
             assert run(nullcontext, seed, settings, faults) == ("", "")
             _held.add(same)

@@ -17,6 +17,7 @@ from raftcoord.storage.records import Entry
 from raftcoord.tools.sim.branches import BranchChecker
 from raftcoord.tools.sim.lock_programs import LockPrograms, _HeldLock
 from raftcoord.tools.sim.synced_disks import DurabilityChecker, Violation
+from raftcoord.tools.sim.waits import Waits
 from raftcoord.types import NodeName, TxId, Vote
 
 OLD, NEW = (TxId.new(1_700_000_000_000 + at, bytes(10)) for at in (0, 1))
@@ -116,5 +117,5 @@ def test_checker_counts_failed_commit_write_as_committed_if_stored(request_: Com
 def test_preemptible_lock_counts_as_preempted_while_all_nodes_are_down(wound: bool) -> None:
     world: Any = SimpleNamespace(machines={})
     lock: Any = SimpleNamespace(names=["a"])
-    lockers = LockPrograms(world, SimpleNamespace(), 1)
+    lockers = LockPrograms(world, SimpleNamespace(), 1, Waits(world), is_ordered=False)
     assert lockers._was_wounded(_HeldLock("k1", lock, False, 1, wound)) == wound

@@ -13,7 +13,13 @@ import pytest
 from raftcoord.errors import ConfigError, RaftcoordError
 from raftcoord.tools.sim.case import FailureCase, build_failure_case, shrink
 from raftcoord.tools.sim.fault import RESOLVERS, Fault
-from raftcoord.tools.sim.faults import KINDS, draw_cluster_faults, draw_database_faults, draw_service_faults
+from raftcoord.tools.sim.faults import (
+    KINDS,
+    draw_cluster_faults,
+    draw_database_faults,
+    draw_failover_faults,
+    draw_service_faults,
+)
 from raftcoord.tools.sim.recipe import Recipe, check_plan, read_plan
 from raftcoord.tools.sim.seed_runner import simulate_seed
 from raftcoord.tools.sim.simulation import BANKS, Settings, Simulation
@@ -169,6 +175,7 @@ def test_generated_plans_pass_validation() -> None:
     for seed in range(60):
         plan = draw_cluster_faults(random.Random(seed), ["n1", "n2", "n3", "n4", "n5"], list(BANKS), 8.0, tuple(KINDS))
         plan += draw_database_faults(random.Random(seed), RESOLVERS, 8.0, tuple(KINDS))
+        plan += draw_failover_faults(random.Random(seed), ["n1", "n2", "n3"], 8.0, tuple(KINDS))
         plan += draw_service_faults(random.Random(seed), settings.machines, 8.0, tuple(KINDS))
         check_plan(plan, settings)
         kinds |= {fault.kind for fault in plan}

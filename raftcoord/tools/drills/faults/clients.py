@@ -20,6 +20,7 @@ from raftcoord.tools.drills.banks import list_prepared_txids
 from raftcoord.tools.drills.faults.nodes import kill_follower, kill_leader, pause_follower, pause_leader
 from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, PromiseBroken
 from raftcoord.tools.drills.locking_program import (
+    DEADLOCKED,
     FENCED,
     LOCKS,
     TTL_S,
@@ -197,6 +198,8 @@ async def pause_and_kill_lock_holders(cluster: DrillCluster) -> FaultSteps:
         raise PromiseBroken(
             "fence", f"{fenced[0]} of {fenced[1]} counts behind a fence were overwritten by a late holder of the lock"
         )
+    if deadlocks := _count_lost_increments(database, DEADLOCKED)[1]:
+        raise PromiseBroken("false deadlock", f"programs that take one lock at a time got Deadlock {deadlocks} times")
     if not fenced[1]:
         raise PromiseBroken("nothing done", "no program got a lock")
     yield FaultStep(
@@ -208,7 +211,7 @@ def _create_counters(database: Path) -> None:
     with closing(sqlite3.connect(database)) as connection, connection:
         for table in _TABLES:
             connection.execute(table)
-        counters = [(lock, kind) for lock in LOCKS for kind in (FENCED, UNFENCED)]
+        counters = [(lock, kind) for lock in LOCKS for kind in (FENCED, UNFENCED, DEADLOCKED)]
         connection.executemany("INSERT INTO counters VALUES (?, ?, 0)", counters)
     with closing(drivers.connect(f"sqlite:///{database}")) as session:
         session.run(session.dialect.create_marker_table())

@@ -1,7 +1,7 @@
 """Network faults: partitions, latency and packet loss. The cluster must have ``breakable_links``.
 
-The partition faults check that the minority acknowledges no decision and that the majority keeps deciding. Links are
-healed even if a fault raises.
+The partition faults check that the minority acknowledges no decision and that the majority keeps deciding. Clients
+must leave the minority. Links are healed even if a fault raises.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import contextlib
 from collections.abc import Callable, Iterator, Sequence
 from typing import TYPE_CHECKING, Final
 
+from raftcoord._internal.loops import wait_until
 from raftcoord.tools.drills.faults.nodes import LEADER_STABLE_S, check_leader_unchanged
 from raftcoord.tools.drills.faults.record import FaultAction, FaultStep, FaultSteps, Leader, PromiseBroken
 from raftcoord.tools.drills.network import BreakableNetwork
@@ -23,6 +24,9 @@ FOLLOWER_DELAY_S: Final = 0.2
 
 ALL_LINKS_DELAY_S: Final = 0.04
 """One-way delay when all links are slow. It is below the heartbeat interval, so no node is considered down."""
+
+LEAVE_TIMEOUT_S: Final = 10.0
+"""How long a request may keep waiting after the majority has decided another one."""
 
 
 @contextlib.contextmanager
@@ -41,14 +45,20 @@ def _make_partition_fault(choose: Callable[[DrillCluster, Leader], Sequence[str]
         minority = choose(cluster, leader)
         majority = [name for name in cluster.nodes if name not in minority]
         ours, theirs = _join_names(minority), _join_names(majority)
-        with _heal_on_exit(cluster) as network:
+        with _heal_on_exit(cluster) as network, contextlib.ExitStack() as stack:
             network.partition(minority, majority)
+            probes = asyncio.create_task(cluster.submit_probes())
+            stack.callback(probes.cancel)
             await _check_cannot_decide(cluster, minority, f"cut off from {theirs}")
             if leader.name in minority:
                 yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} led in term {leader.term}", leader)
             else:
                 yield FaultStep(f"{ours} cut off from {theirs}; {leader.name} leads in term {leader.term}")
             await _check_can_decide(cluster, majority)
+            if await cluster.can_decide(majority[0]) and not await wait_until(probes.done, LEAVE_TIMEOUT_S):
+                raise PromiseBroken(
+                    "keeps waiting", f"a submit still waits, although {theirs} have decided for {LEAVE_TIMEOUT_S:g} s"
+                )
         yield FaultStep("all nodes reach each other again")
 
     return partition

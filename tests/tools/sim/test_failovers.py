@@ -1,0 +1,38 @@
+"""Clients that keep losing nodes get correct responses in time, and each injected bug is found."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from raftcoord.tools.sim import failovers
+from raftcoord.tools.sim.simulation import Simulation
+from tests.tools.sim import failover_bugs
+from tests.tools.sim.bug_table import run
+
+
+@pytest.mark.slow("a seed takes about 4 s")
+@pytest.mark.parametrize(
+    ("name", "seed", "expected"),
+    [
+        ("settings", 1, {"decide COMMITTED", "generated txid COMMITTED", "outcome watched"}),
+        ("sagas", 1, {"submit COMMITTED", "generated txid COMMITTED"}),
+        ("locks", 0, {"lock held", "lock acquired again"}),
+        ("locks", 1, {"lock held", "lock acquired again"}),
+    ],
+)
+def test_invariants_hold_while_clients_lose_nodes(name: str, seed: int, expected: set[str]) -> None:
+    report = Simulation(seed, replace(getattr(failovers, name), duration_s=9.0)).run()
+    assert report.held, report.violation
+    assert report.injected == {"flapping": 1}
+    assert expected <= report.outcomes.keys()
+
+
+@pytest.mark.nightly
+def test_injected_stale_grant_is_prevented_by_node_or_client_alone() -> None:
+    bug = failover_bugs.stale_grant_is_accepted
+    seed = next((seed for seed in range(40) if run(bug, seed, failovers.locks)[0] == "one holder"), None)
+    assert seed is not None
+    assert run(failover_bugs.grant_without_barrier, seed, failovers.locks) == ("", "")
+    assert run(failover_bugs.lapsed_ticket_is_extended, seed, failovers.locks) == ("", "")
