@@ -89,6 +89,8 @@ class AsyncLock:
         self._number = 0
         self._token = 0
         self._until = 0.0
+        self._lapses = 0
+        """How often the lease may have expired while the ticket was waiting."""
         self._why = ""
         self._pid = os.getpid()
         self._is_ticket_shared = shared
@@ -188,7 +190,7 @@ class AsyncLock:
     async def _request_ticket(self, flow: LockOwner, deadline: float) -> Self:
         lease, now = self._lease, self._locking.now
         while not self._token:
-            self._until, number = now() + lease.lasts_s, lease.add_ticket(self)
+            self._until, self._lapses, number = now() + lease.lasts_s, 0, lease.add_ticket(self)
             self._number, unconfirmed = number, self._locking.nodes.unconfirmed_locks
             try:
                 answer = await self._wait_for_grant(flow, deadline)
@@ -218,7 +220,7 @@ class AsyncLock:
         names = tuple(name for name in self.names if name in self._use.names)
         request = lease.id, self._number, names, self._shared, locking.program, flow.number, lease.ttl_ms
         while True:
-            left = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000)
+            left, lapses = max(deadline - locking.now(), limits.TIMEOUT_MS_MIN / 1000), self._lapses
             try:
                 answer: LockAnswer = await locking.ask(
                     operations.LOCK, *request, self._wound, False, self._use.txid, timeout=left
@@ -227,6 +229,11 @@ class AsyncLock:
                 lease.check_open()
                 raise
             lease.check_open()
+            if answer.state == TicketState.HELD and self._lapses:  # the grant may have expired with the lease
+                if not all(link.confirms_grants for link in locking.nodes.links):
+                    return answer._replace(state=TicketState.GONE)
+                if self._lapses != lapses:
+                    continue
             if answer.state != TicketState.WAITING or locking.now() >= deadline:
                 return answer
 
@@ -359,9 +366,9 @@ class AsyncLock:
 
         A lock that already counts as lost is not extended. Its lease may have expired, and a repeated request may then
         have created the ticket again. The confirmation therefore does not prove that the lock was held throughout.
-        The same applies to a waiting ticket, for which a node may still report the expired grant.
         """
-        if not self.lost and self._locking.now() < self._until:
+        if not self.lost:
+            self._lapses += self._locking.now() >= self._until
             self._until = max(self._until, sent_at + self._lease.lasts_s)
 
     def lose(self, why: str) -> None:

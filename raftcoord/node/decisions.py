@@ -24,7 +24,7 @@ from raftcoord.core import outcome_queries
 from raftcoord.core.ledger import Ledger
 from raftcoord.core.tables.decision import Decision
 from raftcoord.core.tables.decisions import Decide, DecideResult, Decisions, Result, make_decide
-from raftcoord.core.tables.version import CAUSES
+from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
 from raftcoord.errors import (
     AbortCause,
     DecisionLost,
@@ -141,7 +141,7 @@ class DecideHandler:
         A COMMIT request that includes a reason is refused. A reason identifies a COMMIT that an operator recorded after
         a recovery, and such a COMMIT applies to every prepared branch.
         """
-        if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:])):
+        if request.verdict is Verdict.COMMIT and (request.reason or any(request[5:8])):
             raise LocalProtocolError("a commit cannot have a reason; nothing was decided; leave it out")
         if request.reason:
             request = request._replace(reason=callers.format_abort_reason(caller, request.reason))
@@ -160,7 +160,7 @@ class DecideHandler:
         self._handlers.after_read_barrier(NOT_ATTEMPTED, propose, answer, request.timeout_ms)
 
     def _propose(self, request: operations.DecideRequest, ledger: Ledger, answer: OnAnswer) -> None:
-        txid, verdict, branches, reason, timeout_ms, cause, branch, code = request
+        txid, verdict, branches, reason, timeout_ms, cause, branch, code, digest = request
 
         def on_result(result: Result | RaftcoordError) -> None:
             answer(self._build_response(txid, verdict, branches, result))
@@ -185,6 +185,8 @@ class DecideHandler:
         # Without its cause, a branch would make every abort look like a no vote (abort_reasons.infer_cause).
         if (cause or branch or code) and ledger.version >= CAUSES:
             command = command._replace(branch=branch or "", cause=(cause or AbortCause.OTHER).value, code=code)
+        if digest and ledger.version >= DIGESTS_VERSION:
+            command = command._replace(digest=digest)
         self._pauses.propose(command, deadline, on_result)
 
     def _build_response(

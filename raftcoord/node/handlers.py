@@ -230,9 +230,13 @@ class RequestHandlers:
                 on_txid_used,
                 lambda: answer(InDoubt(txid, outcome_queries.UNCONFIRMED_REASON)),
                 answer,
-                RequestedLocks(request.locks, request.program, request.flow) if request.locks else None,
+                RequestedLocks(request.locks, request.program, request.flow, request.ticket) if request.locks else None,
             )
         )
+
+    def hand_over(self, request: operations.HandOverRequest, caller: Caller, answer: OnAnswer) -> None:
+        running = self._transactions.running.get(request.txid)
+        answer({"running": False} if running is None else running.hand_over())
 
     # -- outcomes -------------------------------------------------------------------------------------------------
 

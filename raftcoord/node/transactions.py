@@ -84,6 +84,8 @@ class RequestedLocks(NamedTuple):
     names: tuple[str, ...]
     program: str
     flow: int
+    ticket: int = 0
+    """The number of the ticket that another node has handed over, or 0."""
 
 
 class Submission(NamedTuple):
@@ -233,11 +235,13 @@ class RunningTransaction:
     """Drives the commit protocol of one transaction."""
 
     __slots__ = (
+        "_awaited_ticket",
         "_began",
         "_cancel_waits",
         "_deadline",
         "_has_ticket",
         "_owner",
+        "_proposal",
         "_replied",
         "_request",
         "_results",
@@ -258,6 +262,8 @@ class RunningTransaction:
         self._vote_deadline = now + self._vote_ms / 1000
         self._timers: list[Timer] = []
         self._replied = False
+        self._proposal: ProposeDecide | None = None
+        self._awaited_ticket = 0
         self._has_ticket = False
         """Whether the ledger has accepted the lock request, so that no other node runs this transaction."""
         self._waits_for: Callable[[], str] | None = None
@@ -291,7 +297,8 @@ class RunningTransaction:
     def _take_locks(self, locks: RequestedLocks) -> None:
         owner, request = self._owner, self._request
         ttl_ms = min(request.timeout_ms + limits.LOCK_TTL_MS_MIN, limits.LOCK_TTL_MS_MAX)
-        number, now_ms = owner.env.rng.getrandbits(62) + 1, owner.env.wall_ms()
+        number, now_ms = locks.ticket or owner.env.rng.getrandbits(62) + 1, owner.env.wall_ms()
+        self._awaited_ticket = number
         flow = locks.flow or number
         lease, branches = str(request.txid), tuple(request.payloads)
         command = Acquire(lease, number, locks.program, ttl_ms, locks.names, False, flow, now_ms, branches=branches)
@@ -312,7 +319,7 @@ class RunningTransaction:
         owner, called = self._owner, ", ".join(names)
         if owner.running.get(self._request.txid) is not self:
             return
-        self._waits_for, self._has_ticket = None, isinstance(answer, LockAnswer)
+        self._waits_for, self._awaited_ticket, self._has_ticket = None, 0, isinstance(answer, LockAnswer)
         match answer:
             case LockAnswer(_, TicketState.HELD, token):
                 payloads = {
@@ -330,6 +337,16 @@ class RunningTransaction:
                 self.feed(NotBegun(f"no majority has confirmed the lock {called} in time", "", AbortCause.LOCKED))
             case _:
                 self._refuse(answer)
+
+    def hand_over(self) -> dict[str, Any]:
+        """Return the response to ``hand_over``. Only a transaction that has asked no participant changes its node."""
+        if (made := self._proposal) is not None:
+            why = (made.reason, made.cause and made.cause.value, made.branch or None, made.code)
+            return {"running": True, "proposal": [int(made.verdict), list(made.branches), *why]}
+        if self._awaited_ticket and self._owner.replica.leader is None:
+            self._refuse(Unavailable("this node has no leader, and no participant was asked; try another node"))
+            return {"running": False, "ticket": self._awaited_ticket}
+        return {"running": True}
 
     def _refuse(self, error: RaftcoordError) -> None:
         """Reply with an error. Nothing was attempted, so there is nothing to decide."""
@@ -378,6 +395,7 @@ class RunningTransaction:
             case SendPrepare(branch):
                 self._prepare(branch)
             case ProposeDecide():
+                self._proposal = effect
                 self._propose(effect)
             case Deliver(verdict, branches):
                 self._deliver(verdict, branches)

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from raftcoord import AsyncClient, Client, Deadlock, State, TxId, Verdict
+from raftcoord import AbortCause, AsyncClient, Client, Deadlock, TxId, Verdict, VoteKind
 from raftcoord.api.operations import LOCK
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release
@@ -106,22 +106,34 @@ async def test_moved_submit_still_waits_for_completion() -> None:
         assert (await running).committed
 
 
-@pytest.mark.parametrize("is_own_txid", [False, True])
-async def test_submit_that_holds_locks_commits_once(is_own_txid: bool) -> None:
+@pytest.mark.parametrize("stage", ["unconfirmed", "queued", "preparing"])
+async def test_submit_with_locks_runs_once(stage: str) -> None:
     async with connected(prepare=SILENCE) as world:
-        txid = TxId.new() if is_own_txid else None
+        world.first.consensus.held, txid = stage == "unconfirmed", TxId.new()
+        world.log.append(OTHER if stage == "queued" else None)
         running = world.start(world.client.submit, {"bank": 1}, txid=txid, locks=["job"], timeout=LONG_S)
-        await async_until(lambda: world.bank.silent)
-        ((_, first),) = world.bank.heard
+        await asyncio.wait([running], timeout=1)
         world.isolate()
-        world.bank.script["prepare"] = YES
+        world.log.append(Release(OTHER.lease, (1,)))
+        assert not (await asyncio.wait([running], timeout=5))[0]
         world.bank.speak(YES)
-        if is_own_txid:  # only the first node can commit it
-            await async_until(lambda: world.second.proposed(Acquire))
-            world.isolate(False)
+        assert (await running).committed
+        world.isolate(False)
+        await async_until(lambda: not world.locks)
+        assert (await world.client.submit({"bank": 1}, txid=txid)).committed
+        assert world.bank.heard.count(("prepare", txid)) == 1
+
+
+async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() -> None:
+    async with connected(prepare=SILENCE) as world:
+        await Bank("card", prepare=[int(VoteKind.NO), "declined"]).join(world.first, world.second)
+        running = world.start(world.client.saga, {"bank": 1, "card": 2}, wait="completed", timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.isolate()
+        world.bank.speak(YES)
         outcome = await running
-        assert (outcome.committed, outcome.txid == first) == (True, is_own_txid)
-        assert world.second.decision(first).state is (State.COMMITTED if is_own_txid else State.ABORTED)
+        assert (outcome.cause, outcome.branch, outcome.reason) == (AbortCause.VOTED_NO, "card", "declined")
+        assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
 
 
 async def test_coordinator_without_ticket_does_not_release_the_lock() -> None:
@@ -171,8 +183,9 @@ async def test_isolated_node_does_not_report_a_grant() -> None:
         assert (await caller.refused("lock", *request)).code == "unavailable"
 
 
-async def test_client_rejects_a_grant_that_outlasted_its_lease() -> None:
-    """A node of 0.7 reports such a grant, while the renewals confirm a waiting ticket with the same number."""
+@pytest.mark.parametrize("is_old_node", [True, False])
+async def test_client_rejects_a_grant_that_outlasted_its_lease(is_old_node: bool) -> None:
+    """The grant arrives late, while the renewals confirm a waiting ticket with the same number."""
     async with connected() as world:
         locking, lock = world.client._locking, world.client.lock("job", timeout=LONG_S, ttl=1)
         ask, now = locking.ask, locking.now
@@ -184,14 +197,16 @@ async def test_client_rejects_a_grant_that_outlasted_its_lease() -> None:
             for command in Expire(((lease.id, lease.renewed),)), OTHER, request:
                 world.log.append(command)
             skipped.append(1)
+            locking.nodes.in_use.confirms_grants = not is_old_node
             lock.renewed(locking.now())
             return granted
 
         skipped: list[int] = []
         locking.ask, locking.now = answer_late, lambda: now() + len(skipped)
         waiting = world.start(lock.acquire)
-        await async_until(lambda: waiting.done() or len(world.first.proposed(Acquire)) == 2)
+        await asyncio.wait([waiting], timeout=0.2)
         assert not lock.held
+        assert len(world.first.proposed(Acquire)) == 1 + is_old_node, "only an old node costs the place in the queue"
         world.log.append(Release(OTHER.lease, (1,)))
         assert (await waiting).held
 

@@ -59,7 +59,7 @@ STARTUP_RETRY_S: Final = 2.5
 """How long to retry when a node reports that operator action is needed (s). Startup takes about a second."""
 
 RESPONSE_MARGIN_S: Final = limits.CLIENT_DEADLINE_SLACK_MS / 1000
-_SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_SUBMIT_FAILOVER_MS / 1000
+SUBMIT_PING_TIMEOUT_S: Final = limits.CLIENT_SUBMIT_FAILOVER_MS / 1000
 _REQUEST_S_MAX: Final = limits.TIMEOUT_MS_MAX / 1000
 """The longest timeout that a node accepts (s). A timeout plus its grace period may exceed it."""
 
@@ -82,7 +82,7 @@ class Call(Generic[A]):
     def __init__(self, operation: Operation[R, A], request: R) -> None:
         self.operation: Operation[Any, A] = operation
         self.method = operation.method
-        self.mute_s = PING_TIMEOUT_S if operation.repeatable else _SUBMIT_PING_TIMEOUT_S
+        self.mute_s = PING_TIMEOUT_S if operation.repeatable else SUBMIT_PING_TIMEOUT_S
         self.txid: TxId | None = request.txid if operation.settles else None  # type: ignore[attr-defined]  # all have it
         self._params = operation.encode(request)
         self._timeout_at = operation.timeout_at

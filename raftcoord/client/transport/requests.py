@@ -17,7 +17,7 @@ from raftcoord.api import fields, operations
 from raftcoord.api.locks import SubmittedLocks
 from raftcoord.api.operations import A, Operation, R
 from raftcoord.client.transport import preflight
-from raftcoord.client.transport.failover import Call, Failover, RequestInDoubt, attempt_timeout_s
+from raftcoord.client.transport.failover import SUBMIT_PING_TIMEOUT_S, Call, Failover, RequestInDoubt, attempt_timeout_s
 from raftcoord.client.transport.link import Link
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.errors import (
@@ -44,7 +44,8 @@ _OUTCOME_FETCH_MARGIN_S: Final = 1.0
 """Extra time to read the outcome of a txid that was submitted before (s)."""
 _PAUSE_COMMITS_TIMEOUT_S: Final = 0.1
 """The timeout for ``pause_commits`` (s). The pause itself lasts about as long."""
-_COMPLETION_POLL_S: Final = 0.05
+_POLL_S: Final = 0.1
+"""How often a submit that has left an isolated node checks its progress (s)."""
 _EXPIRED_MESSAGE: Final = "the transaction is older than the retention period"
 
 
@@ -90,7 +91,7 @@ class RequestExecutor:
                 if txid is None and codes.is_decision_lost(lost.failure):  # a new txid cannot have a lost decision
                     raise Unavailable(RECOVERED_MESSAGE) from None
                 if lost.failure is codes.ISOLATED:
-                    outcome = await self._resume_submit(operation, request, lost, deadline, grace)
+                    outcome = await self._resume_submit(request, lost, deadline, grace)
                     if wait == fields.COMPLETED:
                         await self._await_completion(outcome.txid, deadline)
                     return outcome
@@ -99,35 +100,41 @@ class RequestExecutor:
                 raise _make_forgotten_error(checked, status)
             return _to_outcome(checked, status)
 
-    async def _resume_submit(
-        self, operation: Operation[Any, TxnStatus], request: Any, lost: RequestInDoubt, deadline: float, grace: float
-    ) -> Outcome:
-        """Repeat a submit that has left an isolated node. Resolving it would abort a transaction that can commit.
+    async def _resume_submit(self, request: Any, lost: RequestInDoubt, deadline: float, grace: float) -> Outcome:
+        """Finish a submit whose node is isolated. Resolving it at once would abort a transaction that can commit.
 
-        The participants repeat their votes, and the ledger records one of the two nodes' proposals. But a transaction's
-        locks belong to its first coordinator. If the caller has not chosen the txid, such a transaction is aborted and
-        runs again under a new one. Its locks make that run wait for the rollback.
+        That node stays the only one to ask the participants, because a second run could get other votes. The client
+        carries its proposal to the majority. A submit that still waits for its locks moves to another node instead.
         """
-        now = self._nodes.runtime.time
-        can_restart = operation is operations.SUBMIT and request.locks and not request.digest
-        while lost.failure is codes.ISOLATED:
+        runtime, txid = self._nodes.runtime, request.txid
+        heard_at = runtime.time()
+        while lost.failure is codes.ISOLATED and runtime.time() < min(deadline, heard_at + SUBMIT_PING_TIMEOUT_S):
             try:
-                status = await self._send_request(operation, request, deadline)
-                if status.state is not State.FORGOTTEN:
-                    return _to_outcome(request.txid, status)
-                break
+                found = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid)
+                heard_at = runtime.time()
+                match found:
+                    case {"proposal": [verdict, branches, reason, *why]}:
+                        params = [bytes(txid), verdict, branches, reason, request.timeout_ms, *why]
+                        decide = operations.DECIDE.decode(params)._replace(digest=request.digest)
+                        status = await self._send_request(operations.DECIDE, decide, deadline, grace)
+                        if request.digest:  # the outcome may belong to other payloads
+                            resolve = operations.ResolveRequest(txid, request.timeout_ms, request.digest)
+                            status = await self._send_request(operations.RESOLVE, resolve, deadline + grace)
+                    case {"ticket": int(ticket)}:
+                        status = await self._send_request(operations.SUBMIT, request._replace(ticket=ticket), deadline)
+                    case {"running": True}:
+                        await runtime.sleep(_POLL_S)
+                        continue
+                    case _:
+                        break
+                return _to_outcome(txid, status)
             except RequestInDoubt as again:
-                lost = again
-            except RaftcoordError as refusal:
-                if not (can_restart and isinstance(refusal, TxidUsed) and refusal.recorded is None):
-                    with suppress(RaftcoordError):  # the first node may still decide it
-                        await self.outcome(request.txid, deadline - now())
-                    break
-                outcome = await self._resolve_lost_submit(request.txid, "", lost, deadline + grace)
-                if outcome.cause is not AbortCause.DECIDED_ELSEWHERE or now() >= deadline:
-                    return outcome
-                request = request._replace(txid=self._new_txid())
-        return await self._resolve_lost_submit(request.txid, request.digest, lost, deadline + grace)
+                lost, heard_at = again, runtime.time()
+            except (TxidUsed, ForgottenTxid):
+                break
+            except RaftcoordError:  # the first node may still record the outcome
+                await runtime.sleep(_POLL_S)
+        return await self._resolve_lost_submit(txid, request.digest, lost, deadline + grace)
 
     async def _await_completion(self, txid: TxId, deadline: float) -> None:
         """Wait until every branch has applied the outcome, at most until ``deadline``."""
@@ -139,7 +146,7 @@ class RequestExecutor:
                     return
                 if self._nodes.in_use.is_leaderless:  # its rows do not change
                     self._nodes.next_round_robin(runtime.time())
-                await runtime.sleep(_COMPLETION_POLL_S)
+                await runtime.sleep(_POLL_S)
 
     async def _await_earlier_submit(
         self, operation: Operation[Any, TxnStatus], request: Any, until: float

@@ -34,8 +34,6 @@ class BranchChecker(DurabilityChecker):
         super().__init__(nodes, on_violation, events)
         self.submitted: dict[TxId, tuple[str, ...]] = {}
         """The participants of each transaction that a node coordinates."""
-        self.has_moved: dict[TxId, Callable[[], bool]] = {}
-        """Callbacks that return whether a submit's client has found an isolated node since it sent the submit."""
         self.completed_by_caller: set[tuple[TxId, str]] = set()
         """Branches that callers have completed themselves, or are about to complete."""
         self.committed_unprepared: set[TxId] = set()
@@ -67,8 +65,6 @@ class BranchChecker(DurabilityChecker):
         self.is_carried_out: Callable[[TxId, str], bool] = lambda txid, name: False
         self._participants = frozenset(participants)
         self._asked: dict[TxId, set[str]] = {}
-        self._sent: dict[tuple[TxId, str], set[str]] = {}
-        """The participants that a node has asked to prepare, keyed by (txid, node)."""
         self._asked_by: dict[TxId, str] = {}
         """The node that sent each submitted transaction's prepare requests.
 
@@ -95,8 +91,6 @@ class BranchChecker(DurabilityChecker):
             return  # decided by a caller, not by the only coordinator
         released = (VoteKind.NO, VoteKind.READ_ONLY)
         asked = {bank for bank in self._asked.get(txid, ()) if self._votes.get((txid, bank)) not in released}
-        if self._may_run_twice(txid):  # the other coordinator, or the participant's own query, ends the other branches
-            asked &= self._sent.get((txid, name), set())
         named_by_the_ledger = self.ledger_model[LocksModel].possibly_prepared(txid)
         left = asked - set(command.branches) - named_by_the_ledger
         self.require(
@@ -105,9 +99,6 @@ class BranchChecker(DurabilityChecker):
             f"{name} aborts, and not at {', '.join(sorted(left))}, which it asked to prepare",
             txid,
         )
-
-    def _may_run_twice(self, txid: TxId) -> bool:
-        return txid in self.has_moved and self.has_moved[txid]()
 
     def check_complete(self, command: Command) -> None:
         """Check that no branch of a committed transaction is marked complete before the branch has committed."""
@@ -181,10 +172,9 @@ class BranchChecker(DurabilityChecker):
 
         ``step`` is the receiving participant. ``known`` is true if ``node`` has already applied a decision.
         """
-        self._sent.setdefault((txid, node), set()).add(step)
         first = self._asked_by.setdefault(txid, node) if txid in self.submitted else node
         self.require(
-            first == node or txid in self.reused or (self._may_run_twice(txid) and not self.locks.get(txid)),
+            first == node or txid in self.reused,
             "runs once",
             f"{node} asks {step} to prepare what {first} has run: its client has sent it twice",
             txid,

@@ -9,7 +9,6 @@ import asyncio
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final
 
@@ -23,9 +22,6 @@ from raftcoord.types import State, TxId, Verdict
 
 _TIMEOUT_S: Final = 9.0
 """A timeout that is well above WAIT_S_MAX, and below LIVENESS_S."""
-
-_generate_txid: ContextVar[Callable[[], TxId]] = ContextVar("generate_txid")
-"""Generates the txids of the current task's submit, so that the checks can attribute them to it."""
 
 
 class FailoverWorkload(Workload):
@@ -41,7 +37,6 @@ class FailoverWorkload(Workload):
             process.spawn(self._report_errors(self._watch(name, client)), "watch")
 
     async def _run_client(self, name: str, process: Process, client: AsyncClient, rng: random.Random) -> None:
-        client._requests.executor()._new_txid = lambda: _generate_txid.get()()
         process.spawn(self._track_in_flight(self._run_in_one_flow(name, client, random.Random(rng.random()))), "flow")
         await super()._run_client(name, process, client, rng)
 
@@ -63,33 +58,24 @@ class FailoverWorkload(Workload):
             await asyncio.sleep(rng.expovariate(1 / self._gap_s))
 
     async def _submit_without_txid(self, name: str, client: AsyncClient, rng: random.Random) -> None:
-        invariants, txids = self._invariants, list[TxId]()
+        invariants, txid = self._invariants, TxId.new(self._world.now_ms, rng.randbytes(10))
         payloads = self._payloads(self._world.banks, rng)
         locks = rng.sample(self.locks, rng.randint(0, min(1, len(self.locks))))
-
-        def generate() -> TxId:
-            if txids:
-                invariants.on_not_attempted(txids[-1])  # a replaced txid must never commit
-                self._count("submit under a new txid")
-            txids.append(txid := TxId.new(self._world.now_ms, rng.randbytes(10)))
-            invariants.submitted[txid], invariants.locks[txid] = tuple(payloads), frozenset(locks)
-            self._track_moves(client, txid)
-            self._log_event(name, "asks: submit with a generated txid", txid)
-            return txid
-
-        _generate_txid.set(generate)
+        invariants.submitted[txid], invariants.locks[txid] = tuple(payloads), frozenset(locks)
+        self._log_event(name, "asks: submit with a generated txid", txid)
+        client._requests.executor()._new_txid = lambda: txid  # the submit calls it before its first await
         submit = client.saga if self.sagas else partial(client.submit, locks=locks)
         try:
-            with self.waits.track("a submit with a generated txid", lambda: not self.waits.is_running(txids[-1])):
+            with self.waits.track("a submit with a generated txid", lambda: not self.waits.is_running(txid)):
                 outcome = await submit(payloads, timeout=_TIMEOUT_S)
         except (InDoubt, LocalProtocolError) as error:
             self._count(f"generated txid {type(error).__name__}")
         except RaftcoordError:
-            invariants.on_not_attempted(txids[-1])
+            invariants.on_not_attempted(txid)
         else:
             self._count(f"generated txid {outcome.state}")
             self._check_no_deadlock(name, outcome)
-            invariants.on_answer(name, txids[-1], outcome.state, outcome.term, outcome.index)
+            invariants.on_answer(name, txid, outcome.state, outcome.term, outcome.index)
             if outcome.committed:
                 invariants.on_submitted(name, outcome.txid, payloads)
 
@@ -138,9 +124,7 @@ class FailoverWorkload(Workload):
         model = self._invariants.model
         if txid in model.decided:
             return not model.outstanding.get(txid)  # it may wait for completion
-        # Only the node that has the lock ticket can run the transaction, and the client cannot choose another txid.
-        has_ticket = txid in self.waits.locks.transactions
-        return not (has_ticket or self.waits.is_running(txid) or txid in self._invariants.reused)
+        return not (self.waits.is_running(txid) or txid in self._invariants.reused)
 
     def _check_no_deadlock(self, name: str, answer: Any) -> None:
         is_victim = answer.cause is AbortCause.DEADLOCK

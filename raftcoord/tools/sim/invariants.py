@@ -4,7 +4,7 @@
     nothing lost           a confirmed decision is committed; a synced write survives any crash
     votes first            COMMIT only after the durable yes vote of every participant
     runs once              no node runs a transaction that it already runs or knows as decided; no client
-                           submits one twice, unless it leaves an isolated node
+                           submits one twice
     together               no participant commits a transaction that another one aborts
     nobody alone           an entry is committed when a majority has it on disk; branches end only as the ledger says
     one leader             one per term, and it has every committed entry

@@ -58,9 +58,13 @@ class Waits:
         return consensus.ledger[LockTable]
 
     def is_running(self, txid: TxId) -> bool:
-        """Return whether a node in the majority coordinates the transaction."""
-        nodes = (self._world.machines[name].node for name in self._majority)
-        return any(node is not None and txid in node.transactions.running for node in nodes)
+        """Return whether a node in the majority coordinates the transaction, or any node awaits its participants."""
+        for name in self._world.nodes:
+            node = self._world.machines[name].node
+            running = None if node is None else node.transactions.running.get(txid)
+            if running is not None and (name in self._majority or not (running._proposal or running._awaited_ticket)):
+                return True
+        return False
 
     def _list_reachable(self, name: str) -> list[str]:
         world = self._world

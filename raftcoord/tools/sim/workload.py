@@ -171,15 +171,9 @@ class Workload:
             self._invariants.locks[txid] = frozenset(how["locks"])
             if txid[-1] % 2:
                 payloads = self._add_fences(payloads, how["locks"])
-        self._track_moves(client, txid)
         outcome = await self._send_and_record(name, "submit", txid, None, timeout, lambda: submit(payloads, **how))
         if outcome is not None and outcome.committed:
             self._invariants.on_submitted(name, txid, payloads)
-
-    def _track_moves(self, client: AsyncClient, txid: TxId) -> None:
-        """Allow a second coordinator for ``txid`` once its client has found an isolated node."""
-        nodes, began = client._requests.nodes, asyncio.get_running_loop().time()
-        self._invariants.has_moved[txid] = lambda: any(link.isolated_at > began for link in nodes.links)
 
     def _add_fences(self, payloads: Mapping[str, Payload], locks: Sequence[str]) -> dict[str, Payload]:
         """Return the payloads with a fence operation for each lock, using a placeholder for the token."""
