@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from raftcoord.client.locks import AsyncLock, _Lease
 from raftcoord.client.transport import failover
+from raftcoord.node import port_rpc
 from raftcoord.node.lock_queue import LockQueue
 from tests.consensus.injected_bugs import both, replacing
 
@@ -13,7 +14,10 @@ def _extend_unless_lost(self: AsyncLock, sent_at: float) -> None:
         self._until = max(self._until, sent_at + self._lease.lasts_s)
 
 
-grant_without_barrier = replacing((LockQueue, "_wait_after_barrier", LockQueue._wait))
+grant_without_barrier = replacing(
+    (LockQueue, "_wait_after_barrier", LockQueue._wait), (port_rpc, "CONFIRMS_GRANTS_KEY", "unused")
+)
+"""A node of release 0.7."""
 lapsed_ticket_is_extended = replacing((AsyncLock, "renewed", _extend_unless_lost))
 stale_grant_is_accepted = both(grant_without_barrier, lapsed_ticket_is_extended)
 """The node and the client each prevent a stale grant, so the bug needs both changes."""
