@@ -49,6 +49,9 @@ ANSWER_BYTES_MAX: Final = 8 << 20
 CALL_S: Final = 10.0
 """The timeout of a call that has no deadline (s)."""
 
+_IDLE_S_MAX: Final = 5.0
+"""How long a connection may be idle and still be reused (s). A NAT forgets idle connections without closing them."""
+
 _CONNECT_TIMEOUT_S: Final = 5.0
 _QUOTE_LENGTH_MAX: Final = 200
 _CLOSED_BY_SERVICE: Final = (
@@ -225,9 +228,9 @@ class Service:
     def _exchange(
         self, method: str, path: str, body: bytes, headers: Mapping[str, str], until: float
     ) -> tuple[int, http.client.HTTPMessage, bytes]:
-        """Send the request on this thread's connection, reconnecting if the service has closed it."""
+        """Send the request on this thread's connection, reconnecting if it was idle or the service has closed it."""
         connection: _ServiceConnection | None = getattr(self._local, "connection", None)
-        if connection is not None and connection.has_unread_data():
+        if connection is not None and not connection.is_reusable():
             self._discard_connection(connection)
         elif connection is not None:
             try:
@@ -299,6 +302,7 @@ class _ServiceConnection:
         self._connection.connect()
         self._socket = _DeadlineSocket(self._connection.sock)
         self._connection.sock = self._socket
+        self._used_at = time.monotonic()
 
     def exchange(
         self, method: str, path: str, body: bytes, headers: Mapping[str, str], until: float
@@ -308,14 +312,15 @@ class _ServiceConnection:
         self._connection.request(method, path, body or None, dict(headers))
         response = self._connection.getresponse()
         answer = response.read(ANSWER_BYTES_MAX + 1)
+        self._used_at = time.monotonic()
         return response.status, response.headers, answer, response.isclosed() and not response.will_close
 
-    def has_unread_data(self) -> bool:
-        """Return whether the idle socket has received an EOF or unexpected data.
+    def is_reusable(self) -> bool:
+        """Return whether the connection was used recently, and has received no EOF or data since.
 
-        Such a connection cannot be reused, because the next request would mistake that input for its response.
+        The next request would mistake such input for its response.
         """
-        return is_ready(self._socket.connected, 0)
+        return time.monotonic() - self._used_at < _IDLE_S_MAX and not is_ready(self._socket.connected, 0)
 
     def shut_down(self) -> None:
         """Shut down the socket, which interrupts a call in progress. Can be called from another thread."""

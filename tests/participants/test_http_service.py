@@ -259,6 +259,26 @@ def test_call_survives_closed_idle_connection() -> None:
     assert len(requests) == 3
 
 
+def test_idle_connection_is_not_reused(monkeypatch: pytest.MonkeyPatch) -> None:
+    connections: list[Connection] = []
+
+    def answer_twice(connection: Connection, request: bytes) -> None:
+        """Then ignore the connection without closing it, as a NAT does."""
+        connections.append(connection)
+        for _ in range(2):
+            connection.sendall(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+            if not connection.recv(65_536):
+                return
+        connection.recv(1)
+
+    with liar(answer_twice) as url, closing(Service(url, b"")) as service:
+        assert [service.request_json("GET", "prepared") for _ in range(2)] == [{}, {}]
+        assert len(connections) == 1
+        monkeypatch.setattr("raftcoord.rpc.http_service._IDLE_S_MAX", 0.0, raising=False)
+        assert service.request_json("GET", "prepared", timeout_s=3) == {}
+    assert len(connections) == 2
+
+
 def test_duplicate_response_is_not_used_for_next_call() -> None:
     twice = threading.Event()
 
