@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from raftcoord.admin.doctor import branches, connections, disks, tables
+from raftcoord.admin.doctor import branches, connections, disks, sessions, tables
 from raftcoord.admin.doctor.branches import PreparedBranches
 from raftcoord.admin.doctor.findings import REACHABLE, Row, Severity
 from raftcoord.api.problems import make_work_problem
@@ -83,6 +83,7 @@ def check_database(resource: ResourceConfig, now_ms: Callable[[], int], *, has_n
             rows.append(Row(subject, connections.CONNECTIONS, Severity.NOTE, what))
         found = _run_checks(session, resource.name, where, url, now_ms, rows, has_nodes=has_nodes)
         rows += () if has_nodes else _check_work(session, resource)
+        rows += sessions.check_sessions(session, resource)
         return DatabaseReport(rows, found, limits)
     except ConnectionLost as error:
         rows.append(unreachable_row(resource.name, f"{where}: {resource.scrub(str(error))}"))

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.databases import gid as gids
-from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
+from raftcoord.databases.database import CONNECTION_NAME, ConnectionLimit
 from raftcoord.databases.mariadb.dialect import (
     MISSING_TABLE_CODES,
     NO_MARKER_TABLE_MESSAGE,
@@ -18,10 +18,12 @@ from raftcoord.databases.mariadb.dialect import (
     quote_name,
 )
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
+from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks
 
 NO_XA: Final = Finding("the server rejects XA statements", NO_XA_ADVICE, True)
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
 """Access denied to a table, a column or a database."""
+_MISSING_PRIVILEGE_CODE: Final = "1227"
 _CONVERTIBLE_ENGINES: Final = ("myisam", "aria")
 """Engines that only store rows. Others forward, discard or export them, which would end with a conversion to InnoDB."""
 _MARKER_WRITE_STATEMENTS: Final = (
@@ -31,7 +33,8 @@ _MARKER_WRITE_STATEMENTS: Final = (
 _SETTINGS_QUERY: Final = (
     "SHOW GLOBAL VARIABLES WHERE Variable_name IN ('version', 'innodb_flush_log_at_trx_commit', 'innodb_flush_method', "
     "'log_bin', 'sync_binlog', 'binlog_format', 'read_only', 'wsrep_on', 'binlog_storage_engine', "
-    "'legacy_xa_rollback_at_disconnect')"
+    "'legacy_xa_rollback_at_disconnect', 'tcp_keepalive_time', 'tcp_keepalive_interval', 'tcp_keepalive_probes', "
+    "'wait_timeout')"
 )
 _DETACHED_TRANSACTIONS_QUERY: Final = (
     "SELECT trx_id FROM information_schema.innodb_trx WHERE trx_mysql_thread_id = 0 AND trx_state = 'RUNNING' "
@@ -49,15 +52,32 @@ _OWN_SESSIONS_QUERY: Final = (
     "SELECT PROCESSLIST_ID FROM performance_schema.session_connect_attrs WHERE ATTR_NAME = 'program_name' "
     f"AND ATTR_VALUE = '{CONNECTION_NAME}'"
 )
+_LOCK_HOLDERS_QUERY: Final = (
+    "SELECT p.ID, trx_id, TIMESTAMPDIFF(SECOND, trx_started, CONVERT_TZ(NOW(), @@time_zone, 'SYSTEM')), "
+    "CONCAT('user ', p.USER, ', from ', p.HOST, ', ', p.COMMAND, ' for ', p.TIME, ' s') "
+    "FROM information_schema.innodb_trx JOIN information_schema.PROCESSLIST AS p ON p.ID = trx_mysql_thread_id "
+    "WHERE p.DB = DATABASE() AND trx_state = 'RUNNING' AND trx_lock_structs > 0"
+)
+"""Needs the PROCESS privilege. InnoDB reports trx_started in the system's time zone."""
+_MARIADB_BLOCKERS_QUERY: Final = "SELECT blocking_trx_id FROM information_schema.innodb_lock_waits"
+_MYSQL_BLOCKERS_QUERY: Final = "SELECT BLOCKING_ENGINE_TRANSACTION_ID FROM performance_schema.data_lock_waits"
+_KEEPALIVE_SETTINGS: Final = {"tcp_keepalive_time": 15, "tcp_keepalive_interval": 5, "tcp_keepalive_probes": 3}
+_DEFAULT_WAIT_TIMEOUT_S: Final = 28_800
+_MYSQL_KEEPALIVE: Final = Finding(
+    f"{DEAD_SESSION_RISK}. MySQL uses the operating system's keepalive settings, which were not checked",
+    "on the server's host, set net.ipv4.tcp_keepalive_time = 15, net.ipv4.tcp_keepalive_intvl = 5 and "
+    "net.ipv4.tcp_keepalive_probes = 3 with sysctl. Or, if your programs replace connections that were idle for 10 "
+    "minutes, run: SET PERSIST wait_timeout = 600",
+    False,
+)
 
 
-class MariaDbChecks(Checks):
+class MariaDbChecks(ServerChecks):
     version = "SELECT VERSION()"
     runs = "server"
 
     def check(self) -> SqlProgram[list[Finding]]:
-        result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
-        settings = {str(name).lower(): str(value) for name, value in result.rows}
+        settings = yield from _read_settings()
         version = settings.get("version", "")
         found = list(_check_version(version, _is_setting_enabled(settings, "log_bin")))
         if _is_setting_enabled(settings, "wsrep_on"):
@@ -114,9 +134,50 @@ class MariaDbChecks(Checks):
             found.append(ConnectionLimit(_to_str(server), name, of_user, len(same), unknown or len(ours & same), fix))
         return found
 
+    def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:
+        try:
+            holders = (yield Statement(_LOCK_HOLDERS_QUERY, reads=True, outside=True)).rows
+        except SqlError as error:
+            if error.code != _MISSING_PRIVILEGE_CODE:
+                raise
+            advice = "if a key or a participant is blocked, run the doctor as a user with the PROCESS privilege"
+            raise SqlError(error.code, advice) from error
+        if not holders:
+            return []
+        settings = yield from _read_settings()
+        sql = _MARIADB_BLOCKERS_QUERY if "mariadb" in settings.get("version", "").lower() else _MYSQL_BLOCKERS_QUERY
+        try:
+            blockers = {xid for (xid,) in (yield Statement(sql, reads=True, outside=True)).rows}
+        except SqlError:  # performance_schema needs another privilege
+            blockers = set()
+        end = "KILL CONNECTION {}" if _is_disconnect_safe(settings) else ""
+        return [
+            LockHolder(number, str(xid), age_s, _to_str(details), xid in blockers, end.format(number))
+            for number, xid, age_s, details in holders
+        ]
+
+    def check_keepalive(self, *, is_pooled: bool) -> SqlProgram[list[Finding]]:
+        settings = yield from _read_settings()
+        if "tcp_keepalive_time" not in settings:
+            return [_MYSQL_KEEPALIVE] if int(settings.get("wait_timeout", 0)) >= _DEFAULT_WAIT_TIMEOUT_S else []
+        sql = [f"SET GLOBAL {name} = {to}" for name, to in _KEEPALIVE_SETTINGS.items() if settings.get(name) == "0"]
+        fix = f"add these values to my.cnf or your provider's settings, and run: {'; '.join(sql)}"
+        return [Finding(DEAD_SESSION_RISK, fix, False)] if sql else []
+
     def list_foreign_transactions(self) -> SqlProgram[list[str]]:
         result = yield Statement("XA RECOVER", reads=True, outside=True)
         return [_to_str(row[3]) for row in result.rows if gids.parse_xa(*row[:4]) is None]
+
+
+def _read_settings() -> SqlProgram[dict[str, str]]:
+    result = yield Statement(_SETTINGS_QUERY, reads=True, outside=True)
+    return {str(name).lower(): str(value) for name, value in result.rows}
+
+
+def _is_disconnect_safe(settings: dict[str, str]) -> bool:
+    """Return whether a prepared branch survives the end of its session."""
+    is_outdated = any(each.fatal for each in _check_version(settings.get("version", ""), binlog=False))
+    return not is_outdated and not _is_setting_enabled(settings, "legacy_xa_rollback_at_disconnect")
 
 
 def _to_str(value: object) -> str:

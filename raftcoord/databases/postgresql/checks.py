@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from raftcoord.databases import gid as gids
-from raftcoord.databases.database import CONNECTION_NAME, Checks, ConnectionLimit
+from raftcoord.databases.database import CONNECTION_NAME, ConnectionLimit
 from raftcoord.databases.postgresql.dialect import (
     MARKER_LOOKUP,
     MAX_PREPARED_ADVICE,
@@ -14,6 +14,7 @@ from raftcoord.databases.postgresql.dialect import (
     RESTART_ORDER,
 )
 from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, SqlError, SqlProgram, Statement, to_text
+from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
@@ -73,9 +74,43 @@ _CLIENTS_QUERY: Final = f"""SELECT starts_with(application_name, '{CONNECTION_NA
     datname = current_database() FROM pg_stat_activity
     WHERE coalesce(backend_type = 'client backend', datid IS NOT NULL AND usesysid IS NOT NULL)"""
 """A query that lists client sessions. For an ordinary user, backend_type is NULL in other users' sessions."""
+_LOCK_HOLDERS_QUERY: Final = """\
+WITH locks AS (SELECT * FROM pg_locks),
+    blockers AS (SELECT unnest(pg_blocking_pids(pid)) FROM locks WHERE NOT granted),
+    holders AS (
+        SELECT pid, virtualtransaction, pid IN (TABLE blockers) AS has_waiters,
+            string_agg(DISTINCT relname::text, ' and ') AS tables
+        FROM locks LEFT JOIN pg_class c ON c.oid = relation AND relkind = 'r' AND mode <> 'AccessShareLock'
+        GROUP BY pid, virtualtransaction HAVING bool_and(granted))
+SELECT pid, virtualtransaction, floor(extract(epoch FROM clock_timestamp() - xact_start))::int,
+    concat_ws(', ', 'user ' || usename, 'application ' || nullif(application_name, ''),
+        'from ' || host(client_addr), state, 'locks in ' || left(tables, 200)), has_waiters
+    FROM holders JOIN pg_stat_activity USING (pid)
+    WHERE datname = current_database() AND usename IS NOT NULL AND (has_waiters OR tables IS NOT NULL)
+        AND coalesce(state, '') <> 'idle' AND coalesce(wait_event, '') <> 'SyncRep'
+"""
+"""Omits sessions that wait for a standby, because ending one would expose a commit that a failover can lose."""
+_END_SESSION: Final = "SELECT pg_terminate_backend(pid) FROM pg_locks WHERE pid = {} AND virtualxid = '{}'"
+"""Does nothing if the session has begun another transaction, for example for another client of a pooler."""
+_KEEPALIVE_SETTINGS: Final = {
+    "tcp_keepalives_idle": 15,
+    "tcp_keepalives_interval": 5,
+    "tcp_keepalives_count": 3,
+    "tcp_user_timeout": 30_000,
+}
+_UNSET_TCP_QUERY: Final = "SELECT name FROM pg_settings WHERE starts_with(name, 'tcp_') AND reset_val = '0'"
+"""Reads reset_val, because raftcoord's own sessions change these settings for themselves."""
+_USER_TIMEOUT_RISK: Final = "tcp_user_timeout (ms) also ends a client that stops reading a large result for that long"
+_POOLER_KEEPALIVE: Final = Finding(
+    "the server cannot detect a lost client behind a pooler, and the pooler's settings were not checked. "
+    + _USER_TIMEOUT_RISK,
+    "for PgBouncer, make sure that pgbouncer.ini has: tcp_keepalive = 1, tcp_keepidle = 15, tcp_keepintvl = 5, "
+    "tcp_keepcnt = 3, tcp_user_timeout = 30000",
+    False,
+)
 
 
-class PostgreSqlChecks(Checks):
+class PostgreSqlChecks(ServerChecks):
     version = "SELECT current_setting('server_version')"
     runs = "PostgreSQL"
 
@@ -147,6 +182,22 @@ class PostgreSqlChecks(Checks):
             for name, allowed, used, fix in limits
             if allowed >= 0
         ]
+
+    def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:
+        result = yield Statement(_LOCK_HOLDERS_QUERY, reads=True, outside=True)
+        return [
+            LockHolder(pid, to_text(xid), age_s, to_text(details), has_waiters, _END_SESSION.format(pid, to_text(xid)))
+            for pid, xid, age_s, details, has_waiters in result.rows
+        ]
+
+    def check_keepalive(self, *, is_pooled: bool) -> SqlProgram[list[Finding]]:
+        unset = {to_text(name) for (name,) in (yield Statement(_UNSET_TCP_QUERY, reads=True, outside=True)).rows}
+        found = [_POOLER_KEEPALIVE] if is_pooled else []
+        if sql := [f"ALTER SYSTEM SET {name} = {to}" for name, to in _KEEPALIVE_SETTINGS.items() if name in unset]:
+            what = DEAD_SESSION_RISK + (f". {_USER_TIMEOUT_RISK}" if "tcp_user_timeout" in unset else "")
+            fix = f"use your provider's settings, or run one at a time: {'; '.join(sql)}; SELECT pg_reload_conf()"
+            found.append(Finding(what, fix, False))
+        return found
 
     def list_foreign_transactions(self) -> SqlProgram[list[str]]:
         result = yield Statement("SELECT gid::text FROM pg_prepared_xacts ORDER BY prepared", reads=True, outside=True)

@@ -20,22 +20,11 @@ from raftcoord.processes.local_cluster import write_local_config
 from raftcoord.tools.database_servers import DatabaseServer
 from raftcoord.types import Branch
 from tests.admin.doctor.rows import having
+from tests.admin.doctor.servers import small_server, url_of
 from tests.databases.connections import nightly
 from tests.databases.pooler import Pooler
 from tests.support.shell import raftcoord
 from tests.support.until import until
-
-
-def small_server(kind: str, settings: dict[str, str], *statements: str) -> Iterator[DatabaseServer]:
-    server = DatabaseServer(kind, settings=settings)
-    try:
-        server.start()
-        with closing(drivers.connect(server.url())) as admin:
-            for sql in statements:
-                execute(admin, sql)
-        yield server
-    finally:
-        server.stop()
 
 
 @pytest.fixture(scope="module")
@@ -63,10 +52,6 @@ def maria(request: pytest.FixtureRequest) -> Iterator[DatabaseServer]:
 def stack() -> Iterator[ExitStack]:
     with ExitStack() as made:
         yield made
-
-
-def url_of(server: DatabaseServer, user: str, database: str = "") -> str:
-    return f"{server.database.name}://{user}@{server.url(database).partition('@')[2]}"
 
 
 def own(stack: ExitStack, url: str, driver: str = "") -> DriverSession:

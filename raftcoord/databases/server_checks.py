@@ -1,0 +1,37 @@
+"""The doctor's additional checks for databases that have a server, whose sessions can outlive their clients."""
+
+from __future__ import annotations
+
+import abc
+from typing import Final, NamedTuple
+
+from raftcoord.databases.database import Checks
+from raftcoord.databases.programs import Finding, SqlProgram
+
+DEAD_SESSION_RISK: Final = (
+    "if an application's host is lost, its sessions keep their locks until TCP times out, which can take two hours"
+)
+
+
+class LockHolder(NamedTuple):
+    """A session whose open transaction holds locks that can block writers."""
+
+    session: int
+    transaction: str
+    age_s: int | None
+    """The transaction's age, or None if this user cannot see it."""
+    details: str
+    """The session's user, address and state. Its SQL is omitted, because it can contain secrets."""
+    has_waiters: bool
+    end_sql: str
+    """The statement that ends the session, or "" if that could roll back a prepared branch."""
+
+
+class ServerChecks(Checks):
+    @abc.abstractmethod
+    def list_lock_holders(self) -> SqlProgram[list[LockHolder]]:
+        """Return the lock holders in the session's database, except those that wait for a lock themselves."""
+
+    @abc.abstractmethod
+    def check_keepalive(self, *, is_pooled: bool) -> SqlProgram[list[Finding]]:
+        """Suggest the missing settings that end the sessions of unreachable clients."""
