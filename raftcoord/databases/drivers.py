@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import inspect
 import logging
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import Any, Final
 
@@ -20,7 +21,7 @@ from raftcoord.databases.database import Database, Driver
 from raftcoord.databases.hosts import DatabaseHost
 from raftcoord.databases.programs import ConnectionLost, LoginRefused, SqlError
 from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession
-from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, enable_keepalive, statement_timeout
+from raftcoord.databases.timeouts import KEEPALIVE_OPTIONS, enable_keepalive, server_silence_ms, statement_timeout
 from raftcoord.errors import ConfigError, LocalProtocolError
 from raftcoord.types import Branch
 
@@ -90,7 +91,7 @@ def _take_over(connection: Any) -> DriverSession:
     try:
         with statement_timeout(made, made.answer_s):
             made.take_over()
-        enable_keepalive(made.fileno(), {})
+        _limit_silence(made, {})
     except Exception as error:
         made.close()
         raise ConnectionLost(f"the connection from connect_with cannot be used: {error}") from None
@@ -147,10 +148,23 @@ class Connector:
         except ConnectionLost:
             host.record_failure()
             raise
-        host.record_success()
-        enable_keepalive(made.fileno(), self._keepalive)
         made.answer_s, made.host, made.warnings = limits.RESOURCE_ANSWER_MS / 1000, host, self._warnings
+        _limit_silence(made, self._keepalive)
+        host.record_success()
         return made
+
+
+def _limit_silence(made: DriverSession, keepalive: Mapping[str, int]) -> None:
+    """Make both ends of a new connection close it if the other end goes silent."""
+    try:
+        enable_keepalive(made.fileno(), keepalive)
+        if limit_ms := server_silence_ms(keepalive):
+            made.limit_silence(limit_ms)
+    except SqlError as error:
+        log.debug("the server refuses TCP limits for this session: %s", error)
+    except BaseException:
+        made.close()
+        raise
 
 
 def _find_driver(connection: Any) -> Driver | None:

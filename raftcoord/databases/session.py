@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import abc
 import contextlib
+import math
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -164,6 +165,8 @@ class DriverSession(BaseSession):
     """The host that raftcoord has connected to."""
     warnings: tuple[str, ...] = ()
     """A warning for each URL option that was ignored."""
+    expires_after_s = math.inf
+    """The idle time after which the server ends this session, if ``expire_when_idle`` has set one (s)."""
     is_read_only = False
     """Whether the server has rejected a write as read-only, for example after a failover."""
 
@@ -194,6 +197,19 @@ class DriverSession(BaseSession):
     def is_pooled(self) -> bool:
         """Return whether the connection goes through a pooler, which may switch sessions between transactions."""
         return False
+
+    def limit_silence(self, limit_ms: int) -> None:
+        """Make the server end this session after its host has been unreachable for ``limit_ms``, if it can."""
+
+    def expire_when_idle(self, work_ms: int = 0) -> None:
+        """Make a server without ``limit_silence`` end this session when it is idle, but not within ``work_ms``.
+
+        This also ends a healthy session, so the caller must be able to reconnect.
+        """
+
+    def transaction_limits_sql(self, work_ms: int) -> list[str]:
+        """Return statements that make the server end the open transaction after a silence of at least ``work_ms``."""
+        return []
 
     def take_over(self) -> None:
         """Give a connection that the application has opened the settings of raftcoord's own connections."""

@@ -274,6 +274,15 @@ def shut_down_socket(fileno: int) -> None:
         copy.shutdown(socket.SHUT_RDWR)
 
 
+def server_silence_ms(given: Mapping[str, int]) -> int:
+    """Return a silence that outlasts the client's KEEPALIVE_OPTIONS (ms), or 0 if they turn one of its limits off."""
+    if not all(given.values()):
+        return 0
+    probing_s = given.get("keepalives_idle", 0) + given.get("keepalives_interval", 0) * given.get("keepalives_count", 2)
+    longer_ms = max(0, probing_s * 1000, given.get("tcp_user_timeout", 0))
+    return min(limits.SESSION_SILENT_MS + longer_ms, limits.SERVER_TIMEOUT_MS_MAX)
+
+
 def enable_keepalive(fileno: int, given: Mapping[str, int]) -> None:
     """Enable TCP keepalive on the socket. Does nothing if ``fileno`` is -1.
 

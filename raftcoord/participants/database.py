@@ -204,7 +204,7 @@ class DatabaseBacked(ManagedParticipant):
 
     def _serve_in_transaction(self, session: DriverSession, batch: Sequence[Request]) -> Replies:
         """Serve requests in one local transaction, until the batch is done or GROUP_COMMIT_S has passed."""
-        begin(session)
+        begin(session, max(map(self._time_limit_s, batch)))
         replies: Replies = []
         until = monotonic() + GROUP_COMMIT_S
         for request in batch:

@@ -14,6 +14,7 @@ statements are numbers or checked text of [0-9a-z:-], and need no quotes.
 
 from __future__ import annotations
 
+import math
 import os
 import threading
 import time
@@ -24,6 +25,7 @@ from typing import Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import permissions
+from raftcoord._internal.env import monotonic
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
@@ -65,6 +67,9 @@ COMMIT and user functions have separate limits. After a timeout the participant 
 primary after a failover.
 """
 
+_SERVER_MARGIN_S: Final = 2.0
+"""How long before the server's time limits the participant applies its own, in seconds."""
+
 _PERMISSION_DENIED: Final = "42501"
 _UNDEFINED_TABLE: Final = "42P01"
 _NOT_IN_TRANSACTION: Final = ("25001", "2D000")
@@ -100,9 +105,15 @@ def _local_settings(session: DriverSession) -> list[str]:
     return [sql.format(ms=_LOCK_WAIT_MS)] if sql else []
 
 
-def begin(session: DriverSession) -> None:
-    """Begin a transaction with the participant's lock timeout."""
-    execute(session, "; ".join([session.database.statements.own.begin, *_local_settings(session)]))
+def begin(session: DriverSession, limit_s: float = 0.0) -> None:
+    """Begin a transaction with the participant's lock timeout.
+
+    The server ends it if the participant goes silent, but allows ``limit_s`` for each call of the user's functions.
+    """
+    work_ms = round(min((limit_s + _SERVER_MARGIN_S) * 1000, limits.SERVER_TIMEOUT_MS_MAX))
+    session.expire_when_idle(work_ms)
+    settings = [*_local_settings(session), *session.transaction_limits_sql(work_ms)]
+    execute(session, "; ".join([session.database.statements.own.begin, *settings]))
 
 
 def write(session: DriverSession, *statements: str) -> None:
@@ -155,7 +166,7 @@ class ThreadSessions:
     def get_session(self) -> DriverSession:
         """Return this thread's connection. Raises StorageError on failure."""
         session: DriverSession | None = getattr(self._local, "session", None)
-        if session is not None and not session.is_closed():
+        if session is not None and not session.is_closed() and monotonic() < self._local.expires_at:
             return session
         if session is not None:
             self._discard_session(session)
@@ -166,11 +177,12 @@ class ThreadSessions:
             if not _local_settings(session):
                 for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
                     execute(session, sql)
+            session.expire_when_idle()
         except (SqlError, ConnectionLost) as error:
             self.trouble = str(error)
             raise StorageError(f"the participant's database cannot be used: {error}") from None
         self.trouble = ""
-        self._local.session = session
+        self._local.expires_at, self._local.session = math.inf, session
         self._open.append(session)
         return session
 
@@ -188,6 +200,7 @@ class ThreadSessions:
             try:
                 with self._sqlite_lock:
                     result = work(session)
+                self._local.expires_at = monotonic() + session.expires_after_s - _SERVER_MARGIN_S
                 succeeded = True
                 return result
             except Exception as error:

@@ -353,6 +353,7 @@ class Resource:
             self._sweep = None
             self._connected_at = self._now()
             self._tracker.retry_now(self._now())
+            self._session.expire_when_idle(2 * self._bounds.every_ms)
         if self._sweep is None:
             cluster = self._ledger.node_info()["cluster"]
             if not cluster:

@@ -10,12 +10,14 @@ import abc
 import asyncio
 import contextlib
 import ctypes
+import math
 import secrets
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from functools import cache
+from functools import cache, cached_property
 from importlib import import_module
 from typing import Any, Final, Self
 
+from raftcoord import limits
 from raftcoord._internal import versions
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.mariadb import DATABASE, MYSQL, results
@@ -170,6 +172,23 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
     def take_over(self) -> None:
         super().take_over()
         self.execute(Statement(_SET_REPEATABLE_READ))
+
+    def expire_when_idle(self, work_ms: int = 0) -> None:
+        try:
+            limit_s = min(math.ceil(max(work_ms, limits.SESSION_IDLE_MS) / 1000), self._wait_timeout_s_max)
+            if limit_s not in (0, self.expires_after_s):
+                execute(self, f"SET SESSION wait_timeout = {limit_s}")
+                self.expires_after_s = limit_s
+        except SqlError:
+            if self.expires_after_s < math.inf:  # the earlier limit may be too short for this work
+                raise
+            self._wait_timeout_s_max = 0
+
+    @cached_property
+    def _wait_timeout_s_max(self) -> int:
+        """The server's wait_timeout, or 0 if the user has set one for this session, or the server refuses ours."""
+        ((own, usual),) = execute(self, "SELECT @@session.wait_timeout, @@global.wait_timeout", reads=True).rows
+        return int(own) if own == usual else 0
 
     def _check_encryption(self, tls: TlsOptions) -> None:
         """Raise ConnectionLost if the URL requires TLS but the connection is not encrypted.

@@ -19,10 +19,11 @@ from importlib import import_module
 from itertools import takewhile
 from typing import Any, Final, Self
 
+from raftcoord import limits
 from raftcoord.databases import logins
 from raftcoord.databases.database import CONNECTION_NAME
 from raftcoord.databases.options import Options
-from raftcoord.databases.postgresql import DATABASE
+from raftcoord.databases.postgresql import DATABASE, silence
 from raftcoord.databases.postgresql.options import PG8000_OPTIONS, TARGET_SESSION_CONDITIONS, pg8000_arguments
 from raftcoord.databases.programs import (
     CLOSED_IN_BLOCK_MESSAGE,
@@ -39,7 +40,14 @@ from raftcoord.databases.programs import (
     Statement,
     to_text,
 )
-from raftcoord.databases.session import NO_BRANCH, AsyncDriverSession, BaseSession, DriverSession, OverlappingSession
+from raftcoord.databases.session import (
+    NO_BRANCH,
+    AsyncDriverSession,
+    BaseSession,
+    DriverSession,
+    OverlappingSession,
+    execute,
+)
 from raftcoord.databases.timeouts import CONNECT_TIMEOUT_S, shut_down_socket, statement_timeout
 from raftcoord.databases.urls import INVALID_URL_MESSAGE, ConnectParams
 from raftcoord.errors import ConfigError
@@ -218,6 +226,9 @@ class _PostgreSqlBase(BaseSession):
 class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
     """The base class for synchronous PostgreSQL sessions."""
 
+    _user_timeout_ms = 0
+    """The tcp_user_timeout that ``limit_silence`` has set, or 0."""
+
     def handshake_pid(self) -> int:
         """Return the backend pid from the BackendKeyData message."""
         return int(self.connection.info.backend_pid)
@@ -229,6 +240,16 @@ class _PostgreSqlSyncSession(_PostgreSqlBase, DriverSession):
         """
         ((pid,),) = self.execute(Statement("SELECT pg_backend_pid()", reads=True, outside=True)).rows
         return int(pid) != self.handshake_pid()
+
+    def limit_silence(self, limit_ms: int) -> None:
+        changed = execute(self, silence.limit_session_sql(limit_ms, self.handshake_pid()), reads=True).rows
+        if any(to_text(name) == "tcp_user_timeout" for name, _ in changed):
+            self._user_timeout_ms = limit_ms
+
+    def transaction_limits_sql(self, work_ms: int) -> list[str]:
+        idle = silence.lower_timeout_sql(silence.IDLE_TIMEOUT, max(work_ms, limits.SESSION_SILENT_MS))
+        longer = [f"SET LOCAL tcp_user_timeout = {work_ms}"] if 0 < self._user_timeout_ms < work_ms else []
+        return [*longer, f"SELECT {idle}"]
 
     def enter(self) -> None:
         if self.connection.autocommit:
