@@ -60,7 +60,7 @@ def test_blocks_run_in_order(tmp_path: Path, nodes: int) -> None:
     shown = re.findall(r"^(?:python|raftcoord lab) .*?  # (.*)$", script, re.M)
     assert len(shown) == 7
     assert re.search(".*".join(map(re.escape, shown)), printed, re.S), printed
-    table, verdict = list_blocks("text")
+    _, table, verdict = list_blocks("")
     assert table.split()[:5] in [line.split() for line in printed.splitlines()]
     states = re.findall(r"^n\d +\w+ +(COMMITTED|unknown) ", printed, re.M)
     assert sorted(states) == ["COMMITTED"] * (nodes - 2) + ["unknown"] * 2, printed
