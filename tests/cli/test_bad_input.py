@@ -171,7 +171,7 @@ def test_ctrl_c_in_up_command_does_not_stop_already_running_nodes(site: Site) ->
     up = subprocess.Popen(site.command("up"), stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True)
     try:
         assert up.stdout is not None
-        assert "3 of 3 were already running" in up.stdout.readline() + up.stdout.readline()
+        assert "3 of 3 were already running" in up.stdout.readline()
         assert "leads in term" in up.stdout.readline()
         up.send_signal(signal.SIGINT)
         stdout, stderr = up.communicate(timeout=WAIT_S)

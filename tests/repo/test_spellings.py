@@ -52,12 +52,12 @@ OWN_PAGES = {
     r"\.transaction\([^)]*\) as ": r"(guides|reference)/transactions|reference/testing|#Client.transaction",
     r"\bsessions(\(\))?\.begin\(": r"reference/(fastapi|sqlalchemy)",
     r"\b(client|coordinator\(\))\.submit\(": (
-        rf"{PARTICIPANT_PAGES}|submit|txid_for|guides/(frameworks|locks)|reference/testing|examples/(late.py|run)"
+        rf"{PARTICIPANT_PAGES}|^README|submit|txid_for|guides/(frameworks|locks)|reference/testing|examples/(late.py|run)"
     ),
     r"integrations\.django": r"older-django",
     r"\bRemoteStep\b": r"saga|(reference|api)/participants",
     r"\bSqliteParticipant\b|\bWorker\(|core\.participant": r"custom-participant|reference/participants",
-    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|api.md#Python API",
+    r"\bVoteNo\b": rf"{PARTICIPANT_PAGES}|^README|api.md#Python API",
     rf"\bclient\.({ADMIN_METHODS})\(": "",
 }
 """A pattern for each other spelling, with a pattern for the places whose subject it is."""

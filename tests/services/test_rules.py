@@ -10,7 +10,6 @@ from contextlib import ExitStack, closing
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import httpx
@@ -25,43 +24,24 @@ from raftcoord import (
     Declined,
     LocalProtocolError,
     Overloaded,
-    Refused,
     TxId,
     limits,
 )
 from raftcoord.api.tickets import TICKET_HEADER, Ticket
-from raftcoord.client.transport.runtime import run_now
-from raftcoord.client.txn import retry
 from raftcoord.client.txn.joined import hooks
-from raftcoord.client.txn.joined.join import Join
 from raftcoord.client.txn.joined.shared import get_join_state
 from raftcoord.config import Config
-from raftcoord.errors import RaftcoordError
 from raftcoord.processes.local_cluster import write_local_config
-from raftcoord.steps.request import Request
 from raftcoord.testing import receipt
 from tests.databases.banks import Bank
 from tests.databases.conftest import other, pg
 from tests.databases.prepared_branches import new_name
 from tests.releases.sources import unpack
 from tests.services.plain import Start, mock, start
-from tests.steps.shop import SPEND
+from tests.services.spending import spend
 from tests.support.until import until
 
 __all__ = ["other", "pg", "start"]
-
-
-def spend(service: Client, bank: Bank, errors: list[str], *, headers: dict[str, str]) -> Any:
-    """A service without a framework."""
-    join, request, (name,) = Join(headers[TICKET_HEADER]), Request(service._services()), service.resources
-    try:
-        with join.track_request(), closing(bank.connect()) as connection:
-            run_now(join.verify(service._services(), [name]))
-            request.join = join
-            retry.run(service, lambda tx: tx.enlist(connection, name).execute(SPEND), 1, 60, "decided", request)
-    except (RaftcoordError, Refused) as error:
-        errors.append(str(error))
-    return SimpleNamespace(status_code=(status := 500 if errors else 200), headers=join.headers(status))
 
 
 def refusal(client: Client, name: str, service: Client, bank: Bank, send: Any = spend) -> tuple[str, bool]:
