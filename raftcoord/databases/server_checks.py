@@ -13,6 +13,11 @@ DEAD_SESSION_RISK: Final = (
 )
 
 
+def needs_lowering(value: int, advised: int) -> bool:
+    """Return whether a keepalive setting is unset, or so far above the advised value that it hardly helps."""
+    return not 0 < value <= 20 * advised
+
+
 class LockHolder(NamedTuple):
     """A session whose open transaction holds locks that can block writers."""
 

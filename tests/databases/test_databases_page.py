@@ -36,7 +36,7 @@ def test_documented_transfer_commits(
 ) -> None:
     ledger, orders = PostgreSqlBank(postgresql), MariaDbBank(mariadb)
     program = block(f"python {kind}")
-    program = program.replace('local("raftcoord-data", resources=databases)', 'from_config("cluster.yaml")')
+    program = program.replace('local("raftcoord-data", resources=databases)', "from_env(resolver=True)")
     for written, here in (
         ("postgresql://app@db1.example.org:5432/shop", ledger.url),
         ('host="db2.example.org", port=3306, user="app"', f'host="127.0.0.1", port={mariadb.port}, user="root"'),

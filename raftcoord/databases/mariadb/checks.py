@@ -18,7 +18,7 @@ from raftcoord.databases.mariadb.dialect import (
     quote_name,
 )
 from raftcoord.databases.programs import INIT_COMMAND, Finding, SqlError, SqlProgram, Statement
-from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks
+from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks, needs_lowering
 
 NO_XA: Final = Finding("the server rejects XA statements", NO_XA_ADVICE, True)
 ACCESS_DENIED_CODES: Final = ("1142", "1143", "1044")
@@ -160,7 +160,11 @@ class MariaDbChecks(ServerChecks):
         settings = yield from _read_settings()
         if "tcp_keepalive_time" not in settings:
             return [_MYSQL_KEEPALIVE] if int(settings.get("wait_timeout", 0)) >= _DEFAULT_WAIT_TIMEOUT_S else []
-        sql = [f"SET GLOBAL {name} = {to}" for name, to in _KEEPALIVE_SETTINGS.items() if settings.get(name) == "0"]
+        sql = [
+            f"SET GLOBAL {name} = {to}"
+            for name, to in _KEEPALIVE_SETTINGS.items()
+            if needs_lowering(int(settings.get(name, to)), to)
+        ]
         fix = f"add these values to my.cnf or your provider's settings, and run: {'; '.join(sql)}"
         return [Finding(DEAD_SESSION_RISK, fix, False)] if sql else []
 

@@ -14,7 +14,7 @@ from raftcoord.databases.postgresql.dialect import (
     RESTART_ORDER,
 )
 from raftcoord.databases.programs import INIT_COMMAND, Finding, PrepareFinding, SqlError, SqlProgram, Statement, to_text
-from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks
+from raftcoord.databases.server_checks import DEAD_SESSION_RISK, LockHolder, ServerChecks, needs_lowering
 
 _USE_PRIMARY_ADVICE: Final = (
     "use the primary's host in the resource's URL, or list all hosts and add ?target_session_attrs=read-write"
@@ -97,8 +97,9 @@ _KEEPALIVE_SETTINGS: Final = {
     "tcp_keepalives_interval": 5,
     "tcp_keepalives_count": 3,
     "tcp_user_timeout": 30_000,
+    "client_connection_check_interval": 2_000,
 }
-_UNSET_TCP_QUERY: Final = "SELECT name FROM pg_settings WHERE starts_with(name, 'tcp_') AND reset_val = '0'"
+_KEEPALIVE_QUERY: Final = f"SELECT name, reset_val::int FROM pg_settings WHERE name IN {tuple(_KEEPALIVE_SETTINGS)}"
 """Reads reset_val, because raftcoord's own sessions change these settings for themselves."""
 _USER_TIMEOUT_RISK: Final = "tcp_user_timeout (ms) also ends a client that stops reading a large result for that long"
 _POOLER_KEEPALIVE: Final = Finding(
@@ -191,7 +192,8 @@ class PostgreSqlChecks(ServerChecks):
         ]
 
     def check_keepalive(self, *, is_pooled: bool) -> SqlProgram[list[Finding]]:
-        unset = {to_text(name) for (name,) in (yield Statement(_UNSET_TCP_QUERY, reads=True, outside=True)).rows}
+        rows = (yield Statement(_KEEPALIVE_QUERY, reads=True, outside=True)).rows
+        unset = {to_text(name) for name, value in rows if needs_lowering(value, _KEEPALIVE_SETTINGS[to_text(name)])}
         found = [_POOLER_KEEPALIVE] if is_pooled else []
         if sql := [f"ALTER SYSTEM SET {name} = {to}" for name, to in _KEEPALIVE_SETTINGS.items() if name in unset]:
             what = DEAD_SESSION_RISK + (f". {_USER_TIMEOUT_RISK}" if "tcp_user_timeout" in unset else "")

@@ -132,6 +132,11 @@ def test_kill_is_not_advised_if_it_can_lose_a_prepared_branch(setting: tuple[str
     assert not holder.end_sql
 
 
+def test_long_keepalive_time_gets_advice() -> None:
+    (found,) = run(MariaDbChecks().check_keepalive(is_pooled=False), {"VARIABLES": [("tcp_keepalive_time", "7200")]})
+    assert "tcp_keepalive_time = 15" in found[1]
+
+
 def test_young_transaction_is_omitted(
     server: DatabaseServer, connect: Connect, monkeypatch: pytest.MonkeyPatch
 ) -> None:
