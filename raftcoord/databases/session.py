@@ -207,6 +207,9 @@ class DriverSession(BaseSession):
         This also ends a healthy session, so the caller must be able to reconnect.
         """
 
+    def stop_expiring(self) -> None:
+        """Undo ``expire_when_idle``."""
+
     def transaction_limits_sql(self, work_ms: int) -> list[str]:
         """Return statements that make the server end the open transaction after a silence of at least ``work_ms``."""
         return []

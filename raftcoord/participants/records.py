@@ -14,18 +14,16 @@ statements are numbers or checked text of [0-9a-z:-], and need no quotes.
 
 from __future__ import annotations
 
-import math
 import os
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from hashlib import sha256
 from typing import Final, NamedTuple, TypeVar
 
 from raftcoord import limits
 from raftcoord._internal import permissions
-from raftcoord._internal.env import monotonic
 from raftcoord.core import participant as table
 from raftcoord.core.participant import BranchState
 from raftcoord.databases import drivers, registry
@@ -166,7 +164,7 @@ class ThreadSessions:
     def get_session(self) -> DriverSession:
         """Return this thread's connection. Raises StorageError on failure."""
         session: DriverSession | None = getattr(self._local, "session", None)
-        if session is not None and not session.is_closed() and monotonic() < self._local.expires_at:
+        if session is not None and not session.is_closed():
             return session
         if session is not None:
             self._discard_session(session)
@@ -177,12 +175,11 @@ class ThreadSessions:
             if not _local_settings(session):
                 for sql in (statements.lock_wait(_LOCK_WAIT_MS), *statements.own.settings):
                     execute(session, sql)
-            session.expire_when_idle()
         except (SqlError, ConnectionLost) as error:
             self.trouble = str(error)
             raise StorageError(f"the participant's database cannot be used: {error}") from None
         self.trouble = ""
-        self._local.expires_at, self._local.session = math.inf, session
+        self._local.session = session
         self._open.append(session)
         return session
 
@@ -200,8 +197,9 @@ class ThreadSessions:
             try:
                 with self._sqlite_lock:
                     result = work(session)
-                self._local.expires_at = monotonic() + session.expires_after_s - _SERVER_MARGIN_S
-                succeeded = True
+                with suppress(SqlError, ConnectionLost):  # the work is done, so only the session is lost
+                    session.stop_expiring()  # the user's functions may have left state in it
+                    succeeded = True
                 return result
             except Exception as error:
                 if not self._is_transient(session, error):

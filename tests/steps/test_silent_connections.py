@@ -8,7 +8,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from raftcoord import Attempt, Client, limits
+from raftcoord import Attempt, Client, TxId, limits
 from raftcoord.databases import drivers, logins
 from raftcoord.databases.session import execute
 from raftcoord.participants import records
@@ -42,6 +42,7 @@ def test_session_from_login_function_has_tcp_limits(driver: Made, bank: Bank, mo
         ("", "25000"),
         ("?tcp_user_timeout=60000", "85000"),
         ("?keepalives=0", "0"),
+        ("?options=-ctcp_keepalives_idle%3D2", "0"),
         ("?options=-ctcp_user_timeout%3D0", "0"),
     ],
 )
@@ -121,3 +122,25 @@ def test_joined_view_has_server_limits(client: Client, start: Start, pg: Bank) -
 @pytest.mark.slow("it pauses for longer than the session's limit")
 def test_participant_can_pause_a_streamed_result(pg: PostgreSqlBank) -> None:
     assert programs.slow_confirm(pg.url, "pause_stream", 60) == [500]
+
+
+@POSTGRESQL
+def test_key_keeps_shorter_keepalive_time(shop: Shop) -> None:
+    def work(tx: Attempt) -> str:
+        return query(tx.enlist(connection, "orders"), SETTINGS)[1]
+
+    client = shop.new_client(resources={"orders": shop.orders.url})
+    connection = shop.enter_context(psycopg.connect(shop.orders.url, options="-c tcp_keepalives_idle=2"))
+    assert [client.run(work, key=key, timeout=30) for key in "ab"] == ["2", "2"]
+
+
+@pytest.mark.parametrize("driver", ["pymysql"], indirect=True)
+@pytest.mark.parametrize(("sql", "expected"), [("DO 1", 28_800), ("SET wait_timeout = 600", 600)])
+def test_participant_has_no_limit_between_transactions(driver: Made, bank: Bank, sql: str, expected: int) -> None:
+    """Its functions may keep state in the session, such as a time zone."""
+    with closing(programs.Scripted("stock", bank.url)) as stock:
+        stock.work = lambda connection: connection.cursor().execute(sql)
+        for txid in TxId.new(), TxId.new():
+            stock.prepare(txid, None)
+            stock.commit(txid)
+        assert query(stock._sessions.get_session().connection, "SELECT @@wait_timeout") == [expected]

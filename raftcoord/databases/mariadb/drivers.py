@@ -177,12 +177,22 @@ class _MariaDbSyncSession(_MariaDbBase, DriverSession):
         try:
             limit_s = min(math.ceil(max(work_ms, limits.SESSION_IDLE_MS) / 1000), self._wait_timeout_s_max)
             if limit_s not in (0, self.expires_after_s):
-                execute(self, f"SET SESSION wait_timeout = {limit_s}")
+                self._replace_wait_timeout(limit_s)
                 self.expires_after_s = limit_s
         except SqlError:
             if self.expires_after_s < math.inf:  # the earlier limit may be too short for this work
                 raise
             self._wait_timeout_s_max = 0
+
+    def stop_expiring(self) -> None:
+        if self.expires_after_s < math.inf:
+            self._replace_wait_timeout(self._wait_timeout_s_max)
+            self.expires_after_s = math.inf
+
+    def _replace_wait_timeout(self, limit_s: int) -> None:
+        """Set wait_timeout, unless the user has changed it."""
+        own, expected = "@@session.wait_timeout", min(self.expires_after_s, self._wait_timeout_s_max)
+        execute(self, f"SET {own} = CAST(IF({own} = {expected}, {limit_s}, {own}) AS UNSIGNED)")
 
     @cached_property
     def _wait_timeout_s_max(self) -> int:
