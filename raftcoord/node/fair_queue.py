@@ -116,11 +116,18 @@ class FairQueue:
     ``resting`` returns the number of open requests that only wait for an event, and so do not count as load.
     """
 
-    def __init__(self, timers: TimerQueue, bounds: NodeBounds, resting: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        timers: TimerQueue,
+        bounds: NodeBounds,
+        resting: Callable[[], int],
+        has_leader: Callable[[], bool] = lambda: True,
+    ) -> None:
         self._loop = asyncio.get_running_loop()
         self._timers = timers
         self._bounds: Final = bounds
         self._resting = resting
+        self._has_leader = has_leader
         self._tenants: dict[object, Tenant] = {}
         self._rebalance_timer: Timer | None = None
         self._is_start_due = False
@@ -285,6 +292,11 @@ class FairQueue:
                         "%s has more than its share open: %d of its transactions wait", tenant.name, len(tenant.waiting)
                     )
                 self._refuse_expired(tenant, now)
+                if not self._has_leader():  # ``hand_over`` cannot find a queued submit, so let its handler refuse it
+                    waiting = tenant.waiting
+                    tenant.waiting = deque(each for each in waiting if each.handler.operation in (SUBMIT, SAGA))
+                    self._start_next(tenant, len(waiting))
+                    tenant.waiting.extend(each for each in waiting if each.handler.operation not in (SUBMIT, SAGA))
                 self._start_next(tenant, max(tenant.share - tenant.in_progress, pace - tenant.started))
             tenant.started = 0
         self._is_full = sum(opened_by.values()) - self._resting() > bounds.proposals_max // 2

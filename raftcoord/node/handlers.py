@@ -236,7 +236,7 @@ class RequestHandlers:
 
     def hand_over(self, request: operations.HandOverRequest, caller: Caller, answer: OnAnswer) -> None:
         running = self._transactions.running.get(request.txid)
-        answer({"running": False} if running is None else running.hand_over())
+        answer({"running": False} if running is None else running.hand_over(request.digest))
 
     # -- outcomes -------------------------------------------------------------------------------------------------
 

@@ -16,7 +16,7 @@ from raftcoord._internal.env import Env
 from raftcoord._internal.sanitize import sanitize
 from raftcoord.api.leader import LEADER_HINT_KEY
 from raftcoord.api.locks import CONFIRMS_GRANTS_KEY
-from raftcoord.api.operations import ALIVE, DECIDE, TICKET_KEY, Operation
+from raftcoord.api.operations import ALIVE, DECIDE, HAND_OVER, TICKET_KEY, Operation
 from raftcoord.api.roster import RESOLVER_DATABASES_KEY, SERVED_DATABASES_KEY
 from raftcoord.core.participant import STOPPING
 from raftcoord.core.tables.version import CAUSES, NEWEST, OLDEST
@@ -350,7 +350,7 @@ class ClientPort:
                 raise LocalProtocolError(str(unknown_method_error(method)))
             raise self._handlers.permission_error(method, caller.principal)
         operation, handle = served
-        if self._shutdown.has_begun and not operation.reads and operation not in (ALIVE, TICKET_KEY):
+        if self._shutdown.has_begun and not operation.reads and operation not in (ALIVE, HAND_OVER, TICKET_KEY):
             raise Unavailable("this node is stopping; ask another one")
         try:
             handle(operation.decode(params), caller, partial(self._send_response, conn, request_id, operation))

@@ -283,7 +283,9 @@ class RunningTransaction:
             return
 
         def connected(session: ParticipantSession | None) -> None:
-            if session is None:
+            if session is None and locks.ticket:  # it was connected to the node that handed the ticket over
+                self._refuse(Unavailable(not_connected_reason(absent)))
+            elif session is None:
                 self.feed(NotBegun(not_connected_reason(absent), absent, AbortCause.NOT_CONNECTED))
             else:
                 self.await_locks(locks)
@@ -338,8 +340,10 @@ class RunningTransaction:
             case _:
                 self._refuse(answer)
 
-    def hand_over(self) -> dict[str, Any]:
+    def hand_over(self, digest: str) -> dict[str, Any]:
         """Return the response to ``hand_over``. Only a transaction that has asked no participant changes its node."""
+        if self._request.digest not in (None, digest):
+            return {"running": False}
         if (made := self._proposal) is not None:
             why = (made.reason, made.cause and made.cause.value, made.branch or None, made.code)
             return {"running": True, "proposal": [int(made.verdict), list(made.branches), *why]}
@@ -506,7 +510,7 @@ class RunningTransaction:
 
     def _on_decided(self, proposal: ProposeDecide, result: Result | RaftcoordError) -> None:
         self.is_decided = True
-        if self._has_ticket and isinstance(result, DecideResult) and result.first:
+        if self._has_ticket and isinstance(result, DecideResult) and self._is_own(proposal, result):
             self._acknowledge_skipped_branches(proposal, result)
         if isinstance(result, DecideResult):
             self._owner.durations.add(self._owner.timers.time() - self._began)
@@ -524,6 +528,11 @@ class RunningTransaction:
             self.feed(ProposalNotKnown())
         else:
             self.feed(ProposalDecided(result))
+
+    def _is_own(self, proposal: ProposeDecide, result: DecideResult) -> bool:
+        """Return whether the ledger has recorded ``proposal``, from this node or from the client that carried it."""
+        made, own = result.decision, (proposal.verdict, proposal.reason, self._request.digest)
+        return result.first or (made is not None and (made.verdict, made.reason, made.digest) == own)
 
     def _acknowledge_skipped_branches(self, proposal: ProposeDecide, result: DecideResult) -> None:
         """Acknowledge the outcome on behalf of the outstanding branches that ``proposal`` does not list.

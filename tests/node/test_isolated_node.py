@@ -11,6 +11,7 @@ import pytest
 
 from raftcoord import AbortCause, AsyncClient, Client, Deadlock, TxId, Verdict, VoteKind
 from raftcoord.api.operations import LOCK
+from raftcoord.api.payloads import compute_digest
 from raftcoord.core.tables.decisions import Decide
 from raftcoord.core.tables.locks import Acquire, Expire, LockTable, Release
 from raftcoord.types import TicketState
@@ -134,6 +135,64 @@ async def test_moved_saga_keeps_its_refusal_and_is_undone_before_it_returns() ->
         outcome = await running
         assert (outcome.cause, outcome.branch, outcome.reason) == (AbortCause.VOTED_NO, "card", "declined")
         assert [method for method, _ in world.bank.heard][:2] == ["prepare", "abort"]
+
+
+@pytest.mark.parametrize("obstacle", ["absent participant", "overload", "old node"])
+async def test_submit_that_cannot_move_commits_after_the_partition(obstacle: str) -> None:
+    async with connected() as world:
+        await Bank("near").join(world.first)
+        world.log.append(OTHER)
+        name = "near" if obstacle == "absent participant" else "bank"
+        running = world.start(world.client.submit, {name: 1}, locks=["job"], timeout=LONG_S)
+        await async_until(lambda: len(world.locks) == 2)
+        world.second.node.transactions._running_max = 0 if obstacle == "overload" else 100
+        world.client._requests.nodes.in_use.confirms_grants = obstacle != "old node"
+        world.isolate()
+        world.log.append(Release(OTHER.lease, (1,)))
+        assert not (await asyncio.wait([running], timeout=10))[0]
+        world.isolate(False)
+        assert (await running).committed
+
+
+async def test_submits_in_the_fair_queue_commit() -> None:
+    async with connected(prepare=SILENCE) as world:
+        (await Caller.of(world.first)).submit(TxId.new(), "bank").cancel()
+        running = []
+        for _ in range(20):
+            running += [world.start(world.client.submit, {"bank": 1}, timeout=LONG_S) for _ in range(20)]
+            await asyncio.wait(running, timeout=0.01)
+        assert len(world.first.node.transactions.running) < len(running)
+        world.isolate()
+        world.bank.script["prepare"] = YES
+        world.bank.speak(YES)
+        assert all(await asyncio.gather(*running))
+
+
+async def test_proposal_is_handed_over_only_for_the_same_payloads() -> None:
+    async with connected() as world:
+        world.first.consensus.held = True
+        running = world.start(world.client.submit, {"bank": 1}, txid=(txid := TxId.new()))
+        await async_until(lambda: world.first.proposed(Decide))
+        caller = await Caller.of(world.first)
+        for amount in 1, 2:
+            assert ("proposal" in await caller.ask("hand_over", txid, compute_digest({"bank": amount}))) == (
+                amount == 1
+            )
+        running.cancel()
+
+
+@pytest.mark.parametrize("heals_first", [False, True])
+async def test_no_vote_keeps_its_reason_and_releases_the_lock(heals_first: bool) -> None:
+    async with connected(prepare=SILENCE, abort=SILENCE) as world:
+        running = world.start(world.client.submit, {"bank": 1}, locks=["job"], timeout=LONG_S)
+        await async_until(lambda: world.bank.silent)
+        world.isolate()
+        await asyncio.wait([running], timeout=3.03)
+        world.isolate(not heals_first)
+        world.bank.speak([int(VoteKind.NO), "declined"])
+        assert (await running).reason == "declined"
+        world.isolate(False)
+        await async_until(lambda: not world.locks)
 
 
 async def test_coordinator_without_ticket_does_not_release_the_lock() -> None:

@@ -41,7 +41,7 @@ from raftcoord.api.operations import (
     R,
 )
 from raftcoord.client.transport.link import PING_TIMEOUT_S, Link
-from raftcoord.client.transport.majority import must_leave
+from raftcoord.client.transport.majority import must_hand_over, must_leave
 from raftcoord.client.transport.nodes import Nodes
 from raftcoord.core.tables.version import CAUSES, DIGESTS_VERSION
 from raftcoord.errors import InDoubt, NotYet, Overloaded, RaftcoordError, Unavailable
@@ -113,7 +113,7 @@ class Call(Generic[A]):
             self.params(duration_s, link.version),
             now + duration_s + RESPONSE_MARGIN_S,
             self.mute_s,
-            partial(must_leave, nodes, link) if can_leave else None,
+            partial(must_leave if self.operation.repeatable else must_hand_over, nodes, link) if can_leave else None,
         )
 
     def decode_response(self, result: Any) -> A:

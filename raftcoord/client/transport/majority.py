@@ -43,6 +43,11 @@ def must_leave(nodes: Nodes, link: Link, began: float, until: float) -> bool:
     return False
 
 
+def must_hand_over(nodes: Nodes, link: Link, began: float, until: float) -> bool:
+    """Like ``must_leave``, for a submit. It stays if a node is too old for ``hand_over``, because it would abort."""
+    return must_leave(nodes, link, began, until) and all(each.confirms_grants for each in nodes.links)
+
+
 async def _search(nodes: Nodes, link: Link, until: float) -> None:
     runtime = nodes.runtime
     probes = [_probe(other, until) for other in nodes.links if other is not link]

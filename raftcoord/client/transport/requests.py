@@ -107,10 +107,12 @@ class RequestExecutor:
         carries its proposal to the majority. A submit that still waits for its locks moves to another node instead.
         """
         runtime, txid = self._nodes.runtime, request.txid
-        heard_at = runtime.time()
+        heard_at, ticket = runtime.time(), 0
         while lost.failure is codes.ISOLATED and runtime.time() < min(deadline, heard_at + SUBMIT_PING_TIMEOUT_S):
             try:
-                found = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid)
+                found: Any = {"ticket": ticket}  # a node hands a ticket over only once
+                if not ticket:
+                    found = await self.ask_node(lost.link, deadline, operations.HAND_OVER, txid, request.digest)
                 heard_at = runtime.time()
                 match found:
                     case {"proposal": [verdict, branches, reason, *why]}:
@@ -129,10 +131,14 @@ class RequestExecutor:
                         break
                 return _to_outcome(txid, status)
             except RequestInDoubt as again:
-                lost, heard_at = again, runtime.time()
+                lost, heard_at, ticket = again, runtime.time(), 0
             except (TxidUsed, ForgottenTxid):
                 break
             except RaftcoordError:  # the first node may still record the outcome
+                if lost.link.closed:
+                    break
+                if ticket:
+                    heard_at = runtime.time()
                 await runtime.sleep(_POLL_S)
         return await self._resolve_lost_submit(txid, request.digest, lost, deadline + grace)
 
@@ -371,7 +377,7 @@ class RequestExecutor:
         if status.state is State.FORGOTTEN:
             raise _make_forgotten_error(txid, status)
         found = _to_outcome(txid, status)
-        if found.committed:
+        if found.committed or (lost.failure is codes.ISOLATED and found.cause is not AbortCause.DECIDED_ELSEWHERE):
             return found
         why = f"resolved after {lost.link} was lost ({lost}): {found.reason}"
         return replace(found, reason=why[: limits.REASON_LENGTH_MAX])
